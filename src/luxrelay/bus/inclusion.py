@@ -12,6 +12,7 @@ another, no leaf is repeated, and a proof names its place. A day is its number s
 With a day's root, a client can check that a message belongs to it without trusting the archive.
 An archive's proof has no signature of a relay: that would cost one for each message or page, and a
 change of RelaySync. A client's proof has no tree; a publisher's may have storage receipts instead.
+The proof of a pack's record has an excerpt in place of the blob.
 
 Source: LP-6440's proofs of inclusion; decision J11.
 """
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
@@ -28,6 +30,8 @@ from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import json_text, parse_json
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import decode_attributes, record_id
 from luxrelay.bus._storage_receipt import NONCE_BYTES, REPLICAS_MAX, BatchReceipts, StorageReceipt
 from luxrelay.bus.bound import verify_header_bound
 from luxrelay.bus.header import MsgHeader, check_blob
@@ -36,10 +40,13 @@ from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 _FORMAT_NAME: Final = "luxrelay-proof"
-_VERSION: Final = 2
+_VERSION: Final = 4
 FORMAT: Final = f"{_FORMAT_NAME}/1"
 """Of a proof with a tree."""
 _FORMAT_WITHOUT_TREE: Final = f"{_FORMAT_NAME}/2"
+_FORMAT_OF_RECORD: Final = f"{_FORMAT_NAME}/4"
+"""With or without a tree. Version 3 is the export of a period."""
+_FORMATS: Final = FORMAT, _FORMAT_WITHOUT_TREE, _FORMAT_OF_RECORD
 FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """Largest proof file: the largest payload in hex, and the rest."""
 _DAY_MS: Final = 86_400_000
@@ -116,6 +123,19 @@ class ServedCopy(NamedTuple):
     """When the relay said it received the message, Unix milliseconds; None when no longer known."""
 
 
+class ProvenRecord(NamedTuple):
+    """The one record of a pack that a proof shows."""
+
+    content_id: bytes
+    """The record's own id."""
+    place: int
+    """Its index in the pack, from 0."""
+    records: int
+    """How many the pack has."""
+    payload: bytes
+    attributes: Mapping[str, str]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageProof:
     """One signed message, with its place in an archive or with relays' storage receipts."""
@@ -135,6 +155,39 @@ class MessageProof:
     receipts: tuple[ServedCopy, ...] = ()
     """The relays that served it. `check` cannot verify these."""
     _storage: BatchReceipts | None = None
+    _excerpt: Excerpt | None = None
+    """Of one record, if the header is a pack's; there is then no blob."""
+
+    def of_record(self, source: bytes | Excerpt, index: int) -> MessageProof:
+        """Return this proof of a pack as that of one record, which discloses no other.
+
+        Args:
+            source: The pack's blob, or an excerpt that has the record.
+            index: The record's.
+
+        Raises:
+            ProofError: the pack has no valid second signature, or the record was erased.
+        """
+        excerpt = Excerpt.of_pack(self.header, source) if isinstance(source, bytes) else source
+        if excerpt is None:
+            raise ProofError(
+                "its sender has signed this pack only as a whole",
+                where="record",
+                hint="a proof would disclose the other records; to accept that, "
+                "use proof(whole_pack=True) or --whole-pack",
+            )
+        _require(index in excerpt.rows, "the pack has no such record, or it was erased", "record")
+        # A storage receipt is evidence against the sender too, who could sign another excerpt.
+        return replace(self, blob=None, _storage=None, _excerpt=excerpt.only([index]))
+
+    @property
+    def record(self) -> ProvenRecord | None:
+        """The record that it proves; None for a whole message."""
+        if self._excerpt is None:
+            return None
+        ((index, (payload, cell)),) = self._excerpt.rows.items()
+        own_id = record_id(self.header.content_id, index)
+        return ProvenRecord(own_id, index, self._excerpt.count, payload, decode_attributes(cell))
 
     @property
     def stored_by(self) -> tuple[str, ...]:
@@ -197,6 +250,9 @@ class MessageProof:
             "header": to_hex(self.header.encode()),
             "blob": None if self.blob is None else to_hex(self.blob),
         }
+        if self._excerpt is not None:
+            del value["blob"]
+            value |= {"format": _FORMAT_OF_RECORD, "excerpt": to_hex(self._excerpt.encode())}
         if place is not None:
             value["proof"] = {
                 "day": place.day,
@@ -216,7 +272,7 @@ class MessageProof:
 
     @classmethod
     def decode(cls, data: bytes) -> MessageProof:
-        """Return the proof in a file, unchecked.
+        """Return the proof in a file; of its parts, only an excerpt has been checked.
 
         Raises:
             ProofError: the bytes are no proof of this format.
@@ -233,7 +289,7 @@ class MessageProof:
                     where="format",
                     error=ProofError,
                 )
-            _require(numbered is not None, f"it is not a {_FORMAT_NAME}", "format")
+            _require(stated in _FORMATS, f"it is not a {_FORMAT_NAME} of a message", "format")
             header = MsgHeader.decode(from_hex(_member(value, "header", str)))
             blob = _optional(value, "blob", str)
             message = cls(
@@ -242,7 +298,14 @@ class MessageProof:
                 topic=_optional(value, "topic", str),
                 bound_network=_optional(value, "boundNetwork", str),
             )
-            if stated != FORMAT:
+            if stated == _FORMAT_OF_RECORD:
+                excerpt = Excerpt.decode(header, from_hex(_member(value, "excerpt", str)))
+                is_alone = len(excerpt.rows) == 1 and blob is None
+                _require(is_alone, "it does not show exactly one record", "excerpt")
+                message = replace(message, _excerpt=excerpt)
+                if value.get("proof") is None:
+                    return message
+            if stated == _FORMAT_WITHOUT_TREE:
                 storage = _optional(value, "storage", dict)
                 return message if storage is None else replace(message, _storage=_storage(storage))
             place = _member(value, "proof", dict)

@@ -14,7 +14,7 @@ from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._envelope import unwrap
 from luxrelay.bus._model.record import Record, records_of
-from luxrelay.bus._pack import rows_of
+from luxrelay.bus._pack import record_id, rows_of
 from luxrelay.bus._seals.lines import time_text
 from luxrelay.bus.header import MsgHeader
 from luxrelay.errors import BusArgumentError, InputError
@@ -74,14 +74,15 @@ def _lines(header: MsgHeader, blob: bytes) -> Iterator[dict[str, Any]]:
         "timestamp": header.timestamp,
         "sender": header.sender_address.hex(),
         "seq": header.seq,
-        "contentId": to_hex(header.content_id),
         "id": envelope.id if envelope else None,
         "retry": bool(envelope and envelope.retry),
     }
     rows = rows_of(blob)
     plain = [Record(payload, envelope.attributes if envelope else {}, 0)]
     for record in plain if rows is None else records_of(rows):
+        own_id = header.content_id if rows is None else record_id(header.content_id, record.index)
         yield message | {
+            "contentId": to_hex(own_id),
             "index": record.index,
             "attributes": dict(record.attributes),
             **_content(record.payload),

@@ -9,6 +9,7 @@ from typing import Final
 from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay._base.times import time_text
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._seals.lines import FORMAT
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
 from luxrelay.cli._dates import add_period
@@ -97,9 +98,10 @@ def _verify(arguments: argparse.Namespace) -> int:
     if not arguments.json:
         _print(proof, compared=root is not None)
         return 0
+    record = proof.record
     print_json(
         {
-            "contentId": to_hex(header.content_id),
+            "contentId": to_hex(header.content_id if record is None else record.content_id),
             "senderAddress": to_hex(header.sender_address),
             "boundNetwork": proof.bound_network,
             "topic": proof.topic,
@@ -107,13 +109,21 @@ def _verify(arguments: argparse.Namespace) -> int:
             "seq": header.seq,
             "timestamp": header.timestamp,
             "blobCommitment": to_hex(header.blob_commitment),
-            "blob": None if proof.blob is None else to_hex(proof.blob),
+            "blob": None if (blob := _blob(proof)) is None else to_hex(blob),
+            "index": None if record is None else record.place,
             "root": None if proof.inclusion is None else to_hex(proof.root),
             "rootCompared": root is not None,
             "storedBy": list(proof.stored_by),
         }
     )
     return 0
+
+
+def _blob(proof: MessageProof) -> bytes | None:
+    """Return the blob; for a record, the one that it would have as a message of its own."""
+    if (record := proof.record) is None:
+        return proof.blob
+    return wrap(record.payload, MessageEnvelope(record.attributes))
 
 
 def _is_export(path: Path) -> bool:
@@ -128,22 +138,29 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
     header, place = proof.header, proof.inclusion
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
-    if proof.blob is not None:
-        data, label = labelled(proof.blob[: header.blob_len])
+    record, size = proof.record, header.blob_len
+    if (blob := _blob(proof)) is not None:
+        size = size if record is None else len(blob)
+        data, label = labelled(blob[:size])
         more = "…" if len(data) > _TEXT_SHOWN else ""
         payload = repr(data[:_TEXT_SHOWN].decode(errors="replace")) + more + label
     rows = {
         "signed by": header.sender_address.hex() + network,
         "signed at": f"{time_text(header.timestamp)} by the sender's clock",
         "sequence": f"{header.seq} in {proof.topic or header.namespace_id.hex()}",
-        "payload": f"{header.blob_len:,} bytes, {payload}",
+        "payload": f"{size:,} bytes, {payload}",
     }
+    if record is not None:
+        rows["record"] = (
+            f"{record.place + 1:,} of {record.records:,} in a pack, as its sender signed"
+        )
     if place is None:
         rows["stored by"] = ", ".join(proof.stored_by) or "no relay has signed for it in this file"
     else:
         relays = ", ".join(each.relay for each in proof.receipts) or "none"
+        which = ("" if record is None else "the pack is ") + f"{place.index + 1:,}"
         rows |= {
-            "place": f"{place.index + 1:,} of {place.count:,} under the root {proof.root.hex()}",
+            "place": f"{which} of {place.count:,} under the root {proof.root.hex()}",
             "root": "equals --root" if compared else "NOT COMPARED: give the archive's with --root",
             "relays": f"unsigned, as the file claims: {relays}",
         }

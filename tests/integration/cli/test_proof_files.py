@@ -19,7 +19,10 @@ from hypothesis import strategies as st
 
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.bus.inclusion import MessageProof
+from luxrelay.bus._excerpt import sign_pack
+from luxrelay.bus._pack import encode_attributes, pack, record_id
+from luxrelay.bus.header import sha3_commitment
+from luxrelay.bus.inclusion import InclusionProof, MessageProof
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ProofError
@@ -159,3 +162,31 @@ def test_what_cannot_be_proven_says_why(run: Run) -> None:
 
     assert "no root yet" in run("archive", "prove", content, code=1)
     assert "no such message" in run("archive", "prove", "00" * 32, code=1)
+
+
+def test_the_proof_of_a_record_shows_no_other(run: Run) -> None:
+    key, namespace = SigningKey.generate(), topic_namespace(TOPIC)
+    rows = [(b"order %03d" % n, encode_attributes({"n": str(n)})) for n in range(130)]
+    blob = sign_pack(pack(rows), key, namespace=namespace, seq=1, timestamp=NOW, seed=bytes(32))
+    fields = {"namespace_id": namespace, "seq": 1, "timestamp": NOW, "policy_hash": bytes(32)}
+    header = key.sign_header(
+        MsgHeader(**fields, blob_commitment=sha3_commitment(blob), blob_len=len(blob))
+    )
+    place = InclusionProof(namespace=namespace, day=NOW // 86_400_000, count=1, index=0, path=())
+    root = place.root(1, header.content_id)
+    whole = MessageProof(header=header, blob=blob, topic=TOPIC, inclusion=place, root=root)
+    file = whole.of_record(blob, 70).encode()
+    Path("proof.json").write_bytes(file)
+
+    assert file.count(b"order ".hex().encode()) == 1
+    said = run("verify", "proof.json", "--root", root.hex())
+    assert all(part in said for part in ("'order 070'", '"n": "70"', "71 of 130 in a pack"))
+    shown = json.loads(run("verify", "proof.json", "--json"))
+    assert shown["contentId"] == "0x" + record_id(header.content_id, 70).hex()
+    INDEPENDENT("proof.json", root.hex())
+    Path("proof.json").write_bytes(file.replace(b"r 070".hex().encode(), b"r 071".hex().encode()))
+    assert "has not signed" in run("verify", "proof.json", code=1)
+    with pytest.raises(SystemExit, match="signature of the records"):
+        INDEPENDENT("proof.json", root.hex())
+    with pytest.raises(ProofError, match="whole"):
+        whole.of_record(pack(rows), 70)
