@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
-from luxrelay.client import TopicMessage
+from luxrelay.client._core.message import MessageSource
 
 _VECTORS = Path(__file__).parents[2] / "vectors" / "attributes"
 
@@ -27,8 +27,8 @@ def pack_blobs() -> list[bytes]:
 
 def record_rows(given: list[bytes]) -> list[tuple[int, bytes, dict[str, str] | None]]:
     """Return the index, payload and attributes of their records."""
-    messages = (TopicMessage._of(blob, None, "", "") for blob in given)
-    return [(x.index, x.payload, x.attributes or None) for each in messages for x in each.records]
+    messages = (x for blob in given for x in MessageSource(None, blob, "", "").messages())
+    return [(x.index, x.payload, x.attributes or None) for x in messages]
 
 
 def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:

@@ -304,7 +304,10 @@ class MsgHeader:
 
     @property
     def content_id(self) -> ContentId:
-        """SHA3-256(headerHash ‖ senderPubKey): identifies the signed content and its signer."""
+        """SHA3-256(headerHash ‖ senderPubKey): identifies the signed content and its signer.
+
+        The header of a message that travelled in a pack has that record's own id here.
+        """
         found = self._content
         if found is None:
             joined = hashlib.sha3_256(self.header_hash + self.sender_pub_key).digest()
@@ -417,6 +420,20 @@ class _HeaderDraft:
         self.tfhe_sidecar = _sidecar_at_the_end(raw) if has_sidecar and raw else None
         self._raw = raw
         self._hash = self._digest = self._content = self._slot = None
+
+
+def header_with_id(header: MsgHeader, content_id: bytes) -> MsgHeader:
+    """Return a pack's header as a record shows it: the same, but for its ``content_id``."""
+    fields = (
+        header.version, header.flags, header.namespace_id, header.seq, header.timestamp,
+        header.blob_commitment, header.blob_len, header.policy_hash, header.sender_pub_key,
+        header.signature, header.fee_proof, header.tfhe_sidecar is not None,
+    )  # fmt: skip
+    draft: Any = _HeaderDraft(header.encode(), fields)
+    draft._content = content_id  # noqa: SLF001
+    draft.__class__ = MsgHeader
+    copy: MsgHeader = draft
+    return copy
 
 
 def _sidecar_at_the_end(raw: bytes) -> TFHESidecarRef:

@@ -19,7 +19,6 @@ from typing import Final
 
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._model.groups import WAIT_MS_MAX, WINDOW_MAX
-from luxrelay.bus._model.record import Record
 from luxrelay.cli._client_options import relay_with_warnings
 from luxrelay.cli._group_options import add_group_settings, chosen_group
 from luxrelay.cli._owners import add_owner, chosen_owners
@@ -94,7 +93,7 @@ class _Program:
             if not self._run(job, record):
                 return
 
-    def _run(self, job: TopicMessage, record: Record) -> bool:
+    def _run(self, job: TopicMessage, record: TopicMessage) -> bool:
         """Return whether the program has handled a record; otherwise the attempt has failed."""
         known = {
             # Programs drop repeats by it, so each record has its own.
@@ -136,7 +135,7 @@ class _Program:
         self._watchdog.close()
 
 
-def _of_record(job: TopicMessage, record: Record, error: str) -> str:
+def _of_record(job: TopicMessage, record: TopicMessage, error: str) -> str:
     if not job.packed:
         return error
     following, last = record.index + 1, len(job.records) - 1

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from luxrelay._base.parsing.text import json_text
 from luxrelay.bus._model.events import Displaced, Live, Refused, Waiting
-from luxrelay.bus._model.record import Record
 from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
@@ -239,11 +238,11 @@ def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
         print("\n".join(_line(message, each, arguments) for each in message.records), flush=True)
 
 
-def _line(message: TopicMessage, record: Record, arguments: argparse.Namespace) -> str:
+def _line(message: TopicMessage, record: TopicMessage, arguments: argparse.Namespace) -> str:
     envelope = {"id": message.id, "attributes": record.attributes}
     if arguments.json:
         header = message.header.to_json()
-        has_blob = message.packed or record.payload or hasattr(message, "_envelope")
+        has_blob = message.packed or record.payload or message._source.envelope  # noqa: SLF001
         is_lacking = message.header.blob_len and not has_blob  # as at a validator's node
         blob = None if is_lacking else b64encode(record.payload).decode()
         line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}

@@ -1,7 +1,5 @@
 """Records under one signature: how a lane packs them, and how a reader gets them."""
 
-import copy
-import pickle
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -14,7 +12,6 @@ from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespa
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, TopicMessage
-from luxrelay.client._core import message as messages
 from luxrelay.client._core.envelope import PayloadWrapper
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.errors import ClientArgumentError, PublishError
@@ -191,18 +188,6 @@ def test_a_later_run_counts_the_records_of_a_recorded_pack():
     killed.batch(1, 1, 1000)
     later.restore(killed.state())
     assert later.count_records() == 7
-
-
-def test_reading_a_pack_as_one_payload_warns_once(caplog):
-    messages._warn_of_pack.cache_clear()
-    blob = pack([(b"a", b""), (b"b", b"")])
-    message = TopicMessage._of(blob, None, TOPIC, "")
-    assert ([each.text for each in message.records], caplog.text) == (["a", "b"], "")
-    assert "lux.pack.1" in message.text
-    assert blob.endswith(message.payload)
-    assert caplog.text.count("use message.records") == 1
-    for other in (copy.copy(message), pickle.loads(pickle.dumps(message))):  # noqa: S301
-        assert other.records == message.records
 
 
 def test_the_dashboards_live_view_shows_the_count_and_the_first_record():

@@ -49,8 +49,8 @@ async def _envelopes(
     try:
         async for message in messages:
             # A ciphertext may begin like attributes, which the subscriber has split off.
-            blob = getattr(message, "_envelope", b"") + message._content  # noqa: SLF001
-            if not blob:
+            blob = message._source.envelope + message.payload  # noqa: SLF001
+            if not blob or message.packed:
                 continue
             found = envelope_of(blob, message.header.blob_commitment)
             if message.header.sender_pub_key == own_key:

@@ -1,43 +1,44 @@
-"""`TopicMessage`: what a subscriber gives to the application."""
+"""`TopicMessage`, which the application gets, and `MessageSource`, which makes it.
+
+A signed message gives one `TopicMessage`, or as a pack one for each record. A loop over records
+must cost about a microsecond for each, so a record's header and attributes are made when they are
+first read.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Generator, Mapping
-from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Self
+from collections.abc import Awaitable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import cursor_of
-from luxrelay.bus._model.record import Record, records_of
-from luxrelay.bus._pack import layout, unpack
-from luxrelay.client._core.activity import LOG
+from luxrelay.bus._pack import Row, decode_attributes, record_id, unpack
+from luxrelay.bus.header import header_with_id
 from luxrelay.client._core.proof_file import ProofParts
 from luxrelay.client._core.unnamed_topic import UnnamedTopic
 from luxrelay.errors import ClientArgumentError
 
 
-class _Signed:
-    """What `TopicMessage.proof` needs. These are no fields, so `dataclasses.asdict` omits them."""
+class _Sourced:
+    """The source is no field, so that no copy of a record contains the rest of its pack."""
 
-    __slots__ = ("_bound_network", "_envelope", "_pack")
-
-
-@lru_cache(maxsize=1024)
-def _warn_of_pack(topic: str) -> None:
-    # Once, and no error: any writer of the topic could stop its readers with one.
-    LOG.warning("a pack of records in %s is read as one payload: use message.records", topic)
+    __slots__ = ("_source",)
+    _source: MessageSource
 
 
 @dataclass(frozen=True, slots=True)
-class TopicMessage(_Signed):
-    """A message with its payload; its signature and commitment have been verified."""
+class TopicMessage(_Sourced):
+    """What one call of ``send`` or ``publish`` has sent; its signature has been verified."""
 
     payload: bytes
-    """Reading that of a pack logs a warning: use `records`."""
+    """The bytes that were sent."""
     header: MsgHeader
-    """The header: ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``."""
+    """The header: ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``.
+    The messages of a pack share all of it but ``content_id``, which names each one."""
     late: bool = False
     """Whether it arrived after later messages of its lane, or after another with its sequence."""
     attempt: int = 1
@@ -49,16 +50,23 @@ class TopicMessage(_Signed):
     id: str | None = field(default=None, kw_only=True)
     """The id that the sender gave it. Outside a group, messages with a repeated id come too."""
     packed: bool = field(default=False, kw_only=True)
-    """Whether it is a pack of `records`."""
+    """Whether it travelled in a pack, under one signature with others."""
+    index: int = field(default=0, kw_only=True)
+    """Its place in the pack, from 0."""
 
     if not TYPE_CHECKING:
 
-        def __getattr__(self, name: str) -> bytes:
-            """Return the payload of a pack, whose slot is empty so that reading it comes here."""
-            if name != "payload":
+        def __getattr__(self, name: str) -> object:
+            """Fill a slot that `MessageSource.message` has left empty."""
+            if name == "header":
+                source = self._source
+                value = header_with_id(source.header, source.id_of(self.index))
+            elif name == "attributes":
+                value = decode_attributes(self._source.rows[self.index][1])
+            else:
                 return object.__getattribute__(self, name)
-            _warn_of_pack(self.topic)
-            return self._pack
+            object.__setattr__(self, name, value)
+            return value
 
     @classmethod
     def _of(
@@ -71,22 +79,13 @@ class TopicMessage(_Signed):
         late: bool = False,
         attempt: int = 1,
     ) -> Self:
-        """Return the message of a verified blob without KZG proofs."""
-        found, payload = unwrap(blob)
-        if found is None:
-            made = cls(payload, header, late, attempt, topic=topic)
-        else:
-            values = payload, header, late, attempt
-            packed = found.pack and layout(payload) is not None
-            made = cls(
-                *values, topic=topic, attributes=found.attributes, id=found.id, packed=packed
-            )
-            if packed:
-                object.__setattr__(made, "_pack", payload)
-                object.__delattr__(made, "payload")
-            object.__setattr__(made, "_envelope", blob[: len(blob) - len(payload)])
-        if bound_network:
-            object.__setattr__(made, "_bound_network", bound_network)
+        """Return a verified blob as one message, also if it is a pack."""
+        source = MessageSource(header, blob, topic, bound_network)
+        made = source.message(0, cls, late, attempt)
+        if source.is_pack:
+            object.__setattr__(made, "header", header)
+            object.__setattr__(made, "attributes", {})
+            object.__setattr__(made, "payload", unwrap(blob)[1])
         return made
 
     @property
@@ -95,16 +94,15 @@ class TopicMessage(_Signed):
         return self.payload.decode(errors="replace")
 
     @property
-    def records(self) -> list[Record]:
-        """The records of a pack, in their order; any other message has one."""
-        if not self.packed or (rows := unpack(self._content)) is None:
-            return [Record(self.payload, self.attributes, 0)]
-        return records_of(rows)
+    def records(self) -> list[TopicMessage]:
+        """A list of this message alone."""
+        if self._is_whole_pack:
+            return self._source.messages()
+        return [self]
 
     @property
-    def _content(self) -> bytes:
-        """The payload, without the warning."""
-        return getattr(self, "_pack", b"") or self.payload
+    def _is_whole_pack(self) -> bool:
+        return self.packed and hasattr(self, "_source") and self.header is self._source.header
 
     @property
     def sender(self) -> str:
@@ -114,7 +112,10 @@ class TopicMessage(_Signed):
     @property
     def cursor(self) -> str:
         """Its place in the topic's history: the ``before`` of a page of older messages."""
-        return cursor_of(self.header)
+        if not self.packed or self._is_whole_pack:
+            return cursor_of(self.header)
+        pack_id = record_id(self.header.content_id, self.index)  # the XOR undoes itself
+        return cursor_of(header_with_id(self.header, pack_id), self.index)
 
     def proof(self) -> bytes:
         """Return a file for ``luxrelay verify``: the signed message, with payload and topic.
@@ -122,9 +123,10 @@ class TopicMessage(_Signed):
         Raises:
             ProofError: this is a copy that lacks some of what was signed.
         """
-        network, envelope = getattr(self, "_bound_network", ""), getattr(self, "_envelope", b"")
+        source: MessageSource | None = getattr(self, "_source", None)
+        network, envelope = (source.bound_network, source.envelope) if source else ("", b"")
         topic = "" if isinstance(self.topic, UnnamedTopic) else self.topic
-        return ProofParts(self.header, topic, network, envelope).file(self._content)
+        return ProofParts(self.header, topic, network, envelope).file(self.payload)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group, or this one message of a subscriber with ``ack="explicit"``.
@@ -168,8 +170,101 @@ class BoundMessage(TopicMessage):
     __slots__ = ("__weakref__",)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        values = self._content, self.header, self.late, self.attempt
-        return TopicMessage, values, [*values, self.topic, self.attributes, self.id, self.packed]
+        state = [getattr(self, each.name) for each in fields(TopicMessage)]
+        return TopicMessage, (self.payload, self.header), state
+
+
+_Kind = TypeVar("_Kind", bound=TopicMessage)
+
+
+class MessageSource:
+    """A verified message as it travelled; any thread may make the application's messages of it.
+
+    Args:
+        header: As it was signed.
+        content: The blob without KZG proofs, or an excerpt of the header's pack.
+        topic: The content topic.
+        bound_network: What the signature is bound to; empty for none.
+    """
+
+    __slots__ = (
+        "_envelope_attributes",
+        "_id",
+        "bound_network",
+        "envelope",
+        "header",
+        "indexes",
+        "is_pack",
+        "pack",
+        "rows",
+        "topic",
+    )
+
+    def __init__(
+        self, header: MsgHeader, content: bytes | Excerpt, topic: str, bound_network: str
+    ) -> None:
+        self.header = header
+        self.topic = topic
+        self.bound_network = bound_network
+        self.envelope = b""
+        """The bytes of the blob before its payload."""
+        self._envelope_attributes: Mapping[str, str] | None = None
+        self._id: str | None = None
+        self.rows: Sequence[Row] | Mapping[int, Row]
+        """By index. A plain message has one, without its attributes."""
+        self.indexes: Sequence[int]
+        """Of the messages, ascending; an excerpt lacks some."""
+        if isinstance(content, Excerpt):
+            self.rows = shown = content.rows
+            self.indexes = list(shown)
+            self.is_pack = True
+        else:
+            found, payload = unwrap(content)
+            packed = unpack(payload) if found is not None and found.pack else None
+            self.rows = packed or [(payload, b"")]
+            self.indexes = range(len(self.rows))
+            self.is_pack = packed is not None
+            if found is not None:
+                self.envelope = content[: len(content) - len(payload)]
+                self._envelope_attributes = None if self.is_pack else found.attributes
+                self._id = found.id
+        self.pack = content if self.is_pack else None
+        """The whole blob of a pack, or its excerpt."""
+
+    def id_of(self, index: int) -> ContentId:
+        """Return the ``header.content_id`` of a message."""
+        whole = self.header.content_id
+        return ContentId(record_id(whole, index)) if self.is_pack else whole
+
+    def message(self, index: int, kind: type[_Kind], late: bool = False, attempt: int = 1) -> _Kind:
+        """Return the message with one of `indexes`."""
+        made = _draft_of(kind)()
+        made.payload, attributes = self.rows[index]
+        made.late = late
+        made.attempt = attempt
+        made.topic = self.topic
+        made.id = self._id
+        made.packed = self.is_pack
+        made.index = index
+        made._source = self  # noqa: SLF001
+        if not attributes:
+            made.attributes = self._envelope_attributes or {}
+        if not self.is_pack:
+            made.header = self.header
+        made.__class__ = kind
+        message: _Kind = made
+        return message
+
+    def messages(self) -> list[TopicMessage]:
+        """Return all its messages."""
+        return [self.message(index, TopicMessage) for index in self.indexes]
+
+
+@cache
+def _draft_of(kind: type[TopicMessage]) -> Any:
+    """Return a class with the same slots that is not frozen, and so is quick to fill."""
+    writable = {name: getattr(object, name) for name in ("__init__", "__setattr__", "__delattr__")}
+    return type("Draft", (kind,), {"__slots__": (), **writable})
 
 
 class _Done:

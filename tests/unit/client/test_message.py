@@ -1,0 +1,64 @@
+"""The messages that a blob or an excerpt gives."""
+
+import copy
+import dataclasses
+import pickle
+
+import pytest
+
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
+from luxrelay.bus._excerpt import Excerpt, sign_pack
+from luxrelay.bus._model.history import cursor_of
+from luxrelay.bus._pack import encode_attributes, pack, record_id
+from luxrelay.client import LaneSigner, TopicMessage
+from luxrelay.client._core.message import MessageSource
+
+TOPIC = "/shop/1/orders"
+ROWS = [(b"first", b""), (b"second", encode_attributes({"a": "1"})), (b"third", b"")]
+
+
+def signed(rows=ROWS):
+    key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
+    signer = LaneSigner(key, topic_namespace(TOPIC))
+    lane = signer.namespace_id
+    blob = sign_pack(pack(rows), key, namespace=lane, seq=1, timestamp=7, seed=bytes(32))
+    header = MsgHeader.decode(signer.sign(blob, 7).header)
+    return header, blob
+
+
+def test_each_record_has_its_own_id_cursor_and_attributes():
+    header, blob = signed()
+    messages = MessageSource(header, blob, TOPIC, "").messages()
+    assert [(x.text, x.attributes, x.index) for x in messages] == [
+        ("first", {}, 0),
+        ("second", {"a": "1"}, 1),
+        ("third", {}, 2),
+    ]
+    for index, message in enumerate(messages):
+        assert type(message) is TopicMessage
+        assert message.header.content_id == record_id(header.content_id, index)
+        assert message.header.encode() == header.encode()
+        assert message.cursor == f"{cursor_of(header)}{index:04x}"
+        assert message.records == [message]
+    assert len(set(messages)) == 3
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        messages[0].payload = b""
+
+
+def test_an_excerpt_gives_the_same_messages_as_its_pack():
+    header, blob = signed()
+    first, _, third = MessageSource(header, blob, TOPIC, "").messages()
+    excerpt = Excerpt.of_pack(header, blob).without([1])
+    left = MessageSource(header, excerpt, TOPIC, "").messages()
+    assert left == [first, third]
+    assert [x.header.content_id for x in left] == [x.header.content_id for x in (first, third)]
+
+
+def test_a_copy_of_a_record_keeps_its_id_and_has_no_other_record():
+    message = MessageSource(*signed(), TOPIC, "").message(1, TopicMessage)
+    data = pickle.dumps(message)
+    assert b"third" not in data
+    for other in (pickle.loads(data), copy.deepcopy(message), dataclasses.replace(message)):  # noqa: S301
+        assert other == message
+        assert other.cursor == message.cursor
+        assert other.header.content_id == message.header.content_id
