@@ -6,6 +6,7 @@ Each report of finished jobs takes 1.2 ms or more of an end user's CPU budget.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Any, Final
 
 from luxrelay._base.limits.cost import Price, price_of_bytes
@@ -102,6 +103,7 @@ class ReportMessage(SocketMessage, MemberReport):
     reject: Sequence[ContentId] = json_field(_REPORTED, ())
     errors: Mapping[ContentId, str] = json_field(_ERRORS, {})
     gaps: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
+    records: bool = json_field(BOOLEAN.or_null(False), False)
     id: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     sync: bool = json_field(BOOLEAN.or_null(False), False)
 
@@ -160,6 +162,7 @@ class WebSocketMemberSink:
             "maxAttempts": settings.max_attempts,
             "deadLetters": settings.dead_letters or None,
             "countsGaps": True,
+            "records": True,
         }
         changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
         if previous := {_SETTINGS[name]: each for name, each in changed}:
@@ -182,21 +185,50 @@ class WebSocketMemberSink:
         self._counters.messages += len(output.deliveries)
         self._counters.gaps += len(output.gaps)
         # The group reads for all its members, so each pays for the reading of what it gets.
-        size_us = price_of_bytes(sum(max(x.message.header.blob_len, 1) for x in output.deliveries))
+        size_us = price_of_bytes(sum(map(_bytes_read, output.deliveries)))
         await self._account.charge(2 * len(output.deliveries) * Price.ROW + size_us)
         await self._socket.send_framed(frames, last=True)
 
     def _encode(self, deliveries: Sequence[Delivery]) -> Iterator[str | bytes]:
         if not self._binary:
-            for message, attempt, late in deliveries:
-                shown = message_json(message, self._parent, late=late)
-                yield json_text({"type": "message", **shown, "attempt": attempt})
+            yield from map(self._as_json, deliveries)
             return
-        for some in _in_frames(deliveries):
-            again = (each for each in some if each.attempt > 1)
-            if attempts := {to_hex(x.message.header.content_id): x.attempt for x in again}:
-                yield json_text({"type": "attempts", "attempts": attempts})
-            yield b"".join(message_bytes(x.message, self._parent, late=x.late) for x in some)
+        for pack, run in groupby(deliveries, _pack_of):
+            if pack is None:
+                for some in _in_frames(list(run)):
+                    yield from _attempts(some)
+                    yield b"".join(map(self._as_bytes, some))
+                continue
+            records = list(run)
+            named = to_hex(records[0].message.header.content_id)
+            indexes = [each.record for each in records]
+            yield from _attempts(records)
+            yield json_text({"type": "records", "contentId": named, "indexes": indexes})
+            yield self._as_bytes(records[0])
+
+    def _as_bytes(self, delivery: Delivery) -> bytes:
+        return message_bytes(delivery.message, self._parent, late=delivery.late)
+
+    def _as_json(self, delivery: Delivery) -> str:
+        shown = message_json(delivery.message, self._parent, late=delivery.late)
+        if delivery.record is not None:
+            shown |= {"index": delivery.record, "recordId": to_hex(delivery.content_id)}
+        return json_text({"type": "message", **shown, "attempt": delivery.attempt})
+
+
+def _bytes_read(delivery: Delivery) -> int:
+    message = delivery.message
+    return max(1, message.header.blob_len if delivery.record is None else len(message.blob or b""))
+
+
+def _pack_of(delivery: Delivery) -> tuple[bytes, bool] | None:
+    """Return what the records of one frame have in common; None for a whole message."""
+    return None if delivery.record is None else (delivery.message.header_bytes, delivery.late)
+
+
+def _attempts(deliveries: Sequence[Delivery]) -> Iterator[str]:
+    if attempts := {to_hex(x.content_id): x.attempt for x in deliveries if x.attempt > 1}:
+        yield json_text({"type": "attempts", "attempts": attempts})
 
 
 def _in_frames(deliveries: Sequence[Delivery]) -> Iterator[Sequence[Delivery]]:

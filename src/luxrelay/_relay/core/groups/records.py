@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from luxrelay._relay.core.groups.values import JobId, LaneKey
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._model.events import Missed
-from luxrelay.bus._model.groups import Blocked
+from luxrelay.bus._model.groups import PACKS_KEPT, Blocked
+from luxrelay.bus._pack import record_id
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.store import StoredMessage
@@ -127,6 +128,14 @@ class Delivery(NamedTuple):
     message: StoredMessage
     attempt: int
     late: bool
+    record: int | None = None
+    """The index of the one record of a pack that is delivered; None for the whole message."""
+
+    @property
+    def content_id(self) -> ContentId:
+        """The id by which the member reports it."""
+        content_id = self.message.header.content_id
+        return content_id if self.record is None else ContentId(record_id(content_id, self.record))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -179,6 +188,10 @@ class MemberRecord:
     output: Output = field(default_factory=Output)
     failure: str = ""
     """The code of the store's error that ends its connection."""
+    takes_records: bool = False
+    """Otherwise a pack is one job for it."""
+    packs: OrderedDict[ContentId, None] = field(default_factory=OrderedDict)
+    """The last packs that it was sent with their blobs."""
 
     @property
     def room(self) -> int:
@@ -199,4 +212,17 @@ class MemberRecord:
     def drain(self) -> Output:
         """Remove and return what is to be sent."""
         output, self.output = self.output, Output()
+        if self.takes_records:
+            output.deliveries = list(map(self._without_known_pack, output.deliveries))
         return output
+
+    def _without_known_pack(self, delivery: Delivery) -> Delivery:
+        message = delivery.message
+        if delivery.record is None or message.blob is None:
+            return delivery
+        if (pack_id := message.header.content_id) in self.packs:
+            return delivery._replace(message=replace(message, blob=None))
+        self.packs[pack_id] = None
+        if len(self.packs) > PACKS_KEPT:
+            self.packs.popitem(last=False)
+        return delivery
