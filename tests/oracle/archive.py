@@ -51,6 +51,7 @@ class Row:
     namespace_id: NamespaceId
     finality: int = 0
     sidecar_len: int = 0
+    excerpt: bytes = b""
 
     @property
     def position(self) -> bytes:
@@ -161,6 +162,7 @@ class ListStore:
             newest_ms=0,
             evicted_seq=0,
             erased=(),
+            partly_erased=(),
         )
 
     def heads(self, parent: NamespaceId | None, cursor: bytes, limit: int) -> tuple[Any, bytes]:

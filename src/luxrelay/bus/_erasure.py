@@ -5,6 +5,9 @@ not later. So it can be applied twice, late, or in any order, and never deletes 
 first. It also covers the dead letters and retries that are copies of such a message, whatever their
 own date.
 
+An order for a record of a pack covers no message. It names an index, which `Erasures.records_of`
+returns and `Erasures.rest_of` leaves out. It does cover every copy that holds that record.
+
 Source: docs/reference/wire-formats.md.
 """
 
@@ -21,6 +24,8 @@ from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, RETRY_MARKS, envelope_of
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import INDEX_BYTES, record_index, rows_of
 from luxrelay.bus._retry import Original, originals_of
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey
@@ -48,7 +53,7 @@ class OrderScope(StrEnum):
     """What the target of an order is."""
 
     MESSAGE = "message"
-    """A content id, or the message id of a slot."""
+    """A content id, the id of a record, or the message id of a slot."""
     LANE = "lane"
     """One namespace, without lanes below it."""
     TOPIC = "topic"
@@ -69,7 +74,13 @@ class Order(NamedTuple):
     signature: bytes = b""
     slot: bytes = b""
     """The message id of a message that is named by its content id. It erases nothing, but lets a
-    relay that never had the message check that a hole is this one."""
+    relay that never had the message check that a hole is this one. For a record it is the content
+    id of its pack, by which a relay finds that."""
+
+    @property
+    def pack_id(self) -> bytes:
+        """The content id of the pack, if the order is known to name a record; otherwise empty."""
+        return self.slot if self.slot and record_index(self.slot, self.target) is not None else b""
 
     @property
     def digest(self) -> bytes:
@@ -126,6 +137,8 @@ class Erasures:
         """The latest time of each target."""
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
         self._slots: set[bytes] = set()
+        self._related: dict[bytes, set[bytes]] = {}
+        """The targets of scope MESSAGE by the bytes that a pack's id shares with its records'."""
         self._senders_until_ms = -1
         self.count = 0
         """Grows with each order, and with each `replace`."""
@@ -142,6 +155,10 @@ class Erasures:
                 self.dated_until_ms = max(self.dated_until_ms, order.until_ms)
             if order.scope is OrderScope.SENDER:
                 self._senders_until_ms = max(self._senders_until_ms, order.until_ms)
+            if order.scope is OrderScope.MESSAGE:
+                shared = order.target[INDEX_BYTES:]
+                # A new set, because other threads read without a lock.
+                self._related[shared] = self._related.get(shared, set()) | {order.target}
             if order.slot:
                 self._slots.add(order.slot)
             self.count += 1
@@ -150,6 +167,7 @@ class Erasures:
         """Cover only these orders; what they cover stays covered meanwhile."""
         other = Erasures(orders)
         self.until_ms, self._slots = other.until_ms, other._slots
+        self._related = other._related
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
         self._senders_until_ms = other._senders_until_ms
         self.count += 1
@@ -165,8 +183,54 @@ class Erasures:
         if self._is_named(header, parent):
             return header, parent
         if blob and blob.startswith(COPY_MARKS):
-            return next((each for each in originals(blob, parent) if self._is_named(*each)), None)
+            copied = list(originals(blob, parent))
+            for original, topic in copied:
+                if self._is_named(original, topic) or self._holds_record(original, copied):
+                    return original, topic
         return None
+
+    def records_of(self, content_id: bytes) -> frozenset[int]:
+        """Return the indexes that orders name, should this be the content id of a pack."""
+        if not (related := self._related.get(content_id[INDEX_BYTES:])):
+            return frozenset()
+        indexes = (record_index(content_id, each) for each in related)
+        return frozenset(each for each in indexes if each is not None)
+
+    def rest_of(self, header: MsgHeader, blob: bytes | None, excerpt: bytes = b"") -> bytes | None:
+        """Return the excerpt that takes the place of a verified blob or excerpt.
+
+        It is None if no order names one of their records. It is empty if the whole message must go:
+        no record is left, or the pack has no valid second signature.
+        """
+        if not (indexes := self.records_of(header.content_id)):
+            return None
+        if blob:
+            if min(indexes) >= len(rows_of(blob[: header.blob_len]) or ()):
+                return None
+            if (held := separable(header, blob)) is None:
+                return b""
+        else:
+            held = Excerpt.decode(header, excerpt) if excerpt else None
+        if held is None or indexes.isdisjoint(held.rows):
+            return None
+        rest = held.without(indexes)
+        return rest.encode() if rest.rows else b""
+
+    def unordered(self, header: MsgHeader, excerpt: bytes) -> list[int]:
+        """Return the records that a peer's excerpt omits although no order names them.
+
+        Raises:
+            ProofError: the header's sender has not signed the excerpt.
+        """
+        indexes = self.records_of(header.content_id)
+        return [each for each in Excerpt.decode(header, excerpt).omitted if each not in indexes]
+
+    def _holds_record(self, original: Subject, copied: list[tuple[Subject, bytes]]) -> bool:
+        """Return whether a copy has a whole pack, of which an order names a record."""
+        if not self.records_of(content_id := original.content_id):
+            return False
+        # The copy of one record names that record beside its pack.
+        return all(record_index(content_id, other.content_id) is None for other, _ in copied)
 
     def lane_until_ms(self, header: Subject, parent: bytes) -> int:
         """Return up to when all that a header's sender has in its lane is covered; -1 for never."""
@@ -192,6 +256,12 @@ class Erasures:
         if ids and (header.content_id in ids or timestamp <= ids.get(header.message_id, -1)):
             return True
         return timestamp <= self.lane_until_ms(header, parent)
+
+
+def separable(header: MsgHeader, blob: bytes) -> Excerpt | None:
+    """Return the records of a verified blob, if some of them can be erased without the others."""
+    has_attachment = header.flags & (c.FLAG_TFHE_SIDECAR | c.FLAG_KZG_COMMITMENT)
+    return None if has_attachment else Excerpt.of_pack(header, blob)
 
 
 def targets_of(header: Subject, parent: bytes) -> set[bytes]:

@@ -71,6 +71,8 @@ class Head:
     """On the sync port: the highest sequence that was deleted before it expired."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The ranges of sequences that an operator has erased."""
+    partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """Those of packs of which only some records were erased; the relay serves the others."""
 
     @property
     def newest_ms(self) -> int:
@@ -89,6 +91,9 @@ class Head:
 
     def to_json(self) -> dict[str, Any]:
         """Return it as JSON; a missing header hash becomes 32 zero bytes."""
+        # For a reader that knows no excerpts, the whole pack is erased.
+        ranges = {"erased": sorted(self.erased + self.partly_erased)}
+        ranges["partlyErased"] = [*self.partly_erased]
         return {
             "namespaceId": _hex(self.namespace_id),
             "parentId": _hex(self.parent_id),
@@ -104,13 +109,17 @@ class Head:
             "watermark": self.watermark,
             "floorSeq": self.floor_seq,
             **({"newestTimestamp": self.newest_timestamp} if self.newest_timestamp else {}),
-            **({"erased": [*map(list, self.erased)]} if self.erased else {}),
+            **{name: [*map(list, each)] for name, each in ranges.items() if each},
         }
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> Head:
         """Parse a JSON object; a malformed one raises the built-in error that it causes."""
         latest, watermark = int(value["latestSeq"]), value.get("watermark")
+        erased, partly_erased = (
+            {(int(first), int(last)) for first, last in value.get(name, ())}
+            for name in ("erased", "partlyErased")
+        )
         return cls(
             namespace_id=NamespaceId(from_hex(value["namespaceId"])),
             parent_id=NamespaceId(from_hex(value["parentId"])),
@@ -126,9 +135,8 @@ class Head:
             watermark=None if watermark is None else int(watermark),
             floor_seq=int(value.get("floorSeq", 0)),
             newest_timestamp=int(value.get("newestTimestamp", 0)),
-            erased=tuple(
-                sorted((int(first), int(last)) for first, last in value.get("erased", ()))
-            ),
+            erased=tuple(sorted(erased - partly_erased)),
+            partly_erased=tuple(sorted(partly_erased)),
         )
 
 

@@ -283,7 +283,7 @@ def _page(target: str, checks: Checks, *, of_lane: bool = False) -> Call[Page]:
             dropped=[_dropped(each) for each in about.get("dropped", ())],
         )
 
-    return Call(target=target, read=read, headers={"Accept": MESSAGES_TYPE})
+    return Call(target=target, read=read, headers={"Accept": f"{MESSAGES_TYPE};excerpts=1"})
 
 
 def _dropped(loss: Mapping[str, Any]) -> Gap:

@@ -21,12 +21,19 @@ from luxrelay.bus import (
     verify_headers,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus._model.events import Missed, Notice, Withheld
 from luxrelay.bus._model.groups import Blocked
 from luxrelay.bus.answers import Gap, SeqRange
 from luxrelay.bus.header import check_wire_blob
-from luxrelay.errors import ClientArgumentError, ClientRemoteError, HeaderError, KzgUnavailableError
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientRemoteError,
+    HeaderError,
+    KzgUnavailableError,
+    ProofError,
+)
 
 _ITEM: Final = struct.Struct(">20sHI")
 _RECORD: Final = struct.Struct(">B20sQQHI")
@@ -36,6 +43,7 @@ _REGRESSED: Final = 4
 _COMPLETES: Final = 8
 _SIDECAR_HELD: Final = 16
 _CONTESTED: Final = 32
+_EXCERPT: Final = 64
 _WITH_SIDECAR: Final = 1 << 31
 
 
@@ -158,6 +166,9 @@ class Message:
     """The relay has its TFHE sidecar; fetch it with ``blob`` and the sidecar's commitment."""
     contested: bool = False
     """Its sender signed the sequence twice. It is late, and moves no position."""
+    excerpt: bytes = b""
+    """In place of the blob: the remaining records of a pack of which some were erased. The sender
+    has signed them; that the others were erased is the relay's word."""
 
     @property
     def payload(self) -> bytes | None:
@@ -276,6 +287,14 @@ def _require_intact(header: MsgHeader, blob: bytes | None, *, signed: bool) -> N
         )
 
 
+def _require_signed(header: MsgHeader, excerpt: bytes) -> None:
+    try:
+        Excerpt.decode(header, excerpt)
+    except ProofError as error:
+        what = f"an excerpt does not match its header: {error.what}"
+        raise ClientRemoteError(what, where=f"sequence {header.seq}") from error
+
+
 def sidecar_commitment(header: MsgHeader) -> bytes:
     """Return what a relay gives the sidecar of a header by.
 
@@ -331,9 +350,13 @@ def _unchecked_records(data: bytes, checks: Checks) -> Iterator[Message]:
         blob = data[middle:position] if flags & _HELD else None
         if header.flags and checks._cannot_verify(header):  # noqa: SLF001
             blob = None  # an error would let one message stop every reader of its topic
+        excerpt = data[middle:position] if flags & (_EXCERPT | _HELD) == _EXCERPT else b""
+        if excerpt and checks.signatures:
+            _require_signed(header, excerpt)
         yield Message(
             header=header,
             blob=blob,
+            excerpt=excerpt,
             parent=NamespaceId(parent),
             received_at=received,
             expires_at=expires,

@@ -58,6 +58,7 @@ default               ``layout``                             version, u32
                       ``brought/`` ‖ namespace (20)          `BroughtBytes` (8 each)
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased
+                      ``excerpts/`` ‖ namespace (20)         the same for packs that have an excerpt
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
@@ -140,6 +141,7 @@ RELEASED_PREFIX: Final = b"released/"
 ROUTES_PREFIX: Final = b"routes/"
 BROUGHT_PREFIX: Final = b"brought/"
 ERASED_PREFIX: Final = b"erased/"
+PARTLY_ERASED_PREFIX: Final = b"excerpts/"
 DELETED_PREFIX: Final = b"deleted/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8
@@ -169,9 +171,13 @@ class BlobLocation(IntEnum):
     """In the header's row."""
     APART = 2
     """In a row of its own, shared by every message that refers to it."""
+    EXCERPT = 3
+    """Some of its records were erased, and the header's row has an excerpt of the others."""
 
 
 _INLINE: Final = int(BlobLocation.INLINE)
+_EXCERPT: Final = int(BlobLocation.EXCERPT)
+_IN_ROW: Final = frozenset({_INLINE, _EXCERPT})
 _PLACES: Final = tuple(BlobLocation)
 _REFERENCE_VALUES: Final = {place: bytes([place]) for place in BlobLocation}
 SIDECAR_REFERENCE: Final = b"\x03"
@@ -190,7 +196,7 @@ class MessageRow(NamedTuple):
     finality: int
     place: BlobLocation
     blob_len: int
-    """Length of the stored blob; 0 when it is absent."""
+    """Length of the stored blob or excerpt; 0 when it is absent."""
     source: bytes
     header: bytes
     inline_blob: bytes
@@ -201,6 +207,11 @@ class MessageRow(NamedTuple):
     def attached_bytes(self) -> int:
         """Bytes of blob and sidecar."""
         return self.blob_len + self.sidecar_len
+
+    @property
+    def excerpt(self) -> bytes:
+        """What is left of a partly erased pack; empty for any other message."""
+        return self.inline_blob if self.place is BlobLocation.EXCERPT else b""
 
     @property
     def timestamp(self) -> int:
@@ -386,7 +397,7 @@ def row_parts(value: bytes) -> RowParts:
         where = _PLACES[place]
     except (struct_error, IndexError) as error:
         raise _corrupt("a headers row", value) from error
-    expected = blob_len if place == _INLINE else 0
+    expected = blob_len if place in _IN_ROW else 0
     if len(blob) != expected or header_len < c.MIN_HEADER_BYTES:
         raise _corrupt("a headers row", value)
     return received, expires, finality, where, blob_len, source, header, blob, sidecar_len
@@ -405,7 +416,7 @@ def index_rows(key: bytes, row: MessageRow) -> list[IndexRow]:
         (TIMES, timestamp + key, expires_at),
         (CONTENTS, key[SLOT_BYTES:], key[:SLOT_BYTES] + timestamp + expires_at),
     ]
-    if row.place:
+    if row.place and row.place != _EXCERPT:
         rows.append((REFERENCES, commitment_of(header) + key, _REFERENCE_VALUES[row.place]))
     if row.sidecar_len:
         rows.append((REFERENCES, sidecar_commitment_of(header) + key, SIDECAR_REFERENCE))
@@ -468,7 +479,8 @@ def charge_bytes(row: MessageRow) -> int:
     A shared blob counts for each message that refers to it, so that the sum does not depend on
     the order of arrival and can be taken from the ``headers`` rows alone.
     """
-    charge = charge_of(len(row.header), len(row.source), row.place, row.blob_len)
+    place = BlobLocation.ABSENT if row.place == _EXCERPT else row.place  # it has no reference row
+    charge = charge_of(len(row.header), len(row.source), place, row.blob_len)
     return charge + _SIDECAR_COST + row.sidecar_len if row.sidecar_len else charge
 
 

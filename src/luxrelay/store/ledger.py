@@ -364,6 +364,8 @@ def read_state(database: Database, namespace: bytes, value: bytes) -> NamespaceS
     state = layout.decode_state(namespace, value, past)
     if erased := database.get(layout.META, layout.ERASED_PREFIX + namespace):
         state.erased = layout.decode_ranges(erased)
+    if partly_erased := database.get(layout.META, layout.PARTLY_ERASED_PREFIX + namespace):
+        state.partly_erased = layout.decode_ranges(partly_erased)
     return state
 
 

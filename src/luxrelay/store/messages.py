@@ -122,6 +122,9 @@ class IncomingMessage:
     request: int = 0
     """Tells clients' requests in one put apart. Once a message has lost its slot, the later ones of
     its request and lane get LOST_SLOT too, or they would pass it. 0 decides each on its own."""
+    excerpt: bytes = b""
+    """In place of the blob: some records of a pack. The store verifies that of a ``replicated``
+    message, and keeps it only if its own erasure orders name every omitted record."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""
@@ -191,6 +194,8 @@ class StoredMessage:
     readers (LP-6411 §2.3)."""
     sidecar_len: int = field(default=0, compare=False)
     """Bytes of its TFHE sidecar here, which `RelayStore.get_blob` returns; 0 without one."""
+    excerpt: bytes = b""
+    """In place of the blob: the remaining records of a pack of which some were erased."""
 
     _header: MsgHeader | None = field(default=None, init=False, repr=False, compare=False)
 

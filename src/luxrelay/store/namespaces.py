@@ -68,6 +68,8 @@ class NamespaceHead:
     """The newest timestamp of any message, which need not be that of the latest."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The ranges of sequences that an operator has erased."""
+    partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """Those of packs of which only some records were erased."""
 
     def deleted(self, after: int, last: int, run_ms: int | None = None) -> list[Gap]:
         """Return the gaps from above ``after`` to ``last``, which were all deleted.
@@ -102,6 +104,7 @@ class NamespaceHead:
             watermark=watermark,
             floor_seq=self.floor,
             erased=self.erased,
+            partly_erased=self.partly_erased,
             newest_timestamp=self.newest_ms if self.newest_ms > self.latest_timestamp else 0,
         )
 
@@ -135,6 +138,8 @@ class NamespaceState:
     """When the last message arrived, by this relay's clock. It is saved only once the lane has a
     floor; until then a restart puts the newest timestamp in its place."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """The packs that have got an excerpt, as far as they are not `erased`."""
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -162,6 +167,14 @@ class NamespaceState:
     def mark_erased(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Record why some sequences are about to be released."""
         self.erased = tuple(union(self.erased, ranges)[-ERASED_RANGES_MAX:])
+        if self.partly_erased:
+            self.partly_erased = tuple(minus(self.partly_erased, self.erased))
+
+    def mark_partly_erased(self, seq: int) -> None:
+        """Record that a stored pack has an excerpt."""
+        self.partly_erased = tuple(union(self.partly_erased, [(seq, seq)])[-ERASED_RANGES_MAX:])
+        if inside(self.erased, seq):
+            self.erased = tuple(without(self.erased, seq))
 
     def stop_expecting(self, first: int, last: int) -> None:
         """Count a range without messages as held, because it was released or erased."""
@@ -208,6 +221,7 @@ class NamespaceState:
         self.floor = self.contiguous = seq - 1 if self.messages else 0
         self.evicted, self.gone = min(self.evicted, self.floor), None
         self.erased = tuple(within(self.erased, 1, self.floor))
+        self.partly_erased = tuple(within(self.partly_erased, 1, self.floor))
         if self.watermark is not None:
             self.watermark = min(self.watermark, self.floor)
         if not self.messages:
@@ -235,6 +249,7 @@ class NamespaceState:
             evicted_seq=self.evicted,
             newest_ms=self.newest_ms,
             erased=self.erased,
+            partly_erased=self.partly_erased,
         )
 
 

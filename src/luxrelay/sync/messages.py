@@ -70,6 +70,8 @@ class WireMessage:
     """The TFHE sidecar, if it was fetched; relays serve it by its commitment, like a blob."""
     blob_deleted: bool = False
     """Whether the relay had the payload and has deleted it; False if that is not known."""
+    excerpt: bytes = b""
+    """In place of the blob: the remaining records of a pack of which some were erased."""
 
     @property
     def namespace_id(self) -> NamespaceId:

@@ -81,7 +81,7 @@ def test_a_row_with_a_sidecar_comes_back(forge: Any, place: BlobLocation) -> Non
     """The length of the sidecar is in the row, which has one encoding (11-35, 21-08)."""
     message = forge.message(3, blob=b"some text", ciphertext=b"opaque")
     row = row_of(message, place=place, sidecar_len=len(message.sidecar))
-    if place is not BlobLocation.INLINE:
+    if place not in {BlobLocation.INLINE, BlobLocation.EXCERPT}:
         row = row._replace(inline_blob=b"")
     value = layout.encode_row(row)
 
@@ -199,7 +199,7 @@ def test_the_charge_is_the_bytes_of_all_rows(
     message = forge.message(3, source=b"peer", ciphertext=ciphertext)
     sidecar = message.sidecar or b""
     row = row_of(message, place=place, sidecar_len=len(sidecar))
-    if place is not BlobLocation.INLINE:
+    if place not in {BlobLocation.INLINE, BlobLocation.EXCERPT}:
         row = row._replace(inline_blob=b"", blob_len=5 if place is BlobLocation.APART else 0)
     key = key_of(message)
     rows = [(layout.HEADERS, key, layout.encode_row(row)), *layout.index_rows(key, row)]

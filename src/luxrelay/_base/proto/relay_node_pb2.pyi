@@ -865,6 +865,7 @@ class FollowedGap(_message.Message):
     PARENT_ID_FIELD_NUMBER: _builtins.int
     NEWEST_MS_FIELD_NUMBER: _builtins.int
     ERASED_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     first: _builtins.int
@@ -884,6 +885,10 @@ class FollowedGap(_message.Message):
     """no deleted message of the lane is dated later; 0 if unknown"""
     erased: _builtins.bool
     """beside evicted: an operator has erased them"""
+    @_builtins.property
+    def rest(self) -> Global___FollowedMessage:
+        """since 0.8.0: only some records were; this has their pack's excerpt"""
+
     def __init__(
         self,
         *,
@@ -897,10 +902,11 @@ class FollowedGap(_message.Message):
         parent_id: _builtins.bytes = ...,
         newest_ms: _builtins.int = ...,
         erased: _builtins.bool = ...,
+        rest: Global___FollowedMessage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rest", b"rest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "erased", b"erased", "evicted", b"evicted", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "erased", b"erased", "evicted", b"evicted", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason", "rest", b"rest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,6 +63,7 @@ class SyncRequest(_message.Message):
     MAX_BLOB_BYTES_FIELD_NUMBER: _builtins.int
     DESCENDING_FIELD_NUMBER: _builtins.int
     BLOB_MARKS_FIELD_NUMBER: _builtins.int
+    EXCERPTS_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     from_seq: _builtins.int
@@ -91,6 +92,8 @@ class SyncRequest(_message.Message):
     """the same range from its upper end; see SyncStatus.descending"""
     blob_marks: _builtins.bool
     """the first byte of each blob alone"""
+    excerpts: _builtins.bool
+    """since 0.8.0; without it a partly erased pack is a gap"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaneRange]:
         """instead of namespace_id, from_seq, to_seq and cursor"""
@@ -113,10 +116,11 @@ class SyncRequest(_message.Message):
         max_blob_bytes: _builtins.int = ...,
         descending: _builtins.bool = ...,
         blob_marks: _builtins.bool = ...,
+        excerpts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_marks", b"blob_marks", "cursor", b"cursor", "descending", b"descending", "from_seq", b"from_seq", "from_timestamp", b"from_timestamp", "held", b"held", "lanes", b"lanes", "max_blob_bytes", b"max_blob_bytes", "max_bytes", b"max_bytes", "max_frame_bytes", b"max_frame_bytes", "max_frame_messages", b"max_frame_messages", "max_messages", b"max_messages", "namespace_id", b"namespace_id", "to_seq", b"to_seq", "to_timestamp", b"to_timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_marks", b"blob_marks", "cursor", b"cursor", "descending", b"descending", "excerpts", b"excerpts", "from_seq", b"from_seq", "from_timestamp", b"from_timestamp", "held", b"held", "lanes", b"lanes", "max_blob_bytes", b"max_blob_bytes", "max_bytes", b"max_bytes", "max_frame_bytes", b"max_frame_bytes", "max_frame_messages", b"max_frame_messages", "max_messages", b"max_messages", "namespace_id", b"namespace_id", "to_seq", b"to_seq", "to_timestamp", b"to_timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -174,6 +178,7 @@ class StoredMessage(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     SIDECAR_LEN_FIELD_NUMBER: _builtins.int
     BLOB_DELETED_FIELD_NUMBER: _builtins.int
+    EXCERPT_FIELD_NUMBER: _builtins.int
     header: _builtins.bytes
     """LP-6411 bytes as they arrived"""
     blob_data: _builtins.bytes
@@ -192,6 +197,8 @@ class StoredMessage(_message.Message):
     """bytes of the TFHE sidecar that the relay holds, 0 = none"""
     blob_deleted: _builtins.bool
     """since 0.7.0, in SyncNamespace: the relay had the blob, and deleted it"""
+    excerpt: _builtins.bytes
+    """since 0.8.0, without a blob: what is left of a partly erased pack"""
     @_builtins.property
     def status(self) -> Global___SyncStatus:
         """last frame of SyncNamespace only; carries no message"""
@@ -214,10 +221,11 @@ class StoredMessage(_message.Message):
         batch: _abc.Iterable[Global___StoredMessage] | None = ...,
         sidecar_len: _builtins.int = ...,
         blob_deleted: _builtins.bool = ...,
+        excerpt: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar", b"sidecar", "sidecar_len", b"sidecar_len", "source_peer", b"source_peer", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "excerpt", b"excerpt", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar", b"sidecar", "sidecar_len", b"sidecar_len", "source_peer", b"source_peer", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -273,6 +281,7 @@ class MessageColumns(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     SIDECAR_LEN_FIELD_NUMBER: _builtins.int
     BLOB_DELETED_FIELD_NUMBER: _builtins.int
+    EXCERPT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """as in StoredMessage, and so are the others"""
@@ -291,6 +300,8 @@ class MessageColumns(_message.Message):
     def sidecar_len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def blob_deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def excerpt(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -302,10 +313,11 @@ class MessageColumns(_message.Message):
         status: _abc.Iterable[_builtins.bytes] | None = ...,
         sidecar_len: _abc.Iterable[_builtins.int] | None = ...,
         blob_deleted: _abc.Iterable[_builtins.bool] | None = ...,
+        excerpt: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar_len", b"sidecar_len", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_data", b"blob_data", "blob_deleted", b"blob_deleted", "excerpt", b"excerpt", "expires_at", b"expires_at", "finality", b"finality", "header", b"header", "received_at", b"received_at", "sidecar_len", b"sidecar_len", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -508,6 +520,7 @@ class NamespaceHeadResponse(_message.Message):
     FLOOR_MS_FIELD_NUMBER: _builtins.int
     EVICTED_SEQ_FIELD_NUMBER: _builtins.int
     ERASED_FIELD_NUMBER: _builtins.int
+    PARTLY_ERASED_FIELD_NUMBER: _builtins.int
     earliest_seq: _builtins.int
     """0 when nothing is held"""
     contiguous_seq: _builtins.int
@@ -548,6 +561,10 @@ class NamespaceHeadResponse(_message.Message):
     def erased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """first and last sequence of each range that an operator has erased"""
 
+    @_builtins.property
+    def partly_erased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """since 0.8.0: those of them that are packs with an excerpt"""
+
     def __init__(
         self,
         *,
@@ -571,10 +588,11 @@ class NamespaceHeadResponse(_message.Message):
         floor_ms: _builtins.int = ...,
         evicted_seq: _builtins.int = ...,
         erased: _abc.Iterable[_builtins.int] | None = ...,
+        partly_erased: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "erased", b"erased", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "erased", b"erased", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "partly_erased", b"partly_erased", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015

@@ -71,6 +71,7 @@ class ArchiveHead:
     newest_ms: int = 0
     evicted_seq: int = 0
     erased: tuple[tuple[int, int], ...] = ()
+    partly_erased: tuple[tuple[int, int], ...] = ()
 
 
 _TIMED_ROWS: Final = 1_000

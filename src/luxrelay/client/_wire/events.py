@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64decode
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -137,17 +138,24 @@ class EventDecoder:
         found: list[StreamEvent] = []
         unchecked: list[Message] = []
         for message in messages:
-            if isinstance(message, bytes):
-                records = list(_unchecked_records(message, self._checks))
+            data = message if isinstance(message, bytes) else self._take_text(message, found)
+            if data is not None:
+                records = list(_unchecked_records(data, self._checks))
                 unchecked += records
                 found += self._delivered(records)
-                continue
-            with format_errors(self._where):
-                if (event := self._event_of(json.loads(message))) is not None:
-                    found.append(event)
         if unchecked:
             self._checks._check_all(unchecked)  # noqa: SLF001
         return found
+
+    def _take_text(self, text: str, found: list[StreamEvent]) -> bytes | None:
+        """Add the event of a text frame, or return the partly erased pack that it has."""
+        with format_errors(self._where):
+            value = json.loads(text)
+            if value["type"] == "gap" and "rest" in value:
+                return b64decode(value["rest"], validate=True)
+            if (event := self._event_of(value)) is not None:
+                found.append(event)
+        return None
 
     def _delivered(self, messages: Sequence[Message]) -> Sequence[StreamEvent]:
         return messages

@@ -10,14 +10,14 @@ Source: LP-6421 §4.1; decisions P7, P8, P14, P18, P19, P20, P21, P22, P23, J8.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MessageId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.seq_ranges import gaps_begin, union
+from luxrelay.bus.seq_ranges import gaps_begin, of_seqs, union
 from luxrelay.errors import StoreArgumentError
 from luxrelay.store import blobs, layout
 from luxrelay.store._hot_cache import HotCache
@@ -33,6 +33,8 @@ from luxrelay.store.writing._thinning import thinned_runs
 CURSOR_BYTES: Final = 8 + c.HASH_BYTES
 """Sequence and content id of the last message seen."""
 _INLINE: Final = BlobLocation.INLINE
+_APART: Final = BlobLocation.APART
+_EXCERPT: Final = BlobLocation.EXCERPT
 _SEQ: Final = Struct(f">{c.NAMESPACE_BYTES}xQ")
 """The sequence in a message key."""
 
@@ -117,6 +119,15 @@ class QueryPage:
     expired_seq: int = 0
     """Highest sequence that an ascending page passed over because its row is past its time and not
     yet deleted; 0 without one. The next deletion cycle raises the floor to it."""
+
+    def without_excerpts(self) -> QueryPage:
+        """Return it with a gap for each partly erased pack; the same object if it has none."""
+        if not (partly := {each.seq for each in self.messages if each.excerpt}):
+            return self
+        messages = [each for each in self.messages if not each.excerpt]
+        gaps = union(self.gaps, of_seqs(partly - {each.seq for each in messages}))
+        last_seq = messages[-1].seq if messages else 0
+        return replace(self, messages=messages, gaps=gaps, last_seq=last_seq)
 
 
 @dataclass(slots=True)
@@ -390,7 +401,7 @@ def take_message(slices: Slices, scan: PageScan, bounds: PageBounds, row: RowPar
     """Add the message of ``row``; return False if the page is full."""
     received_at, expires_at, finality, place, blob_len, source, header, blob, sidecar_len = row
     messages = scan.messages
-    is_skipped = place is not _INLINE and 0 < bounds.blob_bytes < blob_len
+    is_skipped = place is _APART and 0 < bounds.blob_bytes < blob_len
     size = scan.size_bytes + len(header) + (0 if is_skipped else blob_len)
     if messages and (size > bounds.bytes or len(messages) == bounds.messages):
         return False
@@ -406,6 +417,8 @@ def take_message(slices: Slices, scan: PageScan, bounds: PageBounds, row: RowPar
     message = StoredMessage(header, found, received_at, expires_at, source, finality)
     if sidecar_len:
         message.sidecar_len = sidecar_len
+    if place is _EXCERPT:
+        message.excerpt = blob
     messages.append(message)
     scan.size_bytes = size
     return True
@@ -456,7 +469,7 @@ def read_messages(
             hits += 1
             rows = (layout.decode_row(row),)
         messages = _served(slices, rows, now_ms)
-        charge = sum(len(each.header_bytes) + len(each.blob or b"") for each in messages)
+        charge = sum(len(each.header_bytes) + len(each.blob or each.excerpt) for each in messages)
         if found and size + charge > config.page_bytes_max:
             break
         size += charge
@@ -522,6 +535,7 @@ def stored_message(row: MessageRow, blob: bytes | None) -> StoredMessage:
         source=row.source,
         finality=row.finality,
         sidecar_len=row.sidecar_len,
+        excerpt=row.excerpt,
     )
 
 

@@ -65,7 +65,9 @@ class Append:
         state = ledger.states.get(name) if lane is None else lane[0]
         if state is None or not state.messages or header.seq <= state.latest:
             return False
-        if parent != state.parent or message.sidecar is not None or message.expires_at:
+        if parent != state.parent or message.sidecar is not None:
+            return False
+        if message.expires_at or message.excerpt:
             return False
         expires_at = expiry_of(self._config, parent, message.received_at, timestamp)
         where = self._where or ledger.slices.at(expires_at)

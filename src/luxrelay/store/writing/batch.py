@@ -124,8 +124,10 @@ def is_final(rows: SlotRows) -> bool:
 
 def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) -> MessageRow:
     """Return the header row of a message that comes."""
-    blob = message.blob or b""
-    place = blobs.place_of(blob, inline_bytes_max)
+    blob = message.blob or message.excerpt
+    place = blobs.place_of(message.blob, inline_bytes_max)
+    if blob and not message.blob:
+        place = BlobLocation.EXCERPT
     return MessageRow(
         message.received_at,
         expires_at,
@@ -134,7 +136,7 @@ def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) ->
         len(blob),
         message.source,
         message.header.encode(),
-        blob if place is BlobLocation.INLINE else b"",
+        b"" if place is BlobLocation.APART else blob,
         len(message.sidecar or b""),
     )
 
@@ -322,6 +324,8 @@ class PendingWrite:
         if header.seq >= state.latest:
             set_head_content(state, rows, header)
         state.hold(header.seq)
+        if row.excerpt:
+            state.mark_partly_erased(header.seq)
         state.saw(header.timestamp, message.received_at)
         self._count(state, 1, charge)
         self._first_time = min(self._first_time, header.timestamp)
@@ -466,6 +470,7 @@ class PendingWrite:
         self._batch.delete(layout.FORGOTTEN, namespace)
         self._batch.delete(layout.META, layout.PAST_PREFIX + namespace)
         self._batch.delete(layout.META, layout.ERASED_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.PARTLY_ERASED_PREFIX + namespace)
 
     def commit(self) -> bool:
         """Everything decided is in the database and in the ledger; False when it was nothing.

@@ -117,6 +117,9 @@ def stage_state(batch: RowBatch, state: NamespaceState, before: NamespaceState |
         batch.delete(layout.META, layout.PAST_PREFIX + name)
     if state.erased != (() if before is None else before.erased):
         batch.put(layout.META, layout.ERASED_PREFIX + name, layout.encodes(state.erased))
+    if state.partly_erased != (() if before is None else before.partly_erased):
+        ranges = layout.encodes(state.partly_erased)
+        batch.put(layout.META, layout.PARTLY_ERASED_PREFIX + name, ranges)
 
 
 class Rows:

@@ -56,6 +56,11 @@ class StoreRow(Protocol):
         ...
 
     @property
+    def excerpt(self) -> bytes:
+        """In place of the blob: the remaining records of a partly erased pack."""
+        ...
+
+    @property
     def received_at(self) -> int:
         """First arrival, Unix milliseconds."""
         ...
@@ -184,6 +189,11 @@ class StoreHead(Protocol):
     @property
     def erased(self) -> Sequence[tuple[int, int]]:
         """The ranges of sequences that were erased."""
+        ...
+
+    @property
+    def partly_erased(self) -> Sequence[tuple[int, int]]:
+        """Those of packs that have an excerpt."""
         ...
 
 

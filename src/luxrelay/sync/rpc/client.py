@@ -578,6 +578,7 @@ class RelaySyncClient(
             max_bytes=max_bytes,
             to_timestamp=to_time,
             held=held,
+            excerpts=True,
         )
 
     def _check(

@@ -19,7 +19,7 @@ from luxrelay._base.proto import relay_node_pb2 as node_pb
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
-from luxrelay.bus.seq_ranges import union
+from luxrelay.bus.seq_ranges import minus, union
 from luxrelay.sync.heads import PeerHead, SeqRange
 from luxrelay.sync.messages import (
     HEADER_PEEK_BYTES,
@@ -59,7 +59,8 @@ def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
     fields: tuple[Sequence[Any], ...] = (
         batch.blob_data, batch.received_at, batch.expires_at, batch.finality, batch.sidecar_len,
     )  # fmt: skip
-    alike = count and all(len(each) in {0, count} for each in fields) and not batch.blob_deleted
+    is_usual = not (batch.blob_deleted or batch.excerpt)
+    alike = count and is_usual and all(len(each) in {0, count} for each in fields)
     # Two bytes make an empty header: millions of them must not become objects before any check.
     fits = count * HEADER_PEEK_BYTES <= len(data)
     if not (alike and fits) or batch.status or frame.header or frame.HasField("status"):
@@ -221,7 +222,8 @@ class PageCheck:
                 self._take_status(entry.status)
                 lane, rows, size_bytes = None, 0, 0
                 continue
-            size = len(header) + len(blob)
+            excerpt = b"" if blob else entry.excerpt
+            size = len(header) + len(blob or excerpt)
             if size > _USUAL_BYTES or len(header) < HEADER_PEEK_BYTES:
                 _check_lengths(header, blob)
             namespace_id, seq = unpack(header, c.OFFSET_NAMESPACE)
@@ -244,6 +246,7 @@ class PageCheck:
                     entry.sidecar_len,
                     b"",
                     not blob and entry.blob_deleted,
+                    excerpt,
                 )
             )
         self._note(lane, last, rows, size_bytes)
@@ -317,7 +320,8 @@ def to_message(frame: pb.StoredMessage) -> WireMessage:
     header, blob = frame.header, frame.blob_data
     _check_lengths(header, blob)
     times = frame.received_at, frame.expires_at
-    return WireMessage(header, blob, *times, frame.finality, frame.sidecar_len)
+    excerpt = b"" if blob else frame.excerpt
+    return WireMessage(header, blob, *times, frame.finality, frame.sidecar_len, excerpt=excerpt)
 
 
 def from_message(message: WireMessage) -> pb.StoredMessage:
@@ -329,6 +333,7 @@ def from_message(message: WireMessage) -> pb.StoredMessage:
         expires_at=message.expires_at,
         finality=message.finality,
         sidecar_len=message.sidecar_len,
+        excerpt=message.excerpt,
     )
 
 
@@ -385,6 +390,7 @@ def to_head(frame: pb.NamespaceHeadResponse, asked: bytes) -> PeerHead:
         raise ValueError("a head with an id that has not 20 bytes")
     if len(frame.latest_header_hash) not in {0, c.HASH_BYTES}:
         raise ValueError("a head with a hash that has not 32 bytes")
+    partly_erased = _ranges(frame.partly_erased) if frame.partly_erased else ()
     return PeerHead(
         namespace_id=NamespaceId(namespace),
         parent_id=NamespaceId(parent),
@@ -402,7 +408,8 @@ def to_head(frame: pb.NamespaceHeadResponse, asked: bytes) -> PeerHead:
         newest_timestamp=frame.newest_timestamp,
         floor_ms=frame.floor_ms,
         evicted_seq=frame.evicted_seq,
-        erased=_ranges(frame.erased) if frame.erased else (),
+        erased=tuple(minus(_ranges(frame.erased), partly_erased)) if frame.erased else (),
+        partly_erased=partly_erased,
     )
 
 

@@ -27,7 +27,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin, union
 from luxrelay.errors import SyncArgumentError
-from luxrelay.store import NamespaceQuery
+from luxrelay.store import NamespaceQuery, QueryPage
 from luxrelay.sync.cursors import CursorSeal
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.messages import LaneRange, SyncStatus
@@ -48,6 +48,8 @@ _SIDECAR_LEN: Final = b"\x50"
 """Field 6, varint."""
 _BLOB_DELETED: Final = b"\x58\x01"
 """Field 11, true."""
+_EXCERPT: Final = b"\x62"
+"""Field 12, bytes."""
 _BATCH: Final = b"\x4a"
 """Field 9, a message."""
 _SEQ: Final = slice(c.OFFSET_SEQ, c.OFFSET_SEQ + 8)
@@ -107,7 +109,9 @@ class FrameBytes:
                     tail += _SIDECAR_LEN + varint(sidecar_len)
             header, blob, end = row.header_bytes, row.blob, tail
             if blob is None or len(blob) > blob_max:
-                if blob is None and self._was_deleted and self._was_deleted(row):
+                if excerpt := row.excerpt:  # no other call has it, so no limit leaves it out
+                    end += _EXCERPT + varint(len(excerpt)) + excerpt
+                elif blob is None and self._was_deleted and self._was_deleted(row):
                     end += _BLOB_DELETED
                 blob = b""
             elif self._marks:
@@ -195,6 +199,8 @@ class ServedPageRequest:
     """The store's."""
     blob_marks: bool = False
     """Of each blob only the first byte is sent."""
+    excerpts: bool = False
+    """The reader takes excerpts; for any other a partly erased pack is a gap."""
 
     @classmethod
     def check(
@@ -224,6 +230,7 @@ class ServedPageRequest:
             descending=request.descending,
             cursor_key=cursor_key,
             blob_marks=request.blob_marks,
+            excerpts=request.excerpts,
         )
 
     @property
@@ -381,26 +388,34 @@ class PageReader:
     def _read(self, asked: NamespaceQuery) -> tuple[StorePage, list[int]]:
         """Return a slice, and the sizes of those of its messages that still belong to the page."""
         with self._turns() as turn:
-            page = self._store.query(asked, self._now_ms)
-            sizes = self._fitting(page)
+            stored = self._store.query(asked, self._now_ms)
+            sizes = self._fitting(page := self._readable(stored))
             turn.read(sum(sizes))
         if self._beyond is None:
             return page, sizes
-        whole = self._beyond.page(asked, page)
-        if whole is page:
+        whole = self._beyond.page(asked, stored)
+        if whole is stored:
             return page, sizes
         with self._turns() as turn:  # for what is held now in the place of the page
-            sizes = self._fitting(whole)
+            sizes = self._fitting(page := self._readable(whole))
             turn.read(sum(sizes))
-        return whole, sizes
+        return page, sizes
+
+    def _readable(self, page: StorePage) -> StorePage:
+        if self._request.excerpts or not isinstance(page, QueryPage):
+            return page
+        return page.without_excerpts()
 
     def _fitting(self, page: StorePage) -> list[int]:
         """Return the bytes of each message as it is sent, up to the last one that fits."""
         request, rows = self._request, page.messages
-        sizes = [len(row.header_bytes) + len(row.blob or b"") for row in rows]
+        sizes = [len(row.header_bytes) + len(row.blob or row.excerpt) for row in rows]
         self._read_bytes += sum(sizes)
         if request.blob_marks or max(sizes, default=0) > request.blob_size:
-            sizes = [len(row.header_bytes) + request.sent_of(len(row.blob or b"")) for row in rows]
+            sizes = [
+                len(row.header_bytes) + len(row.excerpt) + request.sent_of(len(row.blob or b""))
+                for row in rows
+            ]
         fitting = bisect_right(list(accumulate(sizes)), request.size - self.size_bytes)
         return sizes[: max(fitting, not self.messages)]  # the first message always fits
 
@@ -569,6 +584,8 @@ def _fill(row: StoreRow, frame: pb.StoredMessage, blob_max: int) -> None:
     frame.header = row.header_bytes
     if row.blob and len(row.blob) <= blob_max:
         frame.blob_data = row.blob
+    if row.excerpt:
+        frame.excerpt = row.excerpt
     frame.received_at = row.received_at
     frame.expires_at = row.expires_at
     if row.finality:

@@ -20,6 +20,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus._kzg_blob import claims
 from luxrelay.bus._policy_pages import PolicySource, page_of
 from luxrelay.bus.header import MessageId, NamespaceId, message_id
+from luxrelay.bus.seq_ranges import union
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.negentropy import ReconcileConfig
 from luxrelay.sync.reconcile import TreeConfig
@@ -426,7 +427,7 @@ class SyncServicer(RelaySyncServicer):
         )
 
     def _head(self, head: StoreHead, now_ms: int) -> pb.NamespaceHeadResponse:
-        erased = [seq for each in head.erased for seq in each]
+        erased = [seq for each in union(head.erased, head.partly_erased) for seq in each]
         return pb.NamespaceHeadResponse(
             earliest_seq=head.earliest_seq,
             contiguous_seq=head.contiguous_seq,
@@ -443,8 +444,9 @@ class SyncServicer(RelaySyncServicer):
             floor_seq=head.floor,
             newest_timestamp=head.newest_ms if head.newest_ms > head.latest_timestamp else 0,
             floor_ms=head.floor_ms,
-            evicted_seq=max([head.evicted_seq, *erased[-1:]]),
+            evicted_seq=max([head.evicted_seq, *(last for _, last in head.erased)]),
             erased=erased,
+            partly_erased=[seq for each in head.partly_erased for seq in each],
         )
 
     def _open_store(self, call: ServedCall) -> SyncStore:

@@ -87,7 +87,9 @@ def from_events(events: Sequence[FollowEvent]) -> Iterator[pb.SubscribeReply]:
     """Yield the events as frames."""
     frame, size = pb.SubscribeReply(knows=KNOWS), 0
     for event in events:
-        weight = len(event.message.blob) + 512 if isinstance(event, Followed) else 64
+        weight = 64
+        if isinstance(event, Followed):
+            weight = len(event.message.blob or event.message.excerpt) + 512
         if size and size + weight > FRAME_BYTES:
             yield frame
             frame, size = pb.SubscribeReply(knows=KNOWS), 0
@@ -119,7 +121,12 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case 
                 regressed=regressed,
                 completes=completes,
             )
-            return pb.SubscribeEvent(message=followed)
+            if not message.excerpt:
+                return pb.SubscribeEvent(message=followed)
+            # A reader that knows no excerpts sees the whole pack as erased.
+            lane, seq = message.namespace_id, message.seq
+            frame = _from_event(FollowedGap(lane, seq, seq, "evicted", None, parent, erased=True))
+            frame.gap.rest.CopyFrom(followed)
         case FollowedGap(lane, first, last, reason):
             gap = pb.FollowedGap(namespace_id=lane, first=first, last=last, reason=reason)
             if reason == "evicted":  # on the wire it is an expiry with a flag
@@ -152,13 +159,13 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case 
     return frame
 
 
-def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:
+def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:  # noqa: C901  a case for each event
     event: FollowEvent | None = None
     match frame.WhichOneof("event"):
         case "message":
-            sent = frame.message
-            message, parent = to_message(sent.message), _id(sent.parent_id)
-            event = Followed(message, parent, sent.late, sent.regressed, sent.completes)
+            event = _followed(frame.message)
+        case "gap" if frame.gap.HasField("rest"):
+            event = _followed(frame.gap.rest)
         case "gap":
             gap = frame.gap
             flagged = "expired" if gap.expired else "coming" if gap.coming else "missing"
@@ -191,6 +198,11 @@ def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:
         case "missed":
             event = Missed(frame.missed.since_ms, clean(frame.missed.source, 80))
     return event
+
+
+def _followed(sent: pb.FollowedMessage) -> Followed:
+    message, parent = to_message(sent.message), _id(sent.parent_id)
+    return Followed(message, parent, sent.late, sent.regressed, sent.completes)
 
 
 def _hash(data: bytes) -> ContentId:

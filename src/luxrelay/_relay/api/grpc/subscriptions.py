@@ -110,5 +110,6 @@ def _wire_event(event: Event) -> FollowEvent:
         message.expires_at,
         message.finality,
         message.sidecar_len,
+        excerpt=message.excerpt,
     )
     return Followed(wire, event.parent, event.late, message.regressed, event.completes)

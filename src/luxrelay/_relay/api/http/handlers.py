@@ -126,9 +126,9 @@ class Handlers:
         )
 
         def encode(found: MessagePage) -> Response:
-            page = found.page
+            page = found.page if _takes_excerpts(request) else found.page.without_excerpts()
             about = {
-                "complete": found.complete,
+                "complete": found.complete and page is found.page,
                 "hasMore": page.has_more,
                 "nextCursor": page.next_cursor.hex(),
                 "earliestSeq": page.earliest_seq,
@@ -367,6 +367,11 @@ def _version_json(record: PolicyRecord) -> dict[str, Any]:
     }
 
 
+def _takes_excerpts(request: HttpRequest) -> bool:
+    """Return False for a reader of bytes that would take an excerpt for a blob still to come."""
+    return not request.accepts(MESSAGES_TYPE) or request.accepts("excerpts=1")
+
+
 def _page(
     request: HttpRequest,
     found: list[WithParent],
@@ -379,6 +384,8 @@ def _page(
             text = json.dumps(
                 {**about, "gaps": about["gaps"][:_HEADER_GAPS]}, separators=(",", ":")
             )
+        if not _takes_excerpts(request):
+            found = [each for each in found if not each[0].excerpt]
         body = records(found, contested)
         return Response(content_type=MESSAGES_TYPE, body=body, headers=[("Luxrelay-Page", text)])
     return as_json(

@@ -6,7 +6,7 @@ The binary layouts are big-endian:
     publish   parent 20 (zeros: the header's own namespace) ‖ headerLen u16 ‖ blobLen u32
               ‖ header ‖ blob, one or more; with 2^31 added to blobLen ‖ sidecarLen u32 ‖ sidecar
     message   flags u8 (1 the blob is stored, 2 late, 4 regressed, 8 completes, 16 the sidecar is
-              stored, 32 contested) ‖ parent 20
+              stored, 32 contested, 64 an excerpt is in the blob's place) ‖ parent 20
               ‖ receivedAt u64 ‖ expiresAt u64 ‖ headerLen u16 ‖ blobLen u32 ‖ header ‖ blob
 
 Source: docs/reference/http.md; LP-6411 §4.2; decisions H34, P22, P35, P40.
@@ -22,6 +22,7 @@ from typing import Any, Final
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay._relay.core.commit.batch import Batch
 from luxrelay.bus import NamespaceId, message_id
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import GatewayError
 from luxrelay.store import StoredMessage
@@ -35,6 +36,7 @@ REGRESSED: Final = 4
 COMPLETES: Final = 8
 SIDECAR_HELD: Final = 16
 CONTESTED: Final = 32
+EXCERPT: Final = 64
 _WITH_SIDECAR: Final = 1 << 31
 """Added to the length of a blob, 2 MiB at most, that a sidecar follows."""
 _U32: Final = struct.Struct(">I")
@@ -62,6 +64,8 @@ def message_json(
         "expiresAt": message.expires_at,
         "finality": FinalityState(message.finality).name.lower(),
     }
+    if message.excerpt:
+        shown["excerpt"] = b64encode(message.excerpt).decode()
     if header.tfhe_sidecar is not None:
         shown["sidecarHeld"] = message.sidecar_len > 0
     if message.regressed:
@@ -84,9 +88,10 @@ def message_bytes(
     contested: bool = False,
 ) -> bytes:
     """Return a stored message as bytes."""
-    blob = message.blob
+    body = message.blob or message.excerpt
     flags = (
-        (0 if blob is None else HELD)
+        (0 if message.blob is None else HELD)
+        | (EXCERPT if message.excerpt else 0)
         | (LATE if late else 0)
         | (REGRESSED if message.regressed else 0)
         | (COMPLETES if completes else 0)
@@ -99,9 +104,19 @@ def message_bytes(
         message.received_at,
         message.expires_at,
         len(message.header_bytes),
-        len(blob or b""),
+        len(body),
     )
-    return b"".join((head, message.header_bytes, blob or b""))
+    return b"".join((head, message.header_bytes, body))
+
+
+def excerpt_gap_json(message: StoredMessage, parent: NamespaceId, encoded: bytes) -> dict[str, Any]:
+    """Return the event for a partly erased pack, whose `message_bytes` are ``encoded``.
+
+    A reader that knows no excerpts would wait for the blob, so it sees the whole pack as erased.
+    """
+    lane, seq = message.namespace_id, message.seq
+    gap = Gap(lane, seq, seq, "evicted", None, parent, erased=True)
+    return {"type": "gap", **gap.to_json(), "rest": b64encode(encoded).decode()}
 
 
 def quota_json(use: QuotaUse) -> dict[str, Any]:

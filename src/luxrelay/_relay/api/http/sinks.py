@@ -18,7 +18,7 @@ from luxrelay._relay.api.http.event_json import (
     with_times,
 )
 from luxrelay._relay.api.http.event_stream import Events, EventStream
-from luxrelay._relay.api.http.messages import message_bytes, message_json
+from luxrelay._relay.api.http.messages import excerpt_gap_json, message_bytes, message_json
 from luxrelay._relay.api.http.stream_counters import StreamCounters
 from luxrelay._relay.api.http.stream_journal import StreamJournal
 from luxrelay._relay.api.http.websocket import (
@@ -89,7 +89,8 @@ class _HttpSink(Sink):
         self._counters.late += event.late
         message, marks = event.message, (event.parent, event.late, event.completes, event.contested)
         # Whatever may change between two reads of one turn is part of the key.
-        state = message.blob is None, message.sidecar_len, message.finality, message.regressed
+        held = message.blob is None, message.excerpt
+        state = held, message.sidecar_len, message.finality, message.regressed
         key = message.header_bytes, state, marks, self._binary, type(self), self.topic_of
         if (known := cache.get(key)) is None:
             known = cache[key] = self._encode_message(event)
@@ -98,7 +99,12 @@ class _HttpSink(Sink):
     def _encode_message(self, event: MessageEvent) -> bytes:
         marks = {"late": event.late, "completes": event.completes, "contested": event.contested}
         if self._binary:
-            return self._frame(message_bytes(event.message, event.parent, **marks))
+            encoded = message_bytes(event.message, event.parent, **marks)
+            if not event.message.excerpt:
+                return self._frame(encoded)
+            gap = excerpt_gap_json(event.message, event.parent, encoded)
+            name = None if self.topic_of is None else self.topic_of(event.parent)
+            return self._frame(json_text(gap) if name is None else _named(gap, name))
         value = message_json(event.message, event.parent, **marks)
         if self.topic_of is not None:
             return self._frame(_named({"type": "message", **value}, self.topic_of(event.parent)))

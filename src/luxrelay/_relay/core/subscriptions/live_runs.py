@@ -81,7 +81,7 @@ def lacks_something(message: StoredMessage) -> bool:
     """Return True when a message is here without its payload or its TFHE sidecar."""
     header = message.header
     no_sidecar = header.tfhe_sidecar is not None and not message.sidecar_len
-    return no_sidecar or (message.blob is None and header.blob_len > 0)
+    return no_sidecar or (message.blob is None and not message.excerpt and header.blob_len > 0)
 
 
 class LiveRuns:

@@ -81,14 +81,14 @@ class SubscriberOutbox:
             return
         self._bucket.level -= 1
         if self._no_blobs:
-            message = replace(message, blob=None)
+            message = replace(message, blob=None, excerpt=b"")
         elif self.later_blobs and lacks_something(message):
             self._late.await_blob(message.header.content_id)
         self.events.append(MessageEvent(message, parent, late, contested=contested))
 
     def add_completion(self, message: StoredMessage, parent: NamespaceId) -> None:
         """Add a message again if its payload or its sidecar has arrived."""
-        if message.blob is None and not message.sidecar_len:
+        if message.blob is None and not (message.sidecar_len or message.excerpt):
             return
         if not lacks_something(message):
             self._late.complete(message.header.content_id)

@@ -226,7 +226,8 @@ class SubscriptionMachine:
     def _may_lack(self, contested: Contested, *, drops_repeats: bool) -> bool:
         message = contested.message
         name, seq = message.namespace_id, message.seq
-        if message.blob is None and self.awaits_blobs:  # it is listed again with its blob
+        # It is listed again with its blob.
+        if message.blob is None and not message.excerpt and self.awaits_blobs:
             return False
         if contested.winner and seq > self.lanes.position(name):  # it comes in its place
             return False
