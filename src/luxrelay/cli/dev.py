@@ -49,6 +49,7 @@ _CONFIG: Final = """\
 name = "dev"
 data_dir = "data"
 log_level = "warning"
+packs = true
 
 [store]
 

@@ -59,7 +59,7 @@ from luxrelay._relay.net.bans import steady_ms
 from luxrelay._relay.net.driver import GossipDriver
 from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.reconcile import ReconcileStreams
-from luxrelay.bus import SigningKey
+from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.node._certificates.in_use import Certificates
 from luxrelay.node._health.assembly import (
@@ -102,6 +102,7 @@ from luxrelay.node._parts.ingest import (
 from luxrelay.node._parts.link import links_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
+from luxrelay.node._parts.packs import allows_packs_of
 from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
@@ -126,6 +127,7 @@ class Parts:
     gossip_ingest: GossipIngest
     barrier: StartupBarrier
     replicas: ReplicaCollector
+    allows_packs: Callable[[NamespaceId], bool]
     host: RelayHost
     driver: GossipDriver
     spread: Spread
@@ -307,6 +309,7 @@ def assemble(
         confirm_copies=confirming_of(base, only_copies),
         blame=blame,
         replicas=replicas,
+        allows_packs=allows_packs_of(base),
         policy_streams=policy_streams,
         membership=base.membership,
         revocations=revocations,

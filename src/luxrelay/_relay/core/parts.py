@@ -29,7 +29,7 @@ from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay._relay.net._stats import NetStats
 from luxrelay._relay.net.host import RelayHost
-from luxrelay.bus import SigningKey
+from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore
 
@@ -115,6 +115,8 @@ class RelayParts:
     load: PublishLoad = field(default_factory=PublishLoad)
     is_shared: Callable[[str], bool] = lambda _: False
     """Whether a topic crosses to the partners of a consortium."""
+    allows_packs: Callable[[NamespaceId], bool] = lambda _: False
+    """Whether senders may pack the records of a topic unasked."""
     membership: PeerMembership | None = None
     partners: PartnerOutlook | None = None
     losses: LossNotices | None = None

@@ -92,6 +92,8 @@ class Policies(NamedTuple):
     rivals: Sequence[PolicyRecord]
     """The newest of those that lost to another document with the same version."""
     closures: Sequence[Closure]
+    packs: bool
+    """Senders may pack records unasked."""
 
     @classmethod
     def of(cls, parts: RelayParts, hosted: HostedNamespace) -> Policies:
@@ -107,6 +109,7 @@ class Policies(NamedTuple):
             chain.records[chain.given :][-_RECEIVED_SHOWN:] if chain else (),
             chain.history.rivals[-_RECEIVED_SHOWN:] if chain else (),
             chain.history.closures if chain else (),
+            parts.allows_packs(hosted.namespace_id),
         )
 
 

@@ -155,16 +155,21 @@ class Hello:
         known = {str(role): role for role in NodeRole}
         return next((known[role] for role in self.roles if role in known), None)
 
+    @property
+    def release(self) -> tuple[int, ...] | None:
+        """The release of LuxRelay that it runs; None for another implementation."""
+        found = _OUR_AGENT.match(self.agent)
+        return tuple(map(int, found.groups())) if found else None
+
     def objection(self, theirs: Hello) -> str:
         """Why we do not stay connected with the other side; empty when we do."""
         if theirs.version != self.version:
             return f"it speaks version {theirs.version}, not {self.version}"
         if theirs.network != self.network:
             return f"it is of network {theirs.network!r}, not {self.network!r}"
-        release = _OUR_AGENT.match(theirs.agent)
-        if release and tuple(map(int, release.groups())) < OLDEST_RELEASE:
-            oldest = ".".join(map(str, OLDEST_RELEASE))
-            return f"it runs {release[0]}, which is too old; upgrade it to {oldest} first"
+        if theirs.release is not None and theirs.release < OLDEST_RELEASE:
+            release, oldest = (".".join(map(str, x)) for x in (theirs.release, OLDEST_RELEASE))
+            return f"it runs luxrelay/{release}, which is too old; upgrade it to {oldest} first"
         return ""
 
 

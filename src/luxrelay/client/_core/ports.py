@@ -164,6 +164,8 @@ class LaneStatus:
     """Messages a second and burst of a signed policy."""
     encryption: str = ""
     """The policy's ``encryptionMode``; empty for plaintext."""
+    packs: bool = False
+    """Senders may pack records unasked."""
 
 
 @dataclass(frozen=True, slots=True)

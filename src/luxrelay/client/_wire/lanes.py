@@ -18,8 +18,8 @@ from luxrelay.client._core.ports import LaneStatus, Limits, RelayHead, peer_id_o
 from luxrelay.client._wire.fitness import impairments_of
 from luxrelay.client.calls import Call, GatewayResponse
 
-Rules = tuple[bytes, tuple[int, int] | None, str]
-"""The hash of the policy in force; a signed policy's rate and burst, and its encryption."""
+Rules = tuple[bytes, tuple[int, int] | None, str, bool]
+"""The fields of a `LaneStatus` that are the topic's, from ``policy_hash`` on."""
 _CURSOR_BYTES_MAX: Final = 256
 _MODE_CHARS_MAX: Final = 32
 _TIME: Final = re.compile(r"[0-9]{1,15}")
@@ -66,7 +66,7 @@ def rules(parent: NamespaceId) -> Call[Rules]:
 
     def read(answer: GatewayResponse) -> Rules:
         if answer.status == 404:  # an open relay takes it all the same; another one will say so
-            return default_policy_hash(parent), None, ""
+            return default_policy_hash(parent), None, "", False
         return _rules_of(json.loads(answer.body))
 
     return Call(
@@ -80,7 +80,8 @@ def _rules_of(parsed: Mapping[str, Any]) -> Rules:
     first, *_ = parsed["policyHashes"]
     rate = next(((int(r["messagesPerSecond"]), int(r["burstMessages"])) for r in rates), None)
     modes = (str(each["encryptionMode"])[:_MODE_CHARS_MAX] for each in parsed["policies"])
-    return from_hex(first, HASH_BYTES), rate, next((x for x in modes if x != "plaintext"), "")
+    encryption = next((x for x in modes if x != "plaintext"), "")
+    return from_hex(first, HASH_BYTES), rate, encryption, parsed.get("packs") is True
 
 
 def status_of(entry: Mapping[str, Any]) -> LaneStatus:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay._base.settings.checks import list_of, match, one_of, text
+from luxrelay._base.settings.checks import boolean, list_of, match, one_of, text
 from luxrelay._base.settings.field import arguments_for, setting
 from luxrelay._base.settings.load import Document
 from luxrelay._base.settings.paths import path_text
@@ -29,6 +29,10 @@ _TTL_MS_MIN: Final = 1000
 _SHORT_TTL: Final = "ttl_ms is below a second", 'give milliseconds, or a duration such as "7d"'
 
 
+def _boolean_or_empty(value: object) -> str | None:
+    return None if isinstance(value, str) and not value else boolean(value)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamespaceTable:
     """One table as the file gives it."""
@@ -44,7 +48,7 @@ class NamespaceTable:
     of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
     and travel between relays that list each other in gossip.peers, and to the members of a
     consortium if they are shared. A topic's own table comes first.
-    Of the other keys, quota_bytes, ttl_ms and when_full apply."""
+    Of the other keys, packs, quota_bytes, ttl_ms and when_full apply."""
     policy_hash: str = setting(
         "",
         key="namespace.policy_hash",
@@ -65,6 +69,9 @@ class NamespaceTable:
     """What it does when its quota is full. If empty, a topic whose name ends in /replies evicts,
     and any other follows store.when_full. Topics that share a pattern's quota follow that
     pattern."""
+    packs: bool | str = setting("", key="namespace.packs", check=_boolean_or_empty)
+    """true or false: whether senders may pack records unasked. If empty, a matching pattern
+    decides, else node.packs."""
     headers_only: bool = setting(False, key="namespace.headers_only")
     """Receive headers from headers/global instead of the namespace's own topic, and fetch a payload
     when a reader requests it; for validators and indexers (LP-6420 §2.2)."""
@@ -126,6 +133,8 @@ class NamespaceEntry:
     """Which of the file's tables it is, counted from 0; `NAMESPACES_MAX` for none."""
     when_full: WhenFull | None = field(default=None, compare=False)
     """None for what the store does."""
+    packs: bool | None = field(default=None, compare=False)
+    """Whether senders may pack unasked; None if the table does not say."""
 
 
 def namespaces_of(
@@ -205,9 +214,10 @@ def _completed(
 
 def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
     choice = WhenFull(table.when_full) if table.when_full else None
-    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice)
-    if replace(table, ttl_ms=0, quota_bytes=0, when_full="") != NamespaceTable(pattern=rule.text):
-        what = "a pattern takes only ttl_ms, quota_bytes and when_full"
+    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, _packs(table))
+    others = replace(table, packs="", ttl_ms=0, quota_bytes=0, when_full="")
+    if others != NamespaceTable(pattern=rule.text):
+        what = "a pattern takes only packs, ttl_ms, quota_bytes and when_full"
         hint = "a topic with a policy, a queue or a thin_ratio needs a table of its own"
         raise ConfigError(what, where=where, hint=hint)
     try:
@@ -221,6 +231,10 @@ def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> Top
     if len(earlier) == PATTERNS_MAX:
         raise ConfigError(f"more than {PATTERNS_MAX} patterns", where=where, hint="use wider ones")
     return rule
+
+
+def _packs(table: NamespaceTable) -> bool | None:
+    return table.packs if isinstance(table.packs, bool) else None
 
 
 def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
@@ -261,4 +275,5 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         table.ttl_ms,
         tuple(dict.fromkeys(table.queue_groups)),
         when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
+        packs=_packs(table),
     )

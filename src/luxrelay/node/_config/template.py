@@ -21,7 +21,7 @@ def commented_file(profile: str, topics: Sequence[str] = ()) -> str:
     lines += commented_tables(
         (each for each in KEYS if each.section not in REPEATED),
         PROFILES[profile],
-        {"node.data_dir": "data", "node.profile": profile},
+        {"node.data_dir": "data", "node.profile": profile, "node.packs": True},
     )
     for topic in topics:
         lines += ["", "[[namespace]]", f"content_topic = {toml_value(topic)}"]

@@ -168,7 +168,7 @@ class ClusterPlan:
         files = {"tls_certificate": CERTIFICATE_FILE, "tls_key": CERTIFICATE_KEY_FILE}
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
-        yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys)}
+        yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys), "packs": True}
         size = {"max_storage_bytes": _COMPOSE_STORE_SIZE} if self.under_compose else {}
         yield "[store]", {"ttl_ms": _TTL_MS, **size}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]

@@ -44,6 +44,8 @@ def changes_between(old: NodeConfig, new: NodeConfig) -> ConfigChanges:
         refused.append("queue_groups")
     elif _choices(old.namespaces) != _choices(new.namespaces):
         refused.append("when_full")
+    elif _packs(old.namespaces) != _packs(new.namespaces):
+        refused.append("packs")
     if _names(old.namespaces) == _names(new.namespaces) and old.namespaces != new.namespaces:
         taken.append("policies")
     return ConfigChanges(tuple(taken), tuple(refused))
@@ -63,6 +65,10 @@ def _quotas(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
 
 def _choices(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, str | None]:
     return {bytes(entry.namespace_id): entry.when_full for entry in entries}
+
+
+def _packs(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, bool | None]:
+    return {bytes(entry.namespace_id): entry.packs for entry in entries}
 
 
 def _queues(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, set[str]]:

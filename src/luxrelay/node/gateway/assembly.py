@@ -56,6 +56,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         is_shared=node.membership.shares,
         membership=node.membership,
         replicas=node.replicas,
+        allows_packs=node.allows_packs,
         feed=node.feed,
         blocks=_block_calls(config, node),
         tokens=tokens,

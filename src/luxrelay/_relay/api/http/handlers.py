@@ -356,6 +356,7 @@ def policies_json(found: Policies) -> dict[str, Any]:
             {"policyHash": to_hex(each.policy_hash), "messages": len(each.listed)}
             for each in found.closures
         ],
+        "packs": found.packs,
     }
 
 

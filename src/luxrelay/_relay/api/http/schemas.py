@@ -375,6 +375,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                 _object({"version": _COUNT, "policyHash": bytes_in_hex(32), "activationMs": _U64})
             ),
             "closures": list_of(_object({"policyHash": bytes_in_hex(32), "messages": _COUNT})),
+            "packs": {"type": "boolean"},
         }
     ),
     "PolicyDocuments": _object(
