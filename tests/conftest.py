@@ -124,6 +124,8 @@ class NodeProcess:
         }
         self.topics = ["/chat/1/room"]
         self.patterns: list[str] = []
+        self.tables = ""
+        """Further tables, as TOML."""
         self.policy = ""
         """What `policy sign` printed; the topics have it when it is not empty."""
         self.policies: dict[str, str] = {}
@@ -174,7 +176,7 @@ class NodeProcess:
             elif self.policy:
                 (self.folder / "signed.policy").write_text(self.policy + "\n")
                 lines.append('policy_file = "signed.policy"')
-        self.config.write_text("\n".join(lines) + "\n")
+        self.config.write_text("\n".join(lines) + "\n" + self.tables)
 
     def start(self) -> RuntimeInfo:
         """Start the node and return where it listens once it is ready."""

@@ -23,7 +23,6 @@ from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus._pack import Row
-from luxrelay.bus._pack import pack as packed
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import _workers
@@ -738,12 +737,12 @@ class Client(BlockingForm[AsyncClient]):
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
         inner = self._inner
-        blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
         if self._may_serve_requests(wait_s := self._wait_s):
-            whole = packed([blob]) if isinstance(blob, tuple) else blob
+            whole = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
             publish = partial(inner._publish_blob, topic, whole, ciphertext)  # noqa: SLF001
             self._call(publish, FORKED_SEND_S, publish_s=FORKED_SEND_S)
             return
+        blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             send = inner._send_and_open_intake  # noqa: SLF001

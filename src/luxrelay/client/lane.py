@@ -15,9 +15,10 @@ from luxrelay.bus import (
     lane,
     sha3_commitment,
 )
+from luxrelay.bus._excerpt import sign_pack, signature_overhead
 from luxrelay.bus._kzg_blob import claimed
 from luxrelay.bus.bound import sign_header_bound
-from luxrelay.bus.constants import FLAG_KZG_COMMITMENT
+from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, MAX_BLOB_BYTES
 from luxrelay.bus.fee import FeeProof
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
@@ -61,6 +62,7 @@ class LaneSigner:
         """Of the policy in force, in every header."""
         self._bound_network = bound_network
         self._fee = fee
+        self._pack_overhead = signature_overhead(key.scheme)
         self.parent = parent
         """The namespace."""
         self.namespace_id = lane(parent, key.public_field)
@@ -89,7 +91,7 @@ class LaneSigner:
         Raises:
             QuotaError: no prepaid quota covers the message; no sequence was used.
         """
-        header, sidecar = self._sign(blob, now_ms, ciphertext)
+        header, sidecar, _ = self._sign(blob, now_ms, ciphertext)
         return Outgoing(header=header.encode(), blob=blob, parent=self.parent, sidecar=sidecar)
 
     def _sign(
@@ -99,14 +101,29 @@ class LaneSigner:
         ciphertext: TFHECiphertext | None = None,
         *,
         kzg: bool = False,
-    ) -> tuple[MsgHeader, bytes]:
-        """Return the next signed header and its sidecar; with ``kzg`` the blob has its proofs."""
+        seed: bytes = b"",
+    ) -> tuple[MsgHeader, bytes, bytes]:
+        """Return the next signed header, its sidecar and its blob.
+
+        With ``kzg`` the blob has its proofs. With a ``seed`` it is a pack, and gets its second
+        signature.
+        """
+        timestamp = self._clock.for_message(now_ms)
+        if seed and len(blob) + self._pack_overhead <= MAX_BLOB_BYTES:
+            blob = sign_pack(
+                blob,
+                self._key,
+                namespace=self.namespace_id,
+                seq=self.next_seq,
+                timestamp=timestamp,
+                seed=seed,
+            )
         proven = claimed(blob) if kzg else None
         commitment, size = proven or (sha3_commitment(blob), len(blob))
         header = MsgHeader(
             namespace_id=self.namespace_id,
             seq=self.next_seq,
-            timestamp=self._clock.for_message(now_ms),
+            timestamp=timestamp,
             blob_commitment=commitment,
             blob_len=size,
             flags=FLAG_KZG_COMMITMENT if proven else 0,
@@ -124,7 +141,7 @@ class LaneSigner:
             signed = self._key.sign_header(header)
         if isinstance(self._fee, PrepaidPayer):
             self._fee.sent(signed)
-        return signed, sidecar
+        return signed, sidecar, blob
 
     def lost(self, receipt: Receipt) -> bool:
         """Return True when the message must be signed again because its slot was taken.

@@ -153,7 +153,7 @@ def test_a_client_without_a_token_runs_out_of_budget(
     node.sections["node"]["kzg"] = "on"
     node.sections["sync"] |= {"stranger_ms_per_s": 1, "stranger_burst_ms": 500}
     relay, blob = start(node), b"abc\x01" + bytes(96)
-    header, _ = LaneSigner(KEY, PARENT)._sign(blob, time.time_ns() // 10**6, kzg=True)
+    header, *_ = LaneSigner(KEY, PARENT)._sign(blob, time.time_ns() // 10**6, kzg=True)
     items = [PublishItem(header=header.encode(), blob=blob, parent_id=PARENT)] * 200
 
     with RelaySyncClient(relay.runtime.sync) as client:

@@ -42,7 +42,7 @@ def test_attributes_that_are_no_text_are_left_to_the_client():
 def packed(rows, cut):
     records = Records(*(pa.array([b"x", *cells], BYTES) for cells in zip(*rows, strict=True)))
     parts = records.between(1, 1 + cut), records.between(1 + cut, 1 + len(rows))
-    return list(packs_of([each for each in parts if len(each.payloads)]))
+    return list(packs_of([each for each in parts if len(each.payloads)], PACK_BYTES_MAX))
 
 
 @given(st.lists(st.tuples(CELLS, st.just(b"") | CELLS), min_size=1), st.integers(0, 5))

@@ -8,13 +8,15 @@ import trio
 
 from luxrelay._relay.api.http.dashboard.state import preview_json
 from luxrelay._relay.core.feed import Preview
-from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespace
+from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, sha3_commitment, topic_namespace
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
+from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, TopicMessage
 from luxrelay.client._core.envelope import PayloadWrapper
 from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.errors import ClientArgumentError, PublishError
+from luxrelay.errors import PublishError
 
 from .test_core import TOPIC, virtual
 from .virtual import MemoryRelay, opened
@@ -56,6 +58,7 @@ async def test_waiting_records_fill_packs(payloads, count):
     await lanes.flush()
     assert (relay.payloads(), len(relay.log)) == (payloads, count)
     assert max(len(each.blob) for each in relay.log) <= PACK_BYTES_MAX
+    assert all(Excerpt.of_pack(each.header, each.blob) for each in relay.log)
     assert (lanes.stats.stored, lanes.sender.queued_bytes) == (len(payloads), 0)
 
 
@@ -87,8 +90,7 @@ async def test_other_messages_keep_their_place_and_their_form():
         (True, [(0, {})]),
         (False, [(0, {})]),
     ]
-    with pytest.raises(ClientArgumentError, match="exceeds the limit"):
-        wrapper.queued(bytes(2**21), None, None, None, 0)
+    assert wrapper.queued(large := bytes(2**21), None, None, None, 0) == large
 
 
 @virtual
@@ -181,13 +183,43 @@ async def test_the_queue_is_bounded_and_closing_gives_it_back():
     await lanes.stop()
 
 
-def test_a_later_run_counts_the_records_of_a_recorded_pack():
-    signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
-    killed, later = PublishBacklog(signer), PublishBacklog(signer)
-    killed.add_records([(each, b"") for each in LINES[:7]], 1)
-    killed.batch(1, 1, 1000)
-    later.restore(killed.state())
+def with_signed_pack():
+    backlog = PublishBacklog(LaneSigner(SigningKey.generate(), topic_namespace(TOPIC)))
+    backlog.add_records([(each, b"") for each in LINES[:7]], 1)
+    return backlog, backlog.outgoing(*backlog.batch(1, 1, 1000))
+
+
+def proven_payloads(outgoing):
+    header = MsgHeader.decode(outgoing.header)
+    assert header.blob_commitment == sha3_commitment(outgoing.blob)
+    return [payload for payload, _ in Excerpt.of_pack(header, outgoing.blob).rows.values()]
+
+
+def test_a_later_run_sends_a_recorded_pack_unchanged_or_signs_it_twice_again():
+    killed, first = with_signed_pack()
+    (later := PublishBacklog(killed.signer)).restore(killed.state())
     assert later.count_records() == 7
+    assert later.outgoing(*later.batch(1, 1, 2000)) == first
+
+    later.unsign()
+    second = later.outgoing(*later.batch(1, 1, 3000))
+    assert second.blob != first.blob
+    assert proven_payloads(second) == proven_payloads(first) == LINES[:7]
+
+
+def test_a_pack_whose_earlier_header_turns_up_is_sent_with_that_headers_blob():
+    backlog, first = with_signed_pack()
+    (message,) = backlog.signed
+    backlog.answered([message], [Receipt(verdict=VerdictKind.IGNORE, code=Code.TIMESTAMP_INVALID)])
+    assert backlog.unsign_from(message)
+    assert backlog.outgoing(*backlog.batch(1, 1, 2000)).blob != first.blob
+
+    backlog.answered([message], [Receipt(verdict=VerdictKind.IGNORE, code=Code.CONTENTION)])
+    signer = backlog.signer
+    head = Head(namespace_id=signer.namespace_id, parent_id=signer.parent, latest_seq=1)
+    backlog.slots_to_read([message], head, [])
+    backlog.shown([message], [MsgHeader.decode(first.header)])
+    assert backlog.outgoing(message) == first
 
 
 def test_the_dashboards_live_view_shows_the_count_and_the_first_record():

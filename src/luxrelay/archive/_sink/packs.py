@@ -15,12 +15,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from luxrelay.bus._envelope import ATTRIBUTES_MAX, ENVELOPE_BYTES_MAX, NAME_PATTERN
-from luxrelay.bus._pack import (
-    BEFORE_ATTRIBUTES,
-    PACK_BYTES_MAX,
-    cuts,
-    pack_of_cells,
-)
+from luxrelay.bus._pack import BEFORE_ATTRIBUTES, cuts, pack_of_cells
 
 BYTES: Final = pa.large_binary()
 """The type of all cells; Spark's strings need not be UTF-8."""
@@ -48,11 +43,11 @@ class Records(NamedTuple):
         return Records(*(pa.concat_arrays([cells]) for cells in self))
 
 
-def packs_of(parts: Sequence[Records]) -> Iterator[tuple[bytes, int]]:
+def packs_of(parts: Sequence[Records], bytes_max: int) -> Iterator[tuple[bytes, int]]:
     """Yield the blobs and counts that `luxrelay.bus._pack.packs` makes of the same records."""
     columns = parts[0] if len(parts) == 1 else map(pa.concat_arrays, zip(*parts, strict=True))
     (payload_ends, payloads), (attribute_ends, attributes) = map(_buffers, columns)
-    for first, end in cuts(payload_ends.data, attribute_ends.data, PACK_BYTES_MAX):
+    for first, end in cuts(payload_ends.data, attribute_ends.data, bytes_max):
         offsets = payload_ends[first + 1 : end + 1] - payload_ends[first]
         data = [payloads[payload_ends[first] : payload_ends[end]]]
         if attribute_ends[end] > attribute_ends[first]:

@@ -16,6 +16,8 @@ from luxrelay.archive._sink.packs import Records, packs_of
 from luxrelay.archive._sink.unpublishable import REMEDY, Unpublishable
 from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus._envelope import MessageEnvelope
+from luxrelay.bus._excerpt import signature_overhead
+from luxrelay.bus._pack import PACK_BYTES_MAX
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client import Client, Connection, PublisherConfig
 from luxrelay.client._core.relay_choice import may_retry
@@ -101,10 +103,11 @@ def publish(
             long.
 
     """
+    pack_bytes_max = PACK_BYTES_MAX - signature_overhead(sender.key.scheme)
     client = sender.open().__enter__()
     try:
         for topic, rows in _by_topic(messages):
-            waiting = deque(_packed(rows))
+            waiting = deque(_packed(rows, pack_bytes_max))
             _past_refusals(partial(_send, client, topic, waiting), invalid, waiting)
         _past_refusals(client.flush, invalid)
     except BaseException:
@@ -114,10 +117,12 @@ def publish(
     client.close()
 
 
-def _packed(rows: Iterable[MessageContent | Records]) -> Iterator[MessageContent | _Pack]:
+def _packed(
+    rows: Iterable[MessageContent | Records], bytes_max: int
+) -> Iterator[MessageContent | _Pack]:
     for kind, parts in groupby(rows, type):
         if kind is Records:
-            yield from map(_Pack._make, packs_of(cast("list[Records]", list(parts))))
+            yield from map(_Pack._make, packs_of(cast("list[Records]", list(parts)), bytes_max))
         else:
             yield from cast("Iterator[MessageContent]", parts)
 

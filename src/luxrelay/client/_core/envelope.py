@@ -7,21 +7,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from luxrelay.bus._envelope import DELAY_MS_MAX, MARKER, MessageEnvelope, unwrap
-from luxrelay.bus._pack import (
-    END_BYTES,
-    FIXED_BYTES,
-    Row,
-    decode_attributes,
-    encode_attributes,
-    rows_of,
-)
+from luxrelay.bus._pack import PACK_BYTES_MAX, Row, decode_attributes, encode_attributes, rows_of
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.errors import BusArgumentError, ClientArgumentError
-
-_RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - FIXED_BYTES - 2 * END_BYTES
 
 
 class PayloadWrapper:
@@ -39,15 +30,13 @@ class PayloadWrapper:
         delay_s: float,
     ) -> bytes | Row:
         """Return what ``send`` queues: a record if it goes into a pack, else a `blob`."""
-        if not self._packs or ciphertext is not None or job_id is not None or delay_s:
+        is_plain = ciphertext is not None or job_id is not None or delay_s
+        if is_plain or not self._packs or len(payload) > PACK_BYTES_MAX:
             return self.blob(payload, attributes, job_id, delay_s)
         try:
             encoded = b"" if attributes is None else encode_attributes(attributes)
         except BusArgumentError as error:
             raise ClientArgumentError(error.what, where=error.where, hint=error.hint) from None
-        if (size := len(payload) + len(encoded)) > _RECORD_BYTES_MAX:
-            what = f"a record of {size:,} bytes exceeds the limit of {_RECORD_BYTES_MAX:,}"
-            raise ClientArgumentError(what, hint="its attributes count against the limit")
         return payload, encoded
 
     def blob(

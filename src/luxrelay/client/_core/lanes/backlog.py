@@ -153,7 +153,7 @@ class PublishBacklog(SigningQueue):
                 message.slot = (
                     ShownSlot.DELETED if has_deleted(head, message.seq) else ShownSlot.UNSHOWN
                 )
-                seqs |= {header.seq for header, _ in message.headers()}
+                seqs |= {header.seq for header, *_ in message.headers()}
         return seqs
 
     def shown(self, refused: Sequence[QueuedMessage], headers: Iterable[MsgHeader] | None) -> None:
@@ -171,11 +171,12 @@ class PublishBacklog(SigningQueue):
         for message in refused:
             if message.slot not in {ShownSlot.DELETED, ShownSlot.UNSHOWN}:
                 continue
-            for header, sidecar in message.headers():
+            for header, sidecar, blob in message.headers():
                 # Not by its bytes: a relay can change those that the signature does not cover.
                 same = found.get(header.content_id)
                 if same and (not sidecar or same.tfhe_sidecar == header.tfhe_sidecar):
                     message.header, message.sidecar = header.encode(), sidecar
+                    message.payload = blob
                     message.seq, message.slot = header.seq, ShownSlot.OWN
                     break
             else:

@@ -210,7 +210,8 @@ class PublishLane(Activity):
                 self._unwanted = [x for x in (*self._unwanted, message) if not x.outcome]
         assert message.receipt is not None
         header, network = MsgHeader.decode(message.header), self._backlog.signer._bound_network  # noqa: SLF001
-        return provable(message.receipt, header, payload, self._name, network)
+        blob = message.payload if message.is_pack else payload
+        return provable(message.receipt, header, blob, self._name, network)
 
     async def _time_out(self, message: QueuedMessage, timeout_s: float) -> None:
         """Raise, unless the request that is under way gives the message an outcome just now."""

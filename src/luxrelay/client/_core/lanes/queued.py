@@ -7,8 +7,10 @@ from itertools import chain
 from typing import Final
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._envelope import MessageEnvelope, read_envelope
+from luxrelay.bus._excerpt import SIGNATURE_ATTRIBUTE
 from luxrelay.bus._kzg_blob import claimed
-from luxrelay.bus._pack import Row
+from luxrelay.bus._pack import Row, rows_of
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.lanes.proof import ShownSlot
@@ -17,6 +19,8 @@ _ROW_BYTES: Final = 96
 """The memory of a waiting record besides its content, so that empty ones count too."""
 _EARLIER_MAX: Final = 16
 """Headers that a message remembers beside its current one."""
+_PACK_START: Final = MessageEnvelope(pack=True).encode()[:-1]
+"""An envelope up to its attributes, if it is a pack's and has no id, delay or other flag."""
 
 
 def row_bytes(row: Row) -> int:
@@ -34,6 +38,7 @@ class QueuedMessage:
     """One payload, from queueing to its final outcome."""
 
     payload: bytes
+    """The blob. That of a pack changes with each header, for which it is signed a second time."""
     number: int = 0
     """Its place among the payloads of this run, from 1; 0 for one of an earlier run."""
     awaited: bool = False
@@ -60,8 +65,8 @@ class QueuedMessage:
     """The refusal of one that found the slot free."""
     erasure: Receipt | None = None
     """The refusal of one that calls it erased. Whatever the others say, it gets no new header."""
-    earlier: tuple[tuple[bytes, bytes], ...] = ()
-    """Headers, with their sidecars, that were sent for this payload and may turn up yet."""
+    earlier: tuple[tuple[bytes, bytes, bytes], ...] = ()
+    """Headers, with their sidecars and blobs, that were sent for it and may turn up yet."""
     unproven: int = 0
     """Times that it got another sequence without proof."""
     receipt: Receipt | None = None
@@ -87,26 +92,38 @@ class QueuedMessage:
     def __post_init__(self) -> None:
         self.size_bytes = len(self.payload) + (len(self.ciphertext.data) if self.ciphertext else 0)
 
+    @property
+    def is_pack(self) -> bool:
+        """Whether it has records, and nothing that an excerpt of them would drop."""
+        if not self.payload.startswith(_PACK_START) or self.kzg or self.ciphertext:
+            return False
+        found = read_envelope(self.payload)
+        if found is None or found[0].attributes.keys() - {SIGNATURE_ATTRIBUTE}:
+            return False
+        return self.count > 1 or rows_of(self.payload) is not None
+
     def give_back(self) -> bytes:
         """Return the payload as the application gave it; it is recorded no more."""
         self.returned = True
         proven = claimed(self.payload) if self.kzg else None
         return self.payload[: proven[1]] if proven else self.payload
 
-    def signed_as(self, header: bytes, seq: int, sidecar: bytes = b"") -> None:
-        """Set a newly signed header, and reset the record of its attempts."""
+    def signed_as(self, header: bytes, seq: int, sidecar: bytes = b"", blob: bytes = b"") -> None:
+        """Set a newly signed header, with any new blob, and reset the record of its attempts."""
         if self.header:
             if header and self.refused_by:
-                self.earlier = (*self.earlier[: _EARLIER_MAX - 1], (self.header, self.sidecar))
+                sent = self.header, self.sidecar, self.payload
+                self.earlier = (*self.earlier[: _EARLIER_MAX - 1], sent)
             self.refused_by = self.asked = frozenset()
             self.slot, self.vacancy = ShownSlot.FREE, None
         self.sidecar = sidecar
+        self.payload = blob or self.payload
         self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
         self.recorded = False
         self.holders.clear()
         self.refusals.clear()
 
-    def headers(self) -> list[tuple[MsgHeader, bytes]]:
-        """Return the current header and the earlier ones, each with its sidecar."""
-        sent = (self.header, self.sidecar), *self.earlier
-        return [(MsgHeader.decode(header), sidecar) for header, sidecar in sent]
+    def headers(self) -> list[tuple[MsgHeader, bytes, bytes]]:
+        """Return the current header and the earlier ones, each with its sidecar and its blob."""
+        sent = (self.header, self.sidecar, self.payload), *self.earlier
+        return [(MsgHeader.decode(header), sidecar, blob) for header, sidecar, blob in sent]

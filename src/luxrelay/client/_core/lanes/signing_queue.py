@@ -24,12 +24,14 @@ stop the client for about 85 ms. A pack that a relay finds too large is cut into
 from __future__ import annotations
 
 import math
+import secrets
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
+from luxrelay.bus._excerpt import SEED_BYTES
 from luxrelay.bus._pack import PACK_BYTES_MAX, Row, packs, rows_of
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import MIN_HEADER_BYTES
@@ -50,6 +52,7 @@ _DRAFT_AGE_MAX_MS: Final = 1000
 class _Draft(NamedTuple):
     header: bytes
     sidecar: bytes
+    blob: bytes
     seq: int
     signed_ms: int
 
@@ -122,7 +125,8 @@ class SigningQueue:
                 continue
             self.size_bytes -= whole.size_bytes
             number = whole.number
-            for blob, count in packs(rows, self._pack_bytes_max):
+            bytes_max = self._pack_bytes_max - self.signer._pack_overhead  # noqa: SLF001
+            for blob, count in packs(rows, bytes_max):
                 made.append(
                     QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
                 )
@@ -311,11 +315,11 @@ class SigningQueue:
         self.size_bytes += sum(each.size_bytes for each in messages)
 
     def _use_draft(self, message: QueuedMessage, now_ms: int) -> bool:
-        header, sidecar, seq, signed_ms = self._drafts.popleft()
+        header, sidecar, blob, seq, signed_ms = self._drafts.popleft()
         if seq != self.signer.next_seq or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
             self._drafts.clear()  # the later ones would be older than the new header
             return False
-        message.signed_as(header, seq, sidecar)
+        message.signed_as(header, seq, sidecar, blob)
         self.signer.next_seq += 1
         return True
 
@@ -323,7 +327,7 @@ class SigningQueue:
         """Sign one of ``signed``; False if it was refused instead."""
         seq = self.signer.next_seq
         try:
-            header, sidecar = self._header(message, now_ms)
+            header, sidecar, blob = self._header(message, now_ms)
         except QuotaError as error:
             reason = f"{error.what.removesuffix(' (code 1007)')}: {error.where}"
             message.receipt = Receipt(
@@ -331,17 +335,19 @@ class SigningQueue:
             )
             self._end(message, "refused")
             return False
-        message.signed_as(header, seq, sidecar)
+        message.signed_as(header, seq, sidecar, blob)
         return True
 
-    def _header(self, message: QueuedMessage, now_ms: int) -> tuple[bytes, bytes]:
-        """Sign for the next sequence; return the header and its sidecar."""
+    def _header(self, message: QueuedMessage, now_ms: int) -> tuple[bytes, bytes, bytes]:
+        """Sign for the next sequence; return the header, its sidecar and its blob."""
         while True:
-            header, sidecar = self.signer._sign(  # noqa: SLF001
-                message.payload, now_ms, message.ciphertext, kzg=message.kzg
+            # Not from the injected generator: the seed hides the records that an excerpt omits.
+            seed = secrets.token_bytes(SEED_BYTES) if message.is_pack else b""
+            header, sidecar, blob = self.signer._sign(  # noqa: SLF001
+                message.payload, now_ms, message.ciphertext, kzg=message.kzg, seed=seed
             )
             if self._reserve(header):
-                return header.encode(), sidecar
+                return header.encode(), sidecar, blob
             self.signer.next_seq, now_ms = header.seq, header.timestamp + 1
 
     def _sign_in_place(self, message: QueuedMessage, now_ms: int) -> None:

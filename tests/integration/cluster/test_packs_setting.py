@@ -1,0 +1,97 @@
+"""In which topics a relay lets senders pack unasked."""
+
+import json
+import urllib.request
+
+import pytest
+from releases import source_of
+from tests.integration.cluster.test_default_receipts import id_of, nowhere
+
+from luxrelay.bus import SigningKey, topic_namespace
+
+__all__ = ["nowhere"]
+pytestmark = pytest.mark.slow
+
+ROOM = "/chat/1/room"
+TABLES = """
+[[namespace]]
+content_topic = "/own/on"
+packs = true
+[[namespace]]
+content_topic = "/own/off"
+packs = false
+[[namespace]]
+content_topic = "/own/thinned"
+thin_ratio = 10
+[[namespace]]
+content_topic = "/logs/listed"
+[[namespace]]
+pattern = "/logs/**"
+packs = true
+[[namespace]]
+pattern = "/logs/raw/**"
+packs = false
+"""
+TOPICS = [ROOM, "/own/on", "/own/off", "/own/thinned", "/logs/listed", "/logs/a", "/logs/raw/a"]
+EXPLICIT = ["/own/on", "/logs/listed", "/logs/a"]
+
+
+def started(node, /, **sections):
+    node.sections["gateway"] = {"listen": "127.0.0.1:0"}
+    for name, values in sections.items():
+        node.sections[name] = node.sections.get(name, {}) | values
+    return node.start()
+
+
+def announces(runtime, topic=ROOM):
+    url = f"http://{runtime.gateway}/v1/namespaces/{topic_namespace(topic).hex()}/policy"
+    request = urllib.request.Request(url, headers={"Luxrelay-Topic": topic})
+    with urllib.request.urlopen(request, timeout=30) as answer:  # noqa: S310
+        return json.load(answer)["packs"]
+
+
+@pytest.mark.parametrize(
+    ("sections", "expected"),
+    [
+        ({}, EXPLICIT),
+        ({"node": {"packs": True}}, [ROOM, *EXPLICIT]),
+        ({"node": {"packs": True}, "gossip": {"open": True}}, EXPLICIT),
+        ({"node": {"packs": True}, "fees": {"prepaid_issuers": "ISSUER"}}, EXPLICIT),
+    ],
+    ids=["off", "on", "open network", "fees"],
+)
+def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected):
+    if "fees" in sections:
+        issuers = [SigningKey.generate().public_field.hex()]
+        sections = sections | {"fees": {"prepaid_issuers": issuers}}
+    node = new_node("one")
+    node.tables = TABLES
+    runtime = started(node, **sections)
+    assert [each for each in TOPICS if announces(runtime, each)] == expected
+
+
+def test_no_topic_has_packs_until_every_peer_reads_records(new_node, nowhere, eventually):
+    ours, peer = new_node("ours"), new_node("peer")
+    id_of(ours)
+    here = started(ours, node={"packs": True}, gossip={"peers": [nowhere + id_of(peer)]})
+    assert not announces(here)
+
+    def has_met():
+        with urllib.request.urlopen(f"http://{here.gateway}/v1/peers", timeout=30) as answer:
+            return any(json.load(answer)["mesh"].values())
+
+    peer.sections["gossip"]["peers"], peer.source = [here.gossip[0]], source_of()
+    peer.start()
+    eventually(has_met)
+    assert not announces(here)
+
+    peer.stop()
+    peer.source = None
+    peer.start()
+    eventually(lambda: announces(here))
+
+    eventually(
+        lambda: f'"records": ["{id_of(peer)}"]' in (ours.folder / "data/peers.json").read_text()
+    )
+    peer.stop(), ours.stop()
+    assert announces(ours.start())
