@@ -8,7 +8,7 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { minify } from "terser";
 
-const GZIP_BYTES_MAX = 80_000;
+const GZIP_BYTES_MAX = 84_000;
 const BUNDLE = "dist/luxrelay.min.js";
 const common = { bundle: true, format: "esm", target: "es2022", metafile: true };
 

@@ -22,7 +22,7 @@ const ENVELOPE_BYTES_MAX = 16 * 1024;
 const NAME = /^[!-<>-~]{1,255}$/;
 
 export function isMarked(blob: Uint8Array): boolean {
-  return equal(blob.subarray(0, MARKER.length), MARKER);
+  return blob[0] === MARKER[0] && equal(blob.subarray(0, MARKER.length), MARKER);
 }
 
 function textBytes(text: unknown, what: string): Uint8Array {

@@ -19,6 +19,8 @@ export interface Gap {
   readonly newestMs?: number;
   /** Beside the reason `evicted`: an operator has erased them. */
   readonly erased?: boolean;
+  /** The indexes of the records that it is about, if the pack's other records are delivered. */
+  readonly records?: readonly number[];
 }
 
 /** Returns whether the relay has deleted the messages of a gap. */

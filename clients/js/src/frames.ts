@@ -23,7 +23,14 @@ export interface Named {
   readonly name: unknown;
 }
 
-export type StreamEvent = Exclude<Input, MessageRecord> | MoreStarts | Named;
+/** A partly erased pack, as a binary frame would have it. For a reader that knows no excerpts, it is in a gap. */
+export interface Rest {
+  readonly type: "rest";
+  readonly name: unknown;
+  readonly data: Uint8Array;
+}
+
+export type StreamEvent = Exclude<Input, MessageRecord> | MoreStarts | Named | Rest;
 
 function positionsOf(table: LaneTable, lanes: readonly string[]): JsonObject {
   const marks = lanes.map((name) => [name, resumeAfter(table.lanes.get(name) ?? UNREAD)] as const);
@@ -94,7 +101,8 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       const losses = array(frame["losses"] ?? [])
         .map((each) => object(each))
         .map((x) => ({ source: string(x["source"]), sinceMs: integer(x["sinceMs"]), atMs: integer(x["atMs"]) }));
-      return { type, ...startsOf(frame), since: optional("since"), ...times, losses };
+      const skip = Object.entries(object(frame["skip"] ?? {})).map(([id, at]) => [hex(id, 32), integer(at)] as const);
+      return { type, ...startsOf(frame), skip, since: optional("since"), ...times, losses };
     }
     case "positions":
       return { type, ...startsOf(frame) };
@@ -110,6 +118,10 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
         hint: "check its spelling, or have the operator add a [[namespace]] for it",
       });
     case "gap": {
+      if (frame["rest"]) {
+        const data = Uint8Array.from(atob(string(frame["rest"])), (each) => each.charCodeAt(0));
+        return { type: "rest", name: frame["topic"], data };
+      }
       const topic = frame["topic"] ? string(frame["topic"]) : undefined;
       const gap = { type, lane: lane(), first: number("first"), last: number("last"), topic };
       if (frame["reason"] !== "expired") return { ...gap, reason: string(frame["reason"]) };

@@ -7,10 +7,10 @@ import type { Gap } from "./events.js";
 import type { Header } from "./header.js";
 import { requireWithinLimits } from "./firms.js";
 import type { Http } from "./http.js";
-import { array, hex, integer, jsonOf, type JsonObject, object, string } from "./json.js";
+import { array, hex, integer, jsonOf, type JsonObject, object, rangesOf, string } from "./json.js";
 import { isName, NAME_BYTES_MAX, openPolicyHash, type Topic } from "./namespace.js";
 import { probeRelay } from "./probe.js";
-import type { Range } from "./ranges.js";
+import { minus, type Range } from "./ranges.js";
 import { checkPayload, firstOf, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
 import { RelayState } from "./relay-state.js";
@@ -55,6 +55,8 @@ export interface TopicPolicy {
   readonly hash: string;
   /** The mode of one that declares the topic encrypted; empty if none does. */
   readonly encryption: string;
+  /** Whether senders may pack unasked. */
+  readonly packs: boolean;
 }
 
 export interface LaneEnd {
@@ -71,7 +73,7 @@ export interface Head extends LaneEnd {
   readonly contiguousSeq: number;
   /** Everything up to here has expired. */
   readonly floorSeq: number;
-  /** The sequences that an operator has erased. */
+  /** The sequences that an operator has erased whole. */
   readonly erased: readonly Range[];
   /** How many messages are stored; 0 if the relay does not say. */
   readonly messages: number;
@@ -137,9 +139,7 @@ function headOf(value: JsonObject): Head {
     earliestSeq: integer(value["earliestSeq"] ?? 0),
     contiguousSeq: integer(value["contiguousSeq"]),
     floorSeq: integer(value["floorSeq"] ?? 0),
-    erased: array(value["erased"] ?? [])
-      .map(array)
-      .map(([first, last]) => [integer(first), integer(last)]),
+    erased: minus(rangesOf(value["erased"] ?? []), rangesOf(value["partlyErased"] ?? [])),
     messages: integer(value["messages"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),
     ready: value["ready"] !== false,
@@ -235,12 +235,17 @@ export class Gateway {
     const answer = await this.http.send(`/v1/namespaces/${this.namespace}/policy`);
     const value = jsonOf(answer);
     // An open relay starts to carry a topic at its first message; another relay will refuse that.
-    if (answer.status === 404 && value["code"]) return { hash: openPolicyHash(this.namespace), encryption: "" };
+    if (answer.status === 404 && value["code"])
+      return { hash: openPolicyHash(this.namespace), encryption: "", packs: false };
     if (!value["policyHashes"]) throw this.http.refusal(answer);
     return parsing(this.http.url, () => {
       const modes = array(value["policies"] ?? []).map((each) => string(object(each)["encryptionMode"]));
       const encryption = modes.find((mode) => mode !== "plaintext") ?? "";
-      return { hash: hex(array(value["policyHashes"])[0], 32), encryption: encryption.slice(0, 32) };
+      return {
+        hash: hex(array(value["policyHashes"])[0], 32),
+        encryption: encryption.slice(0, 32),
+        packs: value["packs"] === true,
+      };
     });
   }
 
@@ -309,7 +314,7 @@ export class Gateway {
   protected topicOfPage?(body: Uint8Array): Promise<Topic>;
 
   async #page(path: string, boundNetwork: string): Promise<Page> {
-    const answer = await this.http.get(path, { headers: { Accept: MESSAGES_TYPE } });
+    const answer = await this.http.get(path, { headers: { Accept: `${MESSAGES_TYPE};excerpts=1` } });
     const topic = (answer.body.length ? await this.topicOfPage?.(answer.body) : undefined) ?? this.topic;
     return parsing(this.http.url, () => {
       const about = object(JSON.parse(answer.headers.get("luxrelay-page") ?? ""));

@@ -3,11 +3,12 @@
 import type { Connection } from "./connection.js";
 import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
+import { erasedOf, withAllRecords } from "./excerpt-check.js";
 import { Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
-import { cursorOf, Message } from "./message.js";
+import { contentsOf, cursorOf, Message } from "./message.js";
 import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
 import { allOf, type MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
@@ -15,6 +16,8 @@ import { requireCount } from "./start.js";
 import { opening } from "./wait.js";
 
 const CURSOR = /^[0-9a-f]{136}$/;
+/** Only clients know the cursor of a record: that of its pack, and its index. */
+const BEFORE = /^([0-9a-f]{136})([0-9a-f]{4})?$/;
 /** A relay's page is empty while it passes over expired messages; after so many, the call ends. */
 const EMPTY_PAGES_MAX = 8;
 /** Verifying more at once would freeze a page. */
@@ -23,12 +26,13 @@ const AT_ONCE = 100;
 const PASSED_MAX = 10_000;
 const HAS_HOLES = "no relay has some messages between two of one sender";
 const UNCONFIRMED = "one relay has no messages here, and no other has answered";
+const ERASURE_UNCONFIRMED = "one relay calls some records erased, and no other confirms that";
 
 /** What one relay has answered. */
 type Part = [records: MessageRecord[], cursor: string | undefined, impaired: string];
 
 export interface HistoryOptions {
-  /** How many messages: 50, and 10,000 at most. */
+  /** How many records: 50, and 10,000 at most. */
   limit?: number;
   /** Only older messages: the `cursor` of a page or of a message. */
   before?: string | undefined;
@@ -38,7 +42,7 @@ export interface HistoryOptions {
 }
 
 export interface HistoryPage {
-  /** The oldest first, by timestamp, lane, sequence and content id. */
+  /** The oldest first, by timestamp, lane, sequence, content id and index. */
   readonly messages: Message[];
   /** The `before` of the next older page; undefined if there is nothing older. */
   readonly cursor: string | undefined;
@@ -66,10 +70,13 @@ export async function readHistory(
   options: HistoryOptions,
   owners?: Owners,
 ): Promise<HistoryPage> {
-  const { limit = 50 } = options;
-  let cursor = options.before;
+  const { limit = 50, before = "g" } = options;
   requireCount("limit", limit);
-  if (cursor !== undefined && !CURSOR.test(cursor)) throw new ArgumentError("before must be a cursor");
+  let cursor = options.before === undefined ? undefined : relayCursor(before);
+  const messagesOf = ({ header, payload }: MessageRecord): Message[] =>
+    contentsOf(payload ?? [])
+      .map((content) => new Message(header, content, false, topic))
+      .filter((message) => !message.packed || message.cursor < before);
   const stop = new AbortController();
   const relays = new Failover(relay, topic, stop.signal, "history");
   const senders = new Senders(options.senders, owners && new OwnerCheck(relay, relays, owners));
@@ -88,7 +95,8 @@ export async function readHistory(
   const unavailable: Header[] = [];
   const contested: Header[] = [];
   const dropped = new Map<string, Gap>();
-  let [impairment, gaps] = ["", [] as Gap[]];
+  const gaps: Gap[] = [];
+  let impairment = "";
   const ask = async (gateway: Gateway, count: number): Promise<Part> => {
     const { boundNetwork } = await relays.knownLimits(gateway);
     const page = await gateway.history(count, cursor, boundNetwork);
@@ -103,8 +111,8 @@ export async function readHistory(
     });
   await opening(stop, options.signal, async () => {
     let page: MessageRecord[] = [];
-    for (let empty = 0, passed = 0; page.length < limit && empty < EMPTY_PAGES_MAX && passed < PASSED_MAX;) {
-      const count = Math.min(passed ? AT_ONCE : limit - page.length, AT_ONCE);
+    for (let total = 0, empty = 0, passed = 0; total < limit && empty < EMPTY_PAGES_MAX && passed < PASSED_MAX;) {
+      const count = Math.min(passed ? AT_ONCE : limit - total, AT_ONCE);
       let [records, next, impaired] = await read(count);
       if (impaired && relays.move(await relays.better("history", impaired)))
         [records, next, impaired] = await read(count);
@@ -119,6 +127,7 @@ export async function readHistory(
       impairment ||= impaired || (isConfirmed ? "" : UNCONFIRMED);
       const accepted = await wanted(records);
       page.unshift(...accepted);
+      for (const record of accepted) total += record.payload ? messagesOf(record).length : 1;
       passed += records.length - accepted.length;
       if (!records.length) empty++;
       if (!(cursor = next)) break;
@@ -126,20 +135,32 @@ export async function readHistory(
     const holes = new HoleSearch(relays, limit);
     const inPage = (await holes.fill(page)).filter((record) => {
       const place = cursorOf(record.header);
-      return place >= (cursor ?? "") && place < (options.before ?? "g");
+      return place >= (cursor ?? "") && place < before;
     });
     const found = await wanted(inPage);
     if (found.length) page = [...page, ...found].sort((x, y) => (cursorOf(x.header) < cursorOf(y.header) ? -1 : 1));
-    const oldest = page.length > limit && page.at(-limit);
-    if (oldest) [page, cursor] = [page.slice(-limit), cursorOf(oldest.header)];
-    gaps = holes.gaps(page, topic);
-    gaps.push(...[...dropped.values()].filter(({ lane }) => page.some(({ header }) => header.namespaceId === lane)));
-    for (const record of page) {
-      if (record.contested) contested.push(record.header);
-      const payload = record.payload ?? (await payloadOf(relays, record.header));
-      if (payload) messages.push(new Message(record.header, payload, false, topic));
-      else unavailable.push(record.header);
+    const kept: MessageRecord[] = [];
+    let trimmedAt: string | undefined;
+    // From the newest, since the page has room only for those.
+    for (let record; messages.length + unavailable.length < limit && (record = page.pop());) {
+      const [whole, isConfirmed] = await withAllRecords(relays, record);
+      const { header } = record;
+      const payload = whole.payload ?? (await payloadOf(relays, header));
+      const all = messagesOf({ ...record, payload });
+      const fitting = all.slice(messages.length + unavailable.length - limit);
+      trimmedAt = page.length || fitting.length < all.length ? (fitting[0]?.cursor ?? cursorOf(header)) : undefined;
+      const erased = erasedOf(whole);
+      if (erased) gaps.unshift(isConfirmed ? erased : { ...erased, reason: "unanswered", erased: false });
+      if (erased && !isConfirmed) impairment ||= ERASURE_UNCONFIRMED;
+      kept.unshift(record);
+      messages.push(...fitting.reverse());
+      if (!payload) unavailable.unshift(header);
+      if (record.contested) contested.unshift(header);
     }
+    messages.reverse();
+    cursor = trimmedAt ?? cursor;
+    gaps.push(...holes.gaps(kept, topic));
+    gaps.push(...[...dropped.values()].filter(({ lane }) => kept.some(({ header }) => header.namespaceId === lane)));
   });
   if (impairment) cursor ??= messages[0]?.cursor; // older ones may yet come
   const doubt = [...refusals.values()].some(({ reason }) => reason.endsWith(ABSENT_RELAY)) ? ABSENT_RELAY : "";
@@ -160,6 +181,13 @@ export async function readHistory(
     ...(owners && { refused }),
     ...(contested.length > 0 && { contested }),
   };
+}
+
+/** Returns what to ask a relay for. Its page holds what is below the cursor, so a pack is in that of the next one. */
+function relayCursor(before: string): string {
+  const [, signed, index = "0"] = BEFORE.exec(before) ?? [];
+  if (!signed) throw new ArgumentError("before must be a cursor");
+  return parseInt(index, 16) ? (BigInt(`0x${signed}`) + 1n).toString(16).padStart(signed.length, "0") : signed;
 }
 
 /** A relay without the topic or without history has answered; any other failure is no answer. */

@@ -21,6 +21,9 @@ const CONNECT_MS_MAX = 15_000;
 const LIVE_TIMEOUTS = 4;
 const LIVE_MS_MAX = 30_000;
 
+/** Without a reason, each abort would make an error with a stack trace. */
+const ANSWERED = new Error("the relay has answered");
+
 export interface HttpCall {
   readonly headers?: Record<string, string>;
   readonly body?: Uint8Array;
@@ -121,7 +124,9 @@ export class Http {
 
   async token(): Promise<string> {
     const late = (): Error => new NoTokenError("the token callback did not return in time");
-    const token = within(2 * this.timeoutMs, this.signal, late, (signal) => this.tokenSource.get(signal));
+    this.signal.throwIfAborted();
+    const source = this.tokenSource;
+    const token = source.current ?? within(2 * this.timeoutMs, this.signal, late, (signal) => source.get(signal));
     return (this.lastToken = await token);
   }
 
@@ -150,7 +155,7 @@ export class Http {
         // If the question fails, the call ends at its own deadline.
         if (call.isWorking) this.#prolong(call.isWorking, extend, uploaded.signal).catch(() => undefined);
         const response = await Promise.race(asked).finally(() => {
-          uploaded.abort();
+          uploaded.abort(ANSWERED);
         });
         this.state.answered();
         return { status: response.status, headers: response.headers, body: await this.#read(response, moved) };

@@ -12,7 +12,7 @@ export type Queued = Exclude<Item, { type: "started" }>;
 
 function sizeOf(item: Queued | undefined): number {
   const record = item?.type === "passed" ? item.record : item;
-  return record?.type === "record" ? (record.payload?.length ?? 0) : 0;
+  return record?.type === "record" && record.payload ? record.header.blobLen : 0;
 }
 
 export class Inbox {

@@ -19,7 +19,7 @@ export { type Gap, logEvent, type SubscriberEvent } from "./events.js";
 export type { Header } from "./header.js";
 export type { HistoryOptions, HistoryPage } from "./history.js";
 export { SigningKey } from "./key.js";
-export type { Message, PackedRecord } from "./message.js";
+export type { Message } from "./message.js";
 export type { MessageOptions } from "./message-options.js";
 export type { ByPattern } from "./patterns.js";
 export { proveKey, provenSender } from "./possession.js";

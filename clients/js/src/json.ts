@@ -40,3 +40,9 @@ export function jsonOf({ body }: { body: Uint8Array }): JsonObject {
     return {};
   }
 }
+
+export function rangesOf(value: unknown): [first: number, last: number][] {
+  return array(value)
+    .map(array)
+    .map(([first, last]) => [integer(first), integer(last)]);
+}

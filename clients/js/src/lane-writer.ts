@@ -14,6 +14,7 @@ import { concat } from "./bytes.js";
 import { agreedOffsetMs, clocksAgree } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
+import { signPack } from "./excerpt.js";
 import { type Failover, isRelayError, type Move, orNothing, OTHERS_SHARE } from "./failover.js";
 import type { Gateway, Head, Limits, TopicPolicy, Verdict } from "./gateway.js";
 import { HeadClaims } from "./head-claims.js";
@@ -31,6 +32,7 @@ import {
   type Signed,
   unpacked,
 } from "./outbox.js";
+import { rowsOf } from "./pack.js";
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
 import { encodeRecord } from "./records.js";
@@ -42,6 +44,10 @@ import { sleep, waitUpTo } from "./wait.js";
 
 const BATCH_MAX = 256;
 const BATCH_BYTES = 1024 * 1024;
+/** Packing begins unasked when so many records wait, and ends with so few; a steady sender does not oscillate. */
+const PACKING = { from: 1024, below: 32 };
+/** Whether a topic allows packs may change, so a backlog has it asked again after so long. */
+const POLICY_MS = 10_000;
 /** Relays remember a lane for half its time to live beyond that, and for so long at most. */
 const MARGIN_MS_MAX = 3_600_000;
 /** Between two questions to a relay that is away or not ready. */
@@ -68,6 +74,8 @@ export interface LaneWriterOptions {
   readonly replicas: ReplicaOptions;
   /** Whether the application has said that it encrypts the payloads. */
   readonly encrypts: boolean;
+  /** Undefined leaves it to the topic and the length of the queue. */
+  readonly pack: boolean | undefined;
   readonly store: Store;
   readonly clock: () => number;
   readonly settled: (entries: Entry[]) => void;
@@ -116,7 +124,9 @@ export class LaneWriter {
     bodyBytesMax: 0,
   };
   #spools: readonly Spool[] = [];
-  #policy: TopicPolicy = { hash: "", encryption: "" };
+  #policy: TopicPolicy = { hash: "", encryption: "", packs: false };
+  /** Whether enough records have been waiting to pack them unasked. */
+  #isBacklogged = false;
   #replication: Replication | undefined;
   /** What the last check for a better relay has found, and when the next is due. */
   #move: Move | undefined;
@@ -147,9 +157,11 @@ export class LaneWriter {
     this.#options = options;
     this.congestion = Congestion.of(relays.current.http.connection);
     this.lane = laneOf(relays.namespace, options.key.publicField);
-    const sign: Sign = (payload, seq, timestamp) => {
+    const sign: Sign = (blob, seq, timestamp) => {
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policy.hash };
-      return signHeader(options.key, fields, payload, this.#limits.boundNetwork);
+      const rows = rowsOf(blob);
+      const payload = rows ? signPack(rows, options.key, fields, crypto.getRandomValues(new Uint8Array(32))) : blob;
+      return { header: signHeader(options.key, fields, payload, this.#limits.boundNetwork), payload };
     };
     this.outbox = new Outbox(
       sign,
@@ -267,10 +279,19 @@ export class LaneWriter {
     if (entries.length) this.outbox.take(spool.id, entries);
   }
 
+  /** Whether waiting records may share a message. Unasked, ciphertexts do not. */
+  get mayPack(): boolean {
+    return this.#options.pack ?? (this.#policy.packs && !this.#options.encrypts);
+  }
+
   #takeBatch(spool: Spool): void {
     const totalMax = Math.min(BATCH_BYTES, this.#relays.current.http.state.uplink.window);
     const { packBytesMax } = this.outbox;
-    const queue = packed(this.#waiting(spool), packBytesMax, totalMax + 2 * packBytesMax);
+    let queue = this.#waiting(spool);
+    this.#isBacklogged = queue.length >= (this.#isBacklogged ? PACKING.below : PACKING.from);
+    if (this.mayPack && (this.#options.pack ?? this.#isBacklogged)) {
+      queue = packed(queue, packBytesMax, totalMax + 2 * packBytesMax);
+    }
     this.#take(spool, queue.slice(0, this.#batchLength(queue)));
   }
 
@@ -425,9 +446,11 @@ export class LaneWriter {
   /** Sends one batch; returns how long the relay asks us to wait. */
   async #sendBatch(gateway: Gateway): Promise<number> {
     const relay = gateway.http.url;
+    const ageMs = performance.now() - this.#surveyedAt;
     // A relay goes on accepting a time that only it has, so no refusal would prompt this check.
-    const checkClock = this.#offsetMs && this.#relays.all[1] && performance.now() - this.#surveyedAt > ADOPTED_TIME_MS;
-    if (this.#surveyed !== gateway || checkClock) await this.#survey(gateway);
+    const checkClock = this.#offsetMs && this.#relays.all[1] && ageMs > ADOPTED_TIME_MS;
+    const checkPacks = this.#isBacklogged && this.#options.pack === undefined && ageMs > POLICY_MS;
+    if (this.#surveyed !== gateway || checkClock || checkPacks) await this.#survey(gateway);
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
     if (this.#policy.encryption && !this.#options.encrypts) return this.#refuseClearText().then(() => 0);

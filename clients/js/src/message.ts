@@ -1,10 +1,11 @@
-/** What the application gets of a message. */
+/** What the application gets of a message, or of one record of a pack. */
 
 import { unwrap } from "./envelope.js";
-import { ArgumentError, logWarning } from "./errors.js";
+import { ArgumentError } from "./errors.js";
+import type { Excerpt } from "./excerpt.js";
 import type { Header } from "./header.js";
 import type { Attributes } from "./message-options.js";
-import { attributesOf, type Row, rowsOf } from "./pack.js";
+import { attributesOf, hex16, recordId, type Row, rowsOf } from "./pack.js";
 import { addressOf } from "./schemes.js";
 
 /** Returns timestamp, lane, sequence and content id in hex; cursors sort as their messages do. */
@@ -14,56 +15,66 @@ export function cursorOf({ timestamp, namespaceId, seq, contentId }: Header): st
 }
 
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-let hasWarnedOfPack = false;
 
-/** What one call of `send` or `publish` has put into a message. */
-export class PackedRecord {
-  constructor(
-    readonly payload: Uint8Array,
-    readonly attributes: Attributes,
-    /** Its place in the message, from 0. With the message's `contentId` it names the record. */
-    readonly index: number,
-  ) {}
-
-  /** The payload as UTF-8, with invalid bytes replaced. */
-  get text(): string {
-    return decoder.decode(this.payload);
-  }
+/** What one call of `send` or `publish` has put into a signed message. */
+export interface Content {
+  readonly payload: Uint8Array;
+  readonly attributes?: Attributes | undefined;
+  readonly id?: string | undefined;
+  /** Its place, if it is in a pack. */
+  readonly index?: number;
 }
 
-/** A message whose signature, lane and payload have been verified. */
+/** Returns the content of a blob that is not read as a pack. */
+export function contentOf(blob: Uint8Array): Content {
+  const [payload, envelope] = unwrap(blob);
+  return { payload, ...envelope };
+}
+
+/** The payload is a copy, so that its `buffer` is this record's alone, as it is for a plain message. */
+export function recordOf([payload, cell]: Row, index: number): Content {
+  return { payload: payload.slice(), attributes: attributesOf(cell), index };
+}
+
+/** Returns the records of a blob or an excerpt in their order from an index, or the content of any other blob. */
+export function contentsOf(source: Uint8Array | Excerpt, from = 0): Content[] {
+  const rows = source instanceof Uint8Array ? rowsOf(source) : source;
+  if (!rows) return [contentOf(source as Uint8Array)];
+  const contents: Content[] = [];
+  rows.forEach((row, index) => row && index >= from && contents.push(recordOf(row, index)));
+  return contents;
+}
+
+/** A message, or a record of a pack, whose signature, lane and payload have been verified. */
 export class Message {
-  /** Reading that of a pack logs a warning: use `records`. */
+  /** A record has its own `contentId`, and shares the rest with the other records of its pack. */
+  readonly header: Header;
   readonly payload: Uint8Array;
   /** What the sender has signed with the payload. */
   readonly attributes: Attributes;
   /** The id that the sender gave it. Outside a group, messages with a repeated id come too. */
   readonly id: string | undefined;
-  readonly #rows: Row[] | undefined;
+  /** Whether it has travelled in a pack. */
+  readonly packed: boolean;
+  /** Its place in that pack, from 0; otherwise 0. */
+  readonly index: number;
+  readonly #signed: Header;
 
   constructor(
-    readonly header: Header,
-    blob: Uint8Array,
+    header: Header,
+    { payload, attributes = {}, id, index }: Content,
     /** Whether it comes after later messages of its lane. */
     readonly late: boolean,
     /** The name of the topic that it was signed for. */
-    readonly topic = "",
-    mayHaveEnvelope = true,
+    readonly topic: string,
   ) {
-    const [payload, envelope] = mayHaveEnvelope ? unwrap(blob) : [blob];
+    this.header = index === undefined ? header : { ...header, contentId: recordId(header.contentId, index) };
     this.payload = payload;
-    this.attributes = envelope?.attributes ?? {};
-    this.id = envelope?.id;
-    this.#rows = envelope && rowsOf(blob);
-    if (!this.#rows) return;
-    // Once, and no error: any writer of the topic could stop its readers with one.
-    const get = (): Uint8Array => {
-      if (!hasWarnedOfPack)
-        logWarning(new Error(`a pack of records in ${topic} is read as one payload: use message.records`));
-      hasWarnedOfPack = true;
-      return payload;
-    };
-    Object.defineProperty(this, "payload", { get });
+    this.attributes = attributes;
+    this.id = id;
+    this.packed = index !== undefined;
+    this.index = index ?? 0;
+    this.#signed = header;
   }
 
   /** Acknowledges this one message of a subscriber with `ack: "explicit"`. */
@@ -71,15 +82,9 @@ export class Message {
     return Promise.reject(new ArgumentError(`subscribe with ack: "explicit", or call the subscriber's ack()`));
   }
 
-  /** Whether it is a pack of `records`. */
-  get packed(): boolean {
-    return !!this.#rows;
-  }
-
-  /** The records of a pack, in their order; any other message has one. */
-  get records(): PackedRecord[] {
-    const records = this.#rows?.map(([payload, cell], index) => new PackedRecord(payload, attributesOf(cell), index));
-    return records ?? [new PackedRecord(this.payload, this.attributes, 0)];
+  /** A list of this message alone. */
+  get records(): Message[] {
+    return [this];
   }
 
   /** The payload as UTF-8, with invalid bytes replaced. */
@@ -94,6 +99,6 @@ export class Message {
 
   /** Its place in the topic's history: the `before` of a page of older messages. Cursors sort as text. */
   get cursor(): string {
-    return cursorOf(this.header);
+    return cursorOf(this.#signed) + (this.packed ? hex16(this.index) : "");
   }
 }

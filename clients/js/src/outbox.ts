@@ -15,7 +15,7 @@ import { fromHex, toHex } from "./bytes.js";
 import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
 import { array, integer, string } from "./json.js";
-import { fitting, PACK_BYTES_MAX, packOf, type Row, rowsOf } from "./pack.js";
+import { fitting, PACK_BYTES_MAX, packOf, type Row, rowOf, rowsOf } from "./pack.js";
 import { hasDeleted, isExcused, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
 import { storedLane } from "./stored-formats.js";
@@ -67,27 +67,29 @@ export interface Owner {
   readonly lane: string;
 }
 
-/** One payload on its way. */
+/** A header, and the blob that it commits to. That of a pack differs with each header. */
+export interface SignedBlob {
+  readonly header: Header;
+  readonly payload: Uint8Array;
+}
+
+/** One payload on its way. Most are records that wait for a pack, so the sets are made at their first use. */
 export class Entry {
+  /** Set while its publisher owes the application its outcome: whether a call waits for that. */
+  isAwaited: boolean | undefined;
   header: Header | undefined;
   /** Times that this header was sent. */
   sendings = 0;
-  /** The relays that may have stored this header without confirming it. */
-  holders = new Set<string>();
   /** When it or a message of its lane was first refused while another relay might have it. */
   refusedAtMs: number | undefined;
-  /** The relays that have got this header, and said that they did not store it. */
-  refusedBy = new Set<string>();
-  /** Since a refusal without proof: the relays that have answered this header, or failed to. */
-  asked = new Set<string>();
-  /** What the last of them has shown. */
+  /** What the last of the relays that were `asked` has shown. */
   slot: Slot = "free";
   /** The refusal of one that found the slot free. */
   vacancy: Verdict | undefined;
   /** The refusal of one that calls it erased. Whatever the others say, it gets no new header. */
   erasure: Verdict | undefined;
   /** Headers that were sent for this payload and may turn up yet, the newest last. */
-  earlier: readonly Header[] = [];
+  earlier: readonly SignedBlob[] = [];
   /** Times that it got another sequence without proof. */
   unproven = 0;
   /** The last answer. */
@@ -97,12 +99,34 @@ export class Entry {
   cause: Error | undefined;
   /** Of a pack: the entries of its records, as they were queued. */
   parts: Entry[] | undefined;
+  #holders: Set<string> | undefined;
+  #refusedBy: Set<string> | undefined;
+  #asked: Set<string> | undefined;
 
   constructor(
-    readonly payload: Uint8Array,
+    public payload: Uint8Array,
     /** Its place in a queue; 0 for one of a saved outbox. */
     readonly number = 0,
   ) {}
+
+  /** The relays that may have stored this header without confirming it. */
+  get holders(): Set<string> {
+    return (this.#holders ??= new Set());
+  }
+
+  set holders(relays: Set<string>) {
+    this.#holders = relays;
+  }
+
+  /** The relays that have got this header, and said that they did not store it. */
+  get refusedBy(): Set<string> {
+    return (this.#refusedBy ??= new Set());
+  }
+
+  /** Since a refusal without proof: the relays that have answered this header, or failed to. */
+  get asked(): Set<string> {
+    return (this.#asked ??= new Set());
+  }
 }
 
 /** Returns the entries, with those of adjacent records joined in packs; stops after about `totalMax` bytes. */
@@ -113,7 +137,8 @@ export function packed(entries: readonly Entry[], bytesMax: number, totalMax = I
     for (let first = 0; first < rows.length;) {
       const end = first + fitting(rows, first, bytesMax);
       if (end === rows.length && first && !isAll) break; // it may yet become full
-      const entry = new Entry(packOf(rows.slice(first, end)), parts[end - 1]?.number);
+      const lone = end - first === 1 ? parts[first]?.payload : undefined;
+      const entry = new Entry(lone ?? packOf(rows.slice(first, end)), parts[end - 1]?.number);
       entry.parts = parts.slice(first, (first = end));
       made.push(entry);
     }
@@ -125,8 +150,9 @@ export function packed(entries: readonly Entry[], bytesMax: number, totalMax = I
       return made;
     }
     total += entry.payload.length;
-    const [row, more] = (entry.outcome ? undefined : rowsOf(entry.payload)) ?? [];
-    if (row && !more) {
+    // A call that waits gets the receipt of a message of its own.
+    const row = (entry.outcome ?? entry.isAwaited) ? undefined : rowOf(entry.payload);
+    if (row) {
       parts.push(entry);
       rows.push(row);
     } else {
@@ -142,12 +168,18 @@ export function packed(entries: readonly Entry[], bytesMax: number, totalMax = I
 export function unpacked(entries: readonly Entry[]): Entry[] {
   return entries.flatMap((entry) => {
     const { outcome, verdict, cause, holders } = entry;
-    return entry.parts?.map((part) => Object.assign(part, { outcome, verdict, cause, holders })) ?? entry;
+    for (const part of entry.parts ?? []) {
+      part.outcome = outcome;
+      part.verdict = verdict;
+      part.cause = cause;
+      part.holders = holders;
+    }
+    return entry.parts ?? entry;
   });
 }
 
 export type Signed = Entry & { header: Header };
-export type Sign = (payload: Uint8Array, seq: number, timestamp: number) => Header;
+export type Sign = (payload: Uint8Array, seq: number, timestamp: number) => SignedBlob;
 
 /** What a relay said about the lane after it refused messages. */
 export interface LaneView {
@@ -251,7 +283,7 @@ export class Outbox {
       const { seq } = entry.header;
       const taken = entry.verdict?.code === Code.contention || (seq <= head.latestSeq && !covers(holes, seq));
       entry.slot = taken ? (hasDeleted(head, seq) ? "deleted" : "unshown") : "free";
-      return taken ? [seq, ...entry.earlier.map((each) => each.seq)] : [];
+      return taken ? [seq, ...entry.earlier.map((each) => each.header.seq)] : [];
     });
     return seqs.length ? [Math.min(...seqs), Math.max(...seqs)] : undefined;
   }
@@ -263,11 +295,11 @@ export class Outbox {
     // Another writer's clock may be behind ours, by as much as relays tolerate on both sides.
     const slackMs = this.shared === false ? 0 : 2 * TOLERANCE_MS;
     for (const entry of refused.filter(({ slot }) => slot !== "free")) {
-      const own = [entry.header, ...entry.earlier].find(({ contentId }) => ids.has(contentId));
+      const own = [entry, ...entry.earlier].find(({ header }) => ids.has(header.contentId));
       const rival = headers?.find(({ seq }) => seq === entry.header.seq);
       // One that is dated before a lower message of ours is from before the lane began again.
       const isPast = rival && last && rival.seq >= last.seq && rival.timestamp + slackMs < last.timestamp;
-      if (own) [entry.header, entry.slot] = [own, "own"];
+      if (own) [entry.header, entry.payload, entry.slot] = [own.header, own.payload, "own"];
       else if (rival) entry.slot = isPast ? "deleted" : "other";
       else if (!headers) entry.slot = "unreadable";
     }
@@ -306,7 +338,7 @@ export class Outbox {
         // The parts of a refused pack need the following sequences, so nothing clearly smaller may take one.
         if (entry.payload.length < SAME_SIZE * packBytes) break;
         if (entry.parts?.[1]) packBytes = Math.max(packBytes, entry.payload.length);
-        const keeps = entry.earlier.at(-1)?.seq === this.#resumeSeq;
+        const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
         seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;
         this.#resumeSeq = keeps ? seq + 1 : 0;
         this.#sign(entry, seq, leadMs);
@@ -523,12 +555,13 @@ export class Outbox {
     const nowMs = Math.floor(this.ownClock()) + this.#offsetMs + leadMs;
     this.#timestamp = this.#timestamp > nowMs + TOLERANCE_MS ? nowMs : Math.max(this.#timestamp, nowMs);
     this.#unsign(entry);
-    entry.header = this.sign(entry.payload, seq, this.#timestamp);
+    Object.assign(entry, this.sign(entry.payload, seq, this.#timestamp));
   }
 
   #unsign(entry: Entry): void {
-    if (entry.header && entry.refusedBy.size)
-      entry.earlier = [...entry.earlier.slice(0, EARLIER_MAX - 1), entry.header];
+    const { header, payload } = entry;
+    if (header && entry.refusedBy.size)
+      entry.earlier = [...entry.earlier.slice(0, EARLIER_MAX - 1), { header, payload }];
     entry.header = entry.refusedAtMs = entry.vacancy = undefined;
     entry.refusedBy.clear();
     entry.asked.clear();

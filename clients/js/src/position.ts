@@ -6,8 +6,8 @@
  */
 
 import { RecentIds } from "./handled.js";
-import { array, hex, integer, type JsonObject, string } from "./json.js";
-import { intersect, type Range, subtract } from "./ranges.js";
+import { array, hex, integer, type JsonObject, rangesOf, string } from "./json.js";
+import { intersect, subtract } from "./ranges.js";
 import type { LanePosition, Progress } from "./reader/actions.js";
 import { GAPS_MAX, type Lane, LANES_KEPT_SHARE, type Memory, UNREAD } from "./reader/lanes.js";
 import { dateOf, RetiredLanes } from "./reader/retired.js";
@@ -20,6 +20,8 @@ export const IDS_MAX = 65_536;
 /** Ids of handled messages in a snapshot. An older one is repeated if its sequence is signed again. */
 export const HANDLED_MAX = 16_384;
 const CANDIDATES_MAX = 16;
+/** A run leaves one pack open at most, and a start with the last records one in each topic. Beyond this they repeat. */
+const OPEN_PACKS_MAX = 4096;
 
 interface SavedLane extends LanePosition {
   /** The content ids delivered at `seq`, in the topic's own namespace, where several keys write. */
@@ -27,7 +29,7 @@ interface SavedLane extends LanePosition {
 }
 
 /** What a position needs of a message. */
-type Passed = Pick<MessageRecord, "topic" | "contested"> & {
+export type Passed = Pick<MessageRecord, "topic" | "contested"> & {
   readonly header: Pick<MessageRecord["header"], "namespaceId" | "seq" | "timestamp" | "contentId">;
 };
 
@@ -38,6 +40,8 @@ export class Position {
   readonly changed = new Set<string>();
   readonly handled = new RecentIds(HANDLED_MAX);
   readonly contested = new RecentIds(IDS_MAX);
+  /** The packs that are handled in part, by content id, each with the index at which to go on. */
+  openPacks = new Map<string, number>();
 
   /** After a start with the last messages or at a time, where a relay starts lanes that are not named; else 0. */
   since = 0;
@@ -87,8 +91,20 @@ export class Position {
     this.#trim();
   }
 
+  /** Moves to a record of a pack, whose lane stays before it; with an infinite index, past the message. */
+  passTo(message: Passed, index: number): void {
+    if (index === Infinity) this.pass(message);
+    else this.open(message.header.contentId, index);
+  }
+
+  open(packId: string, index: number): void {
+    const { openPacks } = this;
+    if (openPacks.set(packId, index).size > OPEN_PACKS_MAX) openPacks.delete(openPacks.keys().next().value ?? "");
+  }
+
   /** Moves past a message, or takes it out of its gap. */
   pass({ header, topic, contested }: Passed): void {
+    this.openPacks.delete(header.contentId);
     if (contested) return void this.contested.add(header);
     const { namespaceId: name, seq, contentId } = header;
     const lane = this.of(name);
@@ -184,10 +200,4 @@ export class Position {
     this.retired.add(name, end);
     this.dropped++;
   }
-}
-
-function rangesOf(value: unknown): Range[] {
-  return array(value)
-    .map(array)
-    .map(([first, last]) => [integer(first), integer(last)]);
 }

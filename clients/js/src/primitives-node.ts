@@ -1,8 +1,8 @@
 /** The primitives of `primitives.ts` from Node's OpenSSL. */
 
-import { createHash, createPrivateKey, createPublicKey, getHashes, sign, verify } from "node:crypto";
+import { createHash, createPrivateKey, createPublicKey, getHashes, hash, sign, verify } from "node:crypto";
 
-import { sha3_256 as portableSha3 } from "@noble/hashes/sha3.js";
+import { sha3_256 as portableSha3, shake128 as portableShake } from "@noble/hashes/sha3.js";
 
 import { memoized } from "./memoized.js";
 import type { Signer } from "./primitives.js";
@@ -19,8 +19,21 @@ export function toHex(bytes: Uint8Array): string {
   return bufferOf(bytes).toString("hex");
 }
 
+/** By way of a string, because a digest in a buffer of its own costs as much again as a short input. */
+const digest = (name: string, bytes: Uint8Array): Uint8Array => Buffer.from(hash(name, bytes, "binary"), "binary");
+
+export function sha256(bytes: Uint8Array): Uint8Array {
+  return digest("sha256", bytes);
+}
+
 export function sha3_256(bytes: Uint8Array): Uint8Array {
-  return HAS_SHA3 ? createHash("sha3-256").update(bytes).digest() : portableSha3(bytes);
+  return HAS_SHA3 ? digest("sha3-256", bytes) : portableSha3(bytes);
+}
+
+export function shake128(seed: Uint8Array, dkLen: number): Uint8Array {
+  return HAS_SHA3
+    ? createHash("shake128", { outputLength: dkLen }).update(seed).digest()
+    : portableShake(seed, { dkLen });
 }
 
 export function signerOf(seed: Uint8Array): Signer {

@@ -6,16 +6,22 @@
 
 import { getPublicKey, hashes, Point, sign } from "@noble/ed25519";
 import { sha512 } from "@noble/hashes/sha2.js";
+import { shake128 as shake } from "@noble/hashes/sha3.js";
 import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
 
 import { memoized } from "./memoized.js";
 
+export { sha256 } from "@noble/hashes/sha2.js";
 export { sha3_256 } from "@noble/hashes/sha3.js";
 export { bytesToHex as toHex };
 
 const KEYS_MAX = 1024;
 
 hashes.sha512 = sha512;
+
+export function shake128(seed: Uint8Array, dkLen: number): Uint8Array {
+  return shake(seed, { dkLen });
+}
 
 export interface Signer {
   readonly publicKey: Uint8Array;

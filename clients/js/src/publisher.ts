@@ -21,7 +21,7 @@ import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
 import type { Entry, Outcome } from "./outbox.js";
 import { prover } from "./proof-file.js";
-import { callsOf, lonePack } from "./pack.js";
+import { callsOf } from "./pack.js";
 import { covers } from "./patterns.js";
 import { hasAnswered } from "./relay-state.js";
 import { replicaOptions } from "./replicas.js";
@@ -68,7 +68,7 @@ export interface PublisherOptions {
    * if the store has been used with these relays before or the browser knows that it is offline.
    */
   offline?: boolean;
-  /** Has `send` put the records that are waiting into one signed message; readers use `message.records`. */
+  /** Whether `send` puts waiting records into one signed message. By default once many wait, if the topic allows it. */
   pack?: boolean;
 }
 
@@ -91,6 +91,10 @@ export type PublisherStats = Readonly<Record<Outcome | "pending", number>>;
 /** Publishers of one key object take turns even without a store. */
 const storesOfKeys = new WeakMap<SigningKey, Store>();
 
+function isPending({ isAwaited }: Entry): boolean {
+  return isAwaited !== undefined;
+}
+
 /** Publishes to one topic of a `Client`, in its key's lane, and retries for as long as it is open. */
 export class Publisher {
   /** The id of the lane. */
@@ -107,9 +111,7 @@ export class Publisher {
   readonly #orphans: Orphans;
   /** The name of the value that says which network these relays had last. */
   readonly #networkName: string;
-  /** Messages without a reported outcome, each with whether a call waits for it. */
-  readonly #pending = new Map<Entry, boolean>();
-  readonly #counts = { stored: 0, refused: 0, unknown: 0 };
+  readonly #counts = { stored: 0, refused: 0, unknown: 0, pending: 0 };
   readonly #queued = new Condition();
   readonly #progress = new Condition();
   #running: Promise<void> | undefined;
@@ -119,7 +121,6 @@ export class Publisher {
   #recovered = false;
   #cancelSave: (() => void) | undefined;
   #closing = false;
-  #packs = false;
   #ended: { cause: unknown } | undefined;
   /** The last failure of the store, or malformed answer, that a second attempt did not overcome. */
   #fault: Error | undefined;
@@ -152,9 +153,17 @@ export class Publisher {
     const store = options.store ?? (options.key && storesOfKeys.get(options.key)) ?? memory;
     return opening(stop, signal, async () => {
       const key = options.key ?? (await storedKey(store, stop.signal));
-      const writing = { key, keyIsShared: !!options.key, replicas, encrypts, store, clock, warn: onWarning };
+      const writing = {
+        key,
+        keyIsShared: !!options.key,
+        replicas,
+        encrypts,
+        pack: options.pack,
+        store,
+        clock,
+        warn: onWarning,
+      };
       const publisher = new Publisher(topic, stop, waitMs, relays, !!options.store, writing);
-      publisher.#packs = !!options.pack;
       try {
         await (options.offline && hasAnswered(relay) ? publisher.#openOrQueue() : publisher.#open(options));
         publisher.#sweeping = sweep(store, clock, stop.signal);
@@ -186,7 +195,7 @@ export class Publisher {
       await relays.pause(0);
     };
     const handedOver = (entries: Entry[]): void => {
-      this.#settled(entries.filter((entry) => this.#pending.has(entry)));
+      this.#settled(entries.filter(isPending));
     };
     this.#writer = new LaneWriter(relays, { ...options, settled: this.#settled.bind(this), handedOver, idle });
     this.lane = this.#writer.lane;
@@ -198,7 +207,7 @@ export class Publisher {
   }
 
   get stats(): PublisherStats {
-    return { ...this.#counts, pending: this.#pending.size };
+    return { ...this.#counts };
   }
 
   /** Resolves once a relay has stored the payload. After a timeout the message stays queued. */
@@ -209,9 +218,9 @@ export class Publisher {
       this.#spool.save().catch(this.#warn);
     });
     try {
-      await this.#until(() => !this.#pending.has(entry), STILL_QUEUED);
+      await this.#until(() => !isPending(entry), STILL_QUEUED);
     } finally {
-      if (this.#pending.has(entry)) this.#pending.set(entry, false);
+      entry.isAwaited &&= false;
     }
     if (entry.outcome !== "stored" || !entry.header) throw this.#failure([entry], "the message");
     const { header } = entry;
@@ -229,15 +238,17 @@ export class Publisher {
   async send(payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
     if (this.#unreported.length) this.#report(blobOf(payload, options));
     this.#enqueue(payload, options, false);
-    await this.#spool.save().catch((cause: unknown) => {
+    try {
+      await this.#spool.save();
+    } catch (cause) {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
-    });
-    await this.#until(() => this.#pending.size < this.#queueMax && this.#pendingBytes < QUEUE_BYTES_MAX, STILL_QUEUED);
+    }
+    if (!this.#hasRoom()) await this.#until(this.#hasRoom, STILL_QUEUED);
   }
 
   /** Resolves once every queued message is stored. */
   async flush(): Promise<void> {
-    await this.#until(() => !this.#pending.size, STILL_QUEUED);
+    await this.#until(() => !this.#counts.pending, STILL_QUEUED);
     this.#report();
   }
 
@@ -247,24 +258,26 @@ export class Publisher {
     this.#closing = true;
     const fate = "pending messages may be stored, and the next publisher with this store finishes them";
     try {
-      if (flush) await this.#until(() => !this.#pending.size, fate);
+      if (flush) await this.#until(() => !this.#counts.pending, fate);
     } finally {
       await this.#end();
     }
-    if (this.#pending.size) throw this.#error(`closed without a flush; ${fate}`);
+    if (this.#counts.pending) throw this.#error(`closed without a flush; ${fate}`);
     this.#report();
   }
 
   get #queueMax(): number {
-    return this.#packs ? RECORDS_MAX : QUEUE_MAX;
+    return this.#writer.mayPack ? RECORDS_MAX : QUEUE_MAX;
   }
+
+  readonly #hasRoom = (): boolean => this.#counts.pending < this.#queueMax && this.#pendingBytes < QUEUE_BYTES_MAX;
 
   #enqueue(payload: Uint8Array | string, options: MessageOptions | undefined, awaited: boolean): Entry {
     if (this.#closing) throw new ArgumentError("the publisher is closed");
     this.#requireRunning();
-    const isRecord = this.#packs && !awaited && options?.id === undefined && !options?.delayMs;
-    const entry = this.#spool.add(isRecord ? lonePack(payload, options?.attributes) : blobOf(payload, options));
-    this.#pending.set(entry, awaited);
+    const entry = this.#spool.add(blobOf(payload, options));
+    entry.isAwaited = awaited;
+    this.#counts.pending++;
     this.#pendingBytes += entry.payload.length;
     this.#queued.notify();
     return entry;
@@ -409,11 +422,13 @@ export class Publisher {
 
   #settled(entries: Entry[]): void {
     for (const entry of entries) {
-      const awaited = this.#pending.get(entry);
-      if (this.#pending.delete(entry) && entry.outcome) {
+      const awaited = entry.isAwaited;
+      if (isPending(entry) && entry.outcome) {
+        this.#counts.pending--;
         this.#pendingBytes -= entry.payload.length;
         this.#counts[entry.outcome]++;
       }
+      entry.isAwaited = undefined;
       if (entry.outcome === "stored" || awaited) continue;
       // At once, because the store forgets it now, and the next call may never come.
       this.#warn(this.#failure([entry], awaited === undefined ? "a message of an earlier run" : "a message"));

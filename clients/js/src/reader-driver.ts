@@ -7,6 +7,7 @@
 
 import { Claims } from "./claims.js";
 import { RefusedError, RemoteError } from "./errors.js";
+import { excerptOf, withAllRecords } from "./excerpt-check.js";
 import { type Failover, isRelayError, orNothing } from "./failover.js";
 import type { Gateway, LaneEnd } from "./gateway.js";
 import type { Inbox } from "./inbox.js";
@@ -15,10 +16,10 @@ import { fetchRanges } from "./range-fetcher.js";
 import { covers } from "./ranges.js";
 import type { Fetch, Input, Item, Request, Steps } from "./reader/actions.js";
 import { LaneTable, UNREAD } from "./reader/lanes.js";
-import { Reader } from "./reader/machine.js";
+import { Reader, WAIT_PERIODS } from "./reader/machine.js";
 import { dateOf } from "./reader/retired.js";
 import { type Answer, answerOfHead } from "./reader/verdicts.js";
-import { firstOf } from "./records.js";
+import { firstOf, type MessageRecord } from "./records.js";
 import { RelayHeads } from "./relay-heads.js";
 import type { Senders } from "./senders.js";
 import { after, Condition, sleep } from "./wait.js";
@@ -28,6 +29,8 @@ import type { Reader as Witnessed, Witnesses } from "./witnesses.js";
 const INTERVALS_MAX = 12;
 /** The checks that a new head may need before it is fetched. */
 const CHECKS_OF_A_HEAD = 3;
+/** Beyond so many excerpts that wait for a confirmation, the first relay's word counts. */
+const UNCONFIRMED_MAX = 4096;
 
 /** What the driver needs of the stream. */
 export interface Streaming {
@@ -53,6 +56,8 @@ export class ReaderDriver implements Witnessed {
   #pausedMs = 0;
   /** The relays that have not answered in this round of the search for open gaps. */
   readonly #failed = new Set<Gateway>();
+  /** Since when each of some excerpts has been waiting for a confirmation, by content id. */
+  readonly #unconfirmed = new Map<string, number>();
 
   constructor(
     readonly relays: Failover,
@@ -100,6 +105,7 @@ export class ReaderDriver implements Witnessed {
     if (this.relays.opened) await this.inbox.room();
     const began = performance.now();
     if (event.type === "gap" && this.senders.owns(event.lane) === undefined) await this.#identify(event.lane);
+    if (event.type === "record" && excerptOf(event)) event = await this.#confirmed(event);
     await this.#drive(this.reader.take(event));
     this.#pausedMs += performance.now() - began;
     // A stream fills only the gaps that it has itself reported, and the horizon may end one.
@@ -169,16 +175,36 @@ export class ReaderDriver implements Witnessed {
   };
 
   async #drive(steps: Steps): Promise<void> {
-    for (let reply; ;) {
+    for (let reply: Answer | boolean | undefined; ;) {
       this.setTime();
       this.#isStepping = true;
       const step = steps.next(reply);
       this.#isStepping = false;
       if (step.done) return;
       reply = await this.#reply(step.value);
-      const [records, arrivedAt] = [typeof reply === "object" && reply.messages, performance.now()];
-      for (const record of records || []) await this.senders.owners?.settle(record, arrivedAt);
+      if (typeof reply !== "object" || !reply.messages) continue;
+      const arrivedAt = performance.now();
+      const messages = [];
+      for (const record of reply.messages) {
+        await this.senders.owners?.settle(record, arrivedAt);
+        messages.push(excerptOf(record) ? await this.#confirmed(record) : record);
+      }
+      reply = { ...reply, messages };
     }
+  }
+
+  /** Until an excerpt is confirmed, or for as long as a gap waits for that, the pack counts as one still to come. */
+  async #confirmed(given: MessageRecord): Promise<MessageRecord> {
+    if (this.reader.table.has(given) || !this.senders.accepts(given)) return given;
+    const [record, isConfirmed] = await withAllRecords(this.relays, given);
+    const waits = this.#unconfirmed;
+    const { contentId } = record.header;
+    const since = waits.get(contentId) ?? performance.now();
+    waits.delete(contentId);
+    const hasWaited = performance.now() - since >= WAIT_PERIODS * this.relays.failoverMs;
+    if (isConfirmed || hasWaited || waits.size >= UNCONFIRMED_MAX) return record;
+    waits.set(contentId, since);
+    return { ...record, payload: undefined };
   }
 
   async #reply(request: Request): Promise<Answer | boolean | undefined> {

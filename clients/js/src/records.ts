@@ -2,6 +2,7 @@
 
 import { concat, fromHex, toHex, viewOf } from "./bytes.js";
 import { RemoteError } from "./errors.js";
+import { type Excerpt, readExcerpt } from "./excerpt.js";
 import { commitsTo, decodeHeader, type Header, isUnverifiable, verifyHeader } from "./header.js";
 import { laneOf, type Topic } from "./namespace.js";
 
@@ -11,14 +12,15 @@ const FLAG_PAYLOAD = 1;
 /** `late`, and `completes`: it was sent before without its payload. */
 const FLAGS_OUT_OF_ORDER = 2 | 8;
 const FLAG_CONTESTED = 32;
+const FLAG_EXCERPT = 64;
 
 /** A verified message from a relay. */
 export interface MessageRecord {
   readonly type: "record";
   readonly topic: Topic;
   readonly header: Header;
-  /** Undefined if the relay has only the header, or if it cannot be verified. */
-  readonly payload: Uint8Array | undefined;
+  /** Of a partly erased pack, an excerpt. Undefined if the relay has only the header, or if it cannot be verified. */
+  readonly payload: Uint8Array | Excerpt | undefined;
   /** It is out of order: it fills a gap, or is another candidate for its sequence. */
   readonly late: boolean;
   /** Its sender has signed the sequence twice, and it comes apart from its lane. */
@@ -74,11 +76,13 @@ export async function* verifiedRecords(
     }
     if (!(await verifyHeader(header, boundNetwork))) throw forged(header, "its signature is invalid");
     if (payload) checkPayload(header, payload);
+    const excerpt = flags & FLAG_EXCERPT ? readExcerpt(header, data.slice(middle, offset)) : undefined;
+    if (flags & FLAG_EXCERPT && !excerpt) throw forged(header, "its sender has not signed this excerpt");
     yield {
       type: "record",
       topic,
       header,
-      payload,
+      payload: payload ?? excerpt,
       late: !!(flags & FLAGS_OUT_OF_ORDER),
       contested: !!(flags & FLAG_CONTESTED),
       expiresMs: Number(view.getBigUint64(start - 14)),

@@ -7,7 +7,7 @@
  * come back to be dropped again; a snapshot follows when they are the greater part.
  */
 
-import { array, integer, type JsonObject, object } from "./json.js";
+import { array, hex, integer, type JsonObject, object } from "./json.js";
 import { HANDLED_MAX, IDS_MAX, type Position } from "./position.js";
 import { CLOCKS_APART_MS } from "./reader/lanes.js";
 import { KEEP_MS_UNKNOWN, lockSoon, type Release, type Store, storing } from "./store.js";
@@ -27,7 +27,7 @@ export class SavedPosition {
   readonly #recent = new Set<string>();
   #failed = false;
   #savedIds = 0;
-  #savedTimes = "";
+  #savedWhole = "";
   /** `Position.dropped` at the last snapshot. */
   #dropped = 0;
   #release: Release | undefined;
@@ -107,7 +107,7 @@ export class SavedPosition {
   /** Whether the store lacks something of the position. */
   get behind(): boolean {
     const moved =
-      this.position.changed.size > 0 || this.#freshIds !== this.#savedIds || this.#times !== this.#savedTimes;
+      this.position.changed.size > 0 || this.#freshIds !== this.#savedIds || this.#whole !== this.#savedWhole;
     return moved || this.#failed || !this.#generation || this.#shrunk;
   }
 
@@ -168,8 +168,9 @@ export class SavedPosition {
     return this.position.dropped - this.#dropped > this.position.lanes.size;
   }
 
-  get #times(): string {
-    return Object.values(this.position.times).join();
+  /** What each write has in full. */
+  get #whole(): string {
+    return [...Object.values(this.position.times), ...this.position.openPacks].join();
   }
 
   get #retiredName(): string {
@@ -204,7 +205,9 @@ export class SavedPosition {
   #restore(saved: JsonObject): void {
     this.position.restoreTimes(saved);
     for (const row of array(saved["lanes"])) this.position.restore(row);
-    this.#savedTimes = this.#times;
+    const openPacks = array(saved["openPacks"]).map(array);
+    this.position.openPacks = new Map(openPacks.map(([id, index]) => [hex(id, 32), integer(index)]));
+    this.#savedWhole = this.#whole;
     this.position.handled.restore(saved["handled"]);
     this.position.contested.restore(saved["contested"]);
   }
@@ -217,13 +220,14 @@ export class SavedPosition {
   #write(name: string, lanes: string[], handled: string[] = [], contested: string[] = []): Promise<void> {
     const { position } = this;
     const rows = lanes.filter((lane) => position.lanes.has(lane)).map((lane) => position.row(lane));
-    this.#savedTimes = this.#times;
+    this.#savedWhole = this.#whole;
     const ids = { handled: handled.join(""), contested: contested.join("") };
     const text = JSON.stringify({
       format: 1,
       generation: this.#generation,
       ...position.times,
       lanes: rows,
+      openPacks: [...position.openPacks],
       ...ids,
       ...(name === this.name && { retired: position.retired }),
     });

@@ -6,7 +6,7 @@ const COUNT_MAX = 10_000;
 
 /** A start with the newest stored messages. */
 export interface Last {
-  /** How many, 10,000 at most. */
+  /** How many records, 10,000 at most. */
   readonly last: number;
 }
 

@@ -31,7 +31,15 @@ export function storedPosition(text: string): JsonObject {
 
 /** Returns a position that has only these times. It has forgotten every lane at the horizon. */
 export function positionOfTimes(times: JsonObject): JsonObject {
-  return { ...NO_TIMES, lanes: [], handled: "", contested: "", retired: [times["horizonMs"] ?? 0], ...times };
+  return {
+    ...NO_TIMES,
+    lanes: [],
+    openPacks: [],
+    handled: "",
+    contested: "",
+    retired: [times["horizonMs"] ?? 0],
+    ...times,
+  };
 }
 
 /** A doubt without `unreadTo` counts as unread to its end: a repeat is better than a loss. */

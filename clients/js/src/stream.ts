@@ -7,6 +7,7 @@ import { parseFrame, type StreamEvent, subscribeFrames } from "./frames.js";
 import type { Gateway } from "./gateway.js";
 import type { Inbox } from "./inbox.js";
 import { isUnverifiable } from "./header.js";
+import type { Topic } from "./namespace.js";
 import type { Input, Subscribed } from "./reader/actions.js";
 import { CLOCKS_APART_MS } from "./reader/lanes.js";
 import { ReaderDriver } from "./reader-driver.js";
@@ -128,6 +129,14 @@ export class Stream {
       this.#openingTimeouts *= 2;
       stream.close(new UnreachableError(`${http.url} has not taken the subscription within ${waitMs} ms`));
     });
+    const take = async (data: Uint8Array, topic: Topic | undefined): Promise<void> => {
+      if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
+      for await (const record of verifiedRecords(data, topic, boundNetwork)) {
+        if (!record.late) this.#readingMs = record.header.timestamp;
+        await this.senders.owners?.settle(record, stream.arrivedAt);
+        await this.#handle(record.payload ? record : await this.#withPayload(record, gateway));
+      }
+    };
     try {
       if (gateway !== this.relays.current) return; // `moveTo` was called meanwhile
       driver.setTime();
@@ -145,15 +154,9 @@ export class Stream {
           subscribed = withStarts(subscribed, event, http.url);
           if (!subscribed.more) await this.#subscribed(subscribed, gateway);
         } else if (event?.type === "topic") topic = patterns?.learn(event.name) ?? topic;
+        else if (event?.type === "rest") await take(event.data, patterns?.learn(event.name) ?? topic);
         else if (event && event.type !== "subscribed" && event.type !== "positions") await this.#handle(event);
-        if (typeof frame !== "string") {
-          if (!topic) throw new RemoteError(`${http.url}: a message came before the name of its topic`);
-          for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
-            if (!record.late) this.#readingMs = record.header.timestamp;
-            await this.senders.owners?.settle(record, stream.arrivedAt);
-            await this.#handle(await this.#withPayload(record, gateway));
-          }
-        }
+        if (typeof frame !== "string") await take(frame, topic);
         this.isHandling = false;
         if (this.#readingMs) [this.#delayMs, this.#readingMs] = [driver.reader.table.clockMs - this.#readingMs, 0];
         this.#handledBytes += frame.length;
@@ -182,7 +185,7 @@ export class Stream {
 
   /** A large payload reaches a relay after its header; without it, the message becomes a gap. */
   async #withPayload(record: MessageRecord, gateway: Gateway): Promise<MessageRecord> {
-    if (record.payload || isUnverifiable(record.header) || !this.senders.accepts(record)) return record;
+    if (isUnverifiable(record.header) || !this.senders.accepts(record)) return record;
     for (const each of [gateway, ...this.relays.others(gateway)]) {
       try {
         return { ...record, payload: await each.payload(record.header) };
@@ -222,6 +225,7 @@ export class Stream {
       const clockMs = Date.now() + driver.offsetMs;
       const skippedMs = "last" in start ? expiredMs : "since" in start ? start.since - 1 : start.after ? Infinity : 0;
       position.startMs = Math.max(0, Math.min(skippedMs, Math.min(clockMs, Date.now()) - CLOCKS_APART_MS));
+      if ("last" in start) for (const [packId, index] of subscribed.skip ?? []) position.open(packId, index);
       position.passedMs = Math.min(expiredMs, clockMs);
       position.completeMs = this.#startsAtLatest ? nowMs : Math.max(forgottenMs, expiredMs, 1);
     }

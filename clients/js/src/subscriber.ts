@@ -4,18 +4,21 @@
  * The position moves when `receive` returns a message, and is saved at the next `receive` or `ack`.
  * So the saved position never includes a message that the application has not handled.
  * Explicit acknowledgements put `PendingAcks` between the inbox and the position.
+ * A pack stays at the front of the inbox until the application has got its last record.
  */
 
 import { applyTo, PendingAcks } from "./acks.js";
 import type { Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
+import { erasedOf } from "./excerpt-check.js";
 import { Failover } from "./failover.js";
 import { Inbox, type Queued } from "./inbox.js";
-import { Message } from "./message.js";
+import { type Content, contentsOf, Message } from "./message.js";
 import { type ByPattern, Patterns, warnOfWildcards } from "./patterns.js";
 import { OwnerCheck, type Owners } from "./owners/check.js";
 import { Position } from "./position.js";
+import type { MessageRecord } from "./records.js";
 import { SavedPosition } from "./saved-position.js";
 import { Senders } from "./senders.js";
 import { type Last, type StartMembers, startMembers } from "./start.js";
@@ -70,6 +73,8 @@ export class Subscriber implements AsyncIterable<Message> {
     () => this.#stream?.lagMs(Math.min(this.#acks?.firstMs ?? this.#inHandMs, this.#inbox.oldestMs)) ?? 0,
   );
   #stream: Stream | undefined;
+  /** What is left of the first message of the inbox, the next one last. */
+  #contents: Content[] | undefined;
   /** The timestamp of the message that is being handled. */
   #inHandMs = Infinity;
   #saved: SavedPosition | undefined;
@@ -145,7 +150,7 @@ export class Subscriber implements AsyncIterable<Message> {
   /** Marks every message received so far as handled, and saves the position. */
   ack(): Promise<void> {
     this.#inHandMs = Infinity;
-    return this.#acknowledge();
+    return this.#acknowledge(() => this.#acks?.acknowledge());
   }
 
   /** Returns whether it is connected, and how far behind; see `Client.status`. */
@@ -153,9 +158,9 @@ export class Subscriber implements AsyncIterable<Message> {
     return readStatus(this.#relays.current.http.connection, [this], timeoutMs);
   }
 
-  async #acknowledge(number?: number): Promise<void> {
+  async #acknowledge(mark: () => void): Promise<void> {
     if (this.#closed) throw new ArgumentError("the subscriber is closed");
-    this.#acks?.acknowledge(number);
+    mark();
     await this.#saved?.save(this.#stop.signal);
   }
 
@@ -246,19 +251,44 @@ export class Subscriber implements AsyncIterable<Message> {
 
   /** Applies the first item of the inbox to the position. */
   #deliver(item: Queued): Message | undefined {
-    if (item.type === "record" || item.type === "passed" || item.type === "lane" || item.type === "progress") {
-      const number = this.#acks?.add(item);
-      if (!this.#acks) applyTo(this.#position, item);
+    if (item.type === "record") return this.#nextOf(item);
+    if (item.type === "passed" || item.type === "lane" || item.type === "progress") {
+      if (this.#acks) this.#acks.add(item);
+      else applyTo(this.#position, item);
       this.#inbox.shift();
-      if (item.type !== "record" || !item.payload) return undefined;
-      this.#inHandMs = item.header.timestamp;
-      const message = new Message(item.header, item.payload, item.late, item.topic.name);
-      // Not enumerable, so that the message can still be cloned for a worker thread.
-      return this.#acks ? Object.defineProperty(message, "ack", { value: () => this.#acknowledge(number) }) : message;
+      return undefined;
     }
     this.#inbox.shift();
     if (!("lane" in item) || item.type === "refused") this.#onEvent(item);
     else if (this.#senders.owns(item.lane) !== false && !this.#senders.owners?.hides(item.lane)) this.#onEvent(item);
     return undefined;
+  }
+
+  /** Returns the next record of a signed message that the position has not passed. */
+  #nextOf(record: MessageRecord): Message | undefined {
+    const { header, payload, late, topic } = record;
+    if (!this.#contents) {
+      const from = this.#position.openPacks.get(header.contentId);
+      this.#contents = contentsOf(payload ?? [], from).reverse();
+      const gap = erasedOf(record, from);
+      if (gap) this.#onEvent(gap);
+    }
+    const contents = this.#contents;
+    if (!contents.length) {
+      this.#deliver({ type: "passed", record });
+      this.#contents = undefined;
+      return undefined;
+    }
+    const to = contents.at(-2)?.index ?? Infinity;
+    const mark = this.#acks?.give(record, to);
+    if (!mark) this.#position.passTo(record, to);
+    const message = new Message(header, contents.pop() as Content, late, topic.name);
+    if (to === Infinity) {
+      this.#inbox.shift();
+      this.#contents = undefined;
+    }
+    this.#inHandMs = header.timestamp;
+    // Not enumerable, so that the message can still be cloned for a worker thread.
+    return mark ? Object.defineProperty(message, "ack", { value: () => this.#acknowledge(mark) }) : message;
   }
 }

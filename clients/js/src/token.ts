@@ -41,6 +41,11 @@ export class TokenSource {
     return !!this.#callback;
   }
 
+  /** Undefined if the callback has to be asked. */
+  get current(): string | undefined {
+    return this.#token;
+  }
+
   async get(signal: AbortSignal): Promise<string> {
     return this.#token ?? this.#ask(signal);
   }

@@ -31,7 +31,7 @@ export class Condition {
   readonly #waiters = new Set<() => void>();
 
   notify(): void {
-    for (const wake of [...this.#waiters]) wake();
+    if (this.#waiters.size) for (const wake of [...this.#waiters]) wake();
   }
 
   /** Resolves at the next `notify`, after the timeout, or on abort. */

@@ -5,29 +5,56 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 
+import { readExcerpt } from "../dist/excerpt.js";
+import { openPolicyHash } from "../dist/namespace.js";
 import { memoryStore } from "../dist/store.js";
 import { startRelay } from "./dev-relay.js";
 import { a, keyNumber, loseRequest, Network, numbered, openPublisher, openSubscriber } from "./support.js";
-import { direct, eventually, storedIn, strict } from "./support.js";
+import { direct, eventually, excerptWithout, put, signed, storedIn, strict } from "./support.js";
 
-/** Receives until so many records have come; returns the messages. */
 async function receive(subscriber, count) {
   const messages = [];
-  while (messages.flatMap(({ records }) => records).length < count) messages.push(await subscriber.receive(60_000));
+  while (messages.length < count) messages.push(await subscriber.receive(60_000));
   return messages;
 }
 
-const textsOf = (messages) => messages.flatMap(({ records }) => records.map(({ text }) => text));
+const textsOf = (messages) => messages.map(({ text }) => text);
 
-test("waiting records share signatures, and arrive in order", async (t) => {
-  const [publisher, texts] = [await openPublisher(t, { pack: true }), numbered(20_000)];
+/** Returns a connection to a relay that says whether the topic allows packs, or says nothing. */
+function announcing(packs) {
+  const network = new Network();
+  network.onRequest = async (url) => {
+    if (!url.endsWith("/policy")) return undefined;
+    const policyHashes = [openPolicyHash(url.split("/").at(-2))];
+    return Response.json({ policyHashes, packs });
+  };
+  return network.connect([a]);
+}
+
+test("waiting records share signatures unasked, and arrive in order", async (t) => {
+  const [publisher, texts] = [await openPublisher(t, { relay: announcing(true) }), numbered(20_000)];
   for (const text of texts) await publisher.send(text);
+  await publisher.flush();
+  await Promise.all(numbered(100).map((text) => publisher.send(text)));
   await publisher.flush();
   const messages = await receive(await openSubscriber(t), texts.length);
   assert.deepEqual(textsOf(messages), texts);
-  assert.ok(messages.length < 20 && messages.every(({ header }) => header.blobLen <= 49_152));
-  assert.equal(publisher.stats.stored, texts.length);
+  assert.ok(messages.at(-1).header.seq < 600 && messages.every(({ header }) => header.blobLen <= 49_152));
+  assert.equal(new Set(messages.map(({ header }) => header.contentId)).size, texts.length);
+  assert.equal(publisher.stats.stored, texts.length + 100);
 });
+
+for (const [why, packs, options, count] of [
+  ["few wait", true, {}, 100],
+  ["the relay does not allow packs", undefined, {}, 1300],
+  ["the application forbids packs", true, { pack: false }, 1300],
+]) {
+  test(`messages stay plain if ${why}`, async (t) => {
+    const publisher = await openPublisher(t, { relay: announcing(packs), ...options });
+    await Promise.all(numbered(count).map((text) => publisher.send(text)));
+    assert.equal((await publisher.publish("last")).seq, count + 1);
+  });
+}
 
 test("other messages keep their place and their form", async (t) => {
   const publisher = await openPublisher(t, { pack: true });
@@ -35,13 +62,24 @@ test("other messages keep their place and their form", async (t) => {
   await Promise.all([...options.map((each) => publisher.send("x", each)), publisher.publish("y")]);
   const messages = await receive(await openSubscriber(t), 6);
   assert.deepEqual(
-    messages.map(({ packed, records }) => [packed, ...records.map(({ attributes }) => attributes)]),
-    [[true, { a: "1" }, {}], [false, {}], [false, {}], [true, {}], [false, {}]], // prettier-ignore
+    messages.map(({ packed, index, attributes }) => [packed, index, attributes]),
+    [[true, 0, { a: "1" }], [true, 1, {}], ...Array(4).fill([false, 0, {}])], // prettier-ignore
   );
-  const warn = t.mock.method(console, "warn", () => {});
-  for (const message of messages) assert.equal(/lux\.pack\.1/.test(message.text), message.packed);
-  assert.equal(warn.mock.callCount(), 1);
-  assert.match(warn.mock.calls[0].arguments[1], /use message\.records/);
+  for (const message of messages) assert.deepEqual(message.records, [message]);
+  assert.deepEqual(new Uint8Array(messages[1].payload.buffer), Uint8Array.of(120));
+});
+
+test("a pack that is signed again gets a second signature for its new header", async (t) => {
+  const key = keyNumber(7);
+  const publisher = await openPublisher(t, { key, pack: true });
+  await put(a, signed(t, key, 1, "another writer's"));
+  await Promise.all([publisher.send("x"), publisher.send("y"), publisher.flush()]);
+  const [, { header }] = await receive(await openSubscriber(t), 3);
+  const blob = await fetch(`${a.url}/v1/blobs/${header.blobCommitment}`, {
+    headers: { Authorization: `Bearer ${a.token}` },
+  });
+  const excerpt = excerptWithout({ header, payload: Buffer.from(await blob.arrayBuffer()) }, 0);
+  assert.deepEqual([header.seq, readExcerpt(header, excerpt).map(Boolean)], [2, [false, true]]);
 });
 
 test("packs shrink to a relay's limit, and only the record that is too large fails", async (t) => {
@@ -88,7 +126,7 @@ test("the next publisher finishes the records that one has left in the store", a
   await eventually(() => network.published.length);
   await Promise.all(texts.slice(25).map((text) => first.send(text)));
   await assert.rejects(first.close({ flush: false }));
-  await (await openPublisher(t, { store, key })).close();
+  await (await openPublisher(t, { store, key, pack: true })).close();
   assert.deepEqual(textsOf(await receive(await openSubscriber(t), 50)), texts);
   assert.equal((await storedIn(a, first.lane)).length, 2);
 });

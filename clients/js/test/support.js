@@ -1,14 +1,17 @@
 // The shared relays, and a network between them and a client on which a test causes faults.
 import assert from "node:assert/strict";
-import { createHmac } from "node:crypto";
+import { execFileSync } from "node:child_process";
+import { createHmac, randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { signPack } from "../dist/excerpt.js";
 import { signHeader } from "../dist/header.js";
 import { Client, connect, SigningKey } from "../dist/index.js";
 import { laneOf, openPolicyHash, topicNamespace } from "../dist/namespace.js";
 import { Publisher } from "../dist/publisher.js";
 import { encodeRecord, MESSAGES_TYPE } from "../dist/records.js";
 import { openWebSocket } from "../dist/websocket-node.js";
+import { PYTHON } from "./dev-relay.js";
 import { stopClockFor } from "./relay-clock.js";
 
 export const { a, b, strict, jwtKey } = JSON.parse(process.env.TEST_RELAYS);
@@ -183,6 +186,26 @@ export function signed(t, key, seq, text, fields = {}) {
   const payload = Buffer.from(text);
   const usual = { namespaceId: laneOf(namespace, key.publicField), policyHash: openPolicyHash(namespace) };
   return { namespace, payload, header: signHeader(key, { ...usual, seq, timestamp: Date.now(), ...fields }, payload) };
+}
+
+/** As `signed`, for a pack. */
+export function signedPack(t, key, seq, texts) {
+  const { namespaceId, timestamp } = signed(t, key, seq, "").header;
+  const rows = texts.map((text) => [Buffer.from(text), new Uint8Array()]);
+  return signed(t, key, seq, signPack(rows, key, { namespaceId, seq, timestamp }, randomBytes(32)), { timestamp });
+}
+
+const MAKE_EXCERPT = `
+import sys
+from luxrelay.bus import MsgHeader
+from luxrelay.bus._excerpt import Excerpt
+whole = Excerpt.of_pack(MsgHeader.decode(bytes.fromhex(sys.argv[1])), sys.stdin.buffer.read())
+sys.stdout.buffer.write(whole.without(map(int, sys.argv[2:])).encode())`;
+
+/** Returns what a relay keeps of a pack once some of its records are erased. */
+export function excerptWithout({ header, payload }, ...indexes) {
+  const words = ["-c", MAKE_EXCERPT, Buffer.from(header.bytes).toString("hex"), ...indexes];
+  return new Uint8Array(execFileSync(PYTHON, words, { input: payload }));
 }
 
 /** Stores messages from `signed` at a relay, and names the `topic` of those that have one. */

@@ -9,11 +9,12 @@ import { Point } from "@noble/ed25519";
 import { fromHex, toHex } from "../dist/bytes.js";
 import { verifyEd25519, verifyEd25519Async } from "../dist/ed25519.js";
 import { blobOf, unwrap } from "../dist/envelope.js";
+import { readExcerpt, signPack } from "../dist/excerpt.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
 import { OwnerPolicy } from "../dist/owners/policy.js";
-import { attributesOf, lonePack, packOf, rowsOf } from "../dist/pack.js";
+import { attributesOf, packOf, recordId, rowOf, rowsOf } from "../dist/pack.js";
 import * as portable from "../dist/primitives.js";
 import * as native from "../dist/primitives-node.js";
 import { signersOf } from "../dist/replicas.js";
@@ -115,8 +116,32 @@ test("packs", () => {
         expect.attributes,
         name,
       );
-    const again = rows?.flatMap(([payload, cell]) => rowsOf(lonePack(payload, attributesOf(cell))));
-    assert.equal(again && prefixed(packOf(again)), expect.written, name);
+    const again = rows?.map(([payload, cell]) => rowOf(blobOf(payload, { attributes: attributesOf(cell) })));
+    // The vectors' envelope has no room for a second signature.
+    assert.deepEqual(again && unwrap(packOf(again))[0], expect.written && unwrap(fromHex(expect.written))[0], name);
+  }
+});
+
+test("second signatures and excerpts", () => {
+  const cases = casesOf("excerpt");
+  assert.ok(cases.length >= 20);
+  for (const { name, given, expect } of cases.filter(({ given }) => given.pack)) {
+    const place = { namespaceId: given.namespaceId, seq: Number(given.seq), timestamp: Number(given.timestamp) };
+    const key = new SigningKey(fromHex(given.keySeed));
+    assert.equal(prefixed(signPack(rowsOf(fromHex(given.pack)), key, place, fromHex(given.seed))), expect.blob, name);
+  }
+  for (const { name, given, expect } of cases.filter(({ given }) => given.excerpt)) {
+    const header = decodeHeader(fromHex(given.header));
+    const rows = readExcerpt(header, fromHex(given.excerpt));
+    const indexes = rows?.flatMap((row, index) => (row ? index : []));
+    const shown = rows && {
+      count: rows.length,
+      indexes,
+      ids: indexes.map((index) => prefixed(recordId(header.contentId, index))),
+      payloads: indexes.map((index) => prefixed(rows[index][0])),
+      attributes: indexes.map((index) => prefixed(rows[index][1])),
+    };
+    assert.deepEqual({ valid: !!rows, ...shown }, expect, name);
   }
 });
 
@@ -177,8 +202,14 @@ test("each implementation of Ed25519 accepts exactly what relays accept", async 
 
 test("pages and Node derive the same keys, signatures and hashes", () => {
   const [seed, hash] = [new Uint8Array(32).fill(3), new Uint8Array(32).fill(4)];
-  const results = [portable, native].map(({ signerOf, sha3_256, toHex }) =>
-    [signerOf(seed).publicKey, signerOf(seed).sign(hash), sha3_256(seed.subarray(1))].map(toHex),
+  const results = [portable, native].map(({ signerOf, sha256, sha3_256, shake128, toHex }) =>
+    [
+      signerOf(seed).publicKey,
+      signerOf(seed).sign(hash),
+      sha3_256(seed.subarray(1)),
+      sha256(seed),
+      shake128(seed, 200),
+    ].map(toHex),
   );
   assert.deepEqual(...results);
 });

@@ -42,6 +42,8 @@ export interface Subscribed {
   readonly lanes: Starts;
   /** Whether frames with further lanes follow. */
   readonly more: boolean;
+  /** After a start with the last records: the packs that it is inside of, each with the index of its first record. */
+  readonly skip?: readonly (readonly [packId: string, index: number])[];
   /** See `Position.since`. */
   readonly since: number;
   /** The relay's time. */

@@ -20,7 +20,7 @@ import { type Answer, answerOfGap, type Answers, judge, type Verdict } from "./v
 
 /** In periods: a witness's turn, and the wait for a relay that has not confirmed a gap. */
 export const TURN_PERIODS = 12;
-const WAIT_PERIODS = 12;
+export const WAIT_PERIODS = 12;
 const BUSY_PERIODS = 2;
 /** Fetched in one check beside a busy stream, which may bring them too. */
 const BUSY_MESSAGES_MAX = 16;

@@ -2,7 +2,7 @@
 
 import { ArgumentError, describe } from "../errors.js";
 import type { Header } from "../header.js";
-import { Message } from "../message.js";
+import { type Content, Message } from "../message.js";
 
 export const DELAY_MS_MAX = 86_400_000;
 const ERROR_CHARS_MAX = 200;
@@ -27,14 +27,14 @@ export class Job extends Message {
 
   constructor(
     header: Header,
-    payload: Uint8Array,
+    content: Content,
     late: boolean,
     topic: string,
     /** 1 at its first delivery. */
     readonly attempt: number,
     holder: Holder,
   ) {
-    super(header, payload, late, topic);
+    super(header, content, late, topic);
     this.#holder = holder;
   }
 
@@ -63,7 +63,7 @@ export class Job extends Message {
 }
 
 /** Returns a text that a relay accepts: it counts code points, not UTF-16 units. */
-function short(error: unknown): string {
+export function short(error: unknown): string {
   const start = Array.from(describe(error).slice(0, 2 * ERROR_CHARS_MAX)).slice(0, ERROR_CHARS_MAX);
   return start.join("").replace(/[\p{Cc}\p{Cs}]/gu, " ");
 }

@@ -7,6 +7,9 @@
  *
  * Each job has its own timeout from its delivery, so jobs that wait for a busy application are given
  * back. A new connection names the jobs that the application still has, and the relay leaves them to it.
+ *
+ * A relay hands out the records of a pack as jobs. If it hands out a whole pack, the application gets its records one
+ * after another, and the relay hears only of the pack.
  */
 
 import { hostname } from "node:os";
@@ -22,6 +25,8 @@ import type { Gateway } from "../gateway.js";
 import { type Header, isUnverifiable } from "../header.js";
 import { parsing } from "../responses.js";
 import { array, hex, integer, type JsonObject, object, string } from "../json.js";
+import { type Content, contentsOf } from "../message.js";
+import { recordId } from "../pack.js";
 import { openStream } from "../relay-socket.js";
 import { warnOfWildcards } from "../patterns.js";
 import { OwnerCheck, type Owners } from "../owners/check.js";
@@ -29,8 +34,9 @@ import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
 import { EarlierRun } from "./earlier-run.js";
-import { type Failure, type Holder, Job } from "./job.js";
+import { type Failure, type Holder, Job, short } from "./job.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
+import { PackDeliveries } from "./pack-deliveries.js";
 import { Placement } from "./placement.js";
 
 const WINDOW_MAX = 256;
@@ -101,8 +107,8 @@ export class Member implements AsyncIterable<Job> {
     settle: (job, failure) => this.#settle(job, failure),
     progress: (job) => {
       if (!this.#holds(job)) return;
-      if (this.#stream) this.#send({ progress: [job.header.contentId] });
-      else this.#progress.add(job.header.contentId);
+      if (this.#stream) this.#send({ progress: [this.#idOf(job)] });
+      else this.#progress.add(this.#idOf(job));
     },
   };
   #request: JsonObject;
@@ -122,6 +128,10 @@ export class Member implements AsyncIterable<Job> {
   readonly #queue = new Map<Job, () => void>();
   /** What the application has and has not settled, by content id. */
   readonly #held = new Map<string, Job>();
+  /** For each record of a pack that is one job, the pack's id and the next record. */
+  readonly #wholePacks = new WeakMap<Job, { id: string; next: Job | undefined }>();
+  /** The records that are due because the one before is acknowledged. Their packs are held all the while. */
+  readonly #continued: Job[] = [];
   /** Failures that wait for a connection, by content id. */
   readonly #unsent = new Map<string, Failure>();
   /** The jobs whose progress waits for a connection. */
@@ -186,6 +196,7 @@ export class Member implements AsyncIterable<Job> {
     const deadline = performance.now() + timeoutMs;
     if (!this.#queue.size) this.#window = Math.min(this.#inFlightMax, 2 * this.#window);
     while (!this.#closed) {
+      for (let job; (job = this.#continued.shift());) if (this.#holds(job)) return job;
       const hasRoom = this.#held.size < this.#inFlightMax;
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
@@ -193,7 +204,7 @@ export class Member implements AsyncIterable<Job> {
       const [job] = this.#queue.keys();
       if (job && hasRoom) {
         this.#dequeue([job]);
-        this.#held.set(job.header.contentId, job);
+        this.#held.set(this.#idOf(job), job);
         this.#isPolling = false;
         return job;
       }
@@ -217,7 +228,7 @@ export class Member implements AsyncIterable<Job> {
     if (!this.#failure) this.#health.fail(CLOSED); // a worker closes its failed member, and the cause must stay
     this.#changed.notify();
     this.#pause();
-    this.#release([...this.#held.values()], 0);
+    this.#release([...this.#held.keys()], 0);
     // Its answer follows all deliveries that are under way, which `#deliver` gives back.
     const last = this.#stream && !this.#gaveUp ? this.#report({}) : 0;
     await this.#saved(last, this.#relays.failoverMs).catch(() => undefined);
@@ -284,13 +295,14 @@ export class Member implements AsyncIterable<Job> {
     const holding = [...this.#held.keys(), ...this.#unsent.keys()].slice(0, WINDOW_MAX);
     const stream = await openStream(http, "join", { ...request, member: this.#name, holding, timers: "job" });
     let attempts = new Map<string, number>();
+    const packs = new PackDeliveries();
     try {
       for await (const frame of stream.frames()) {
         if (typeof frame !== "string") {
           if (!this.#stream) throw new RemoteError(`${http.url}: the stream does not start with "joined"`);
           for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
             await this.#owners.settle(record, stream.arrivedAt);
-            await this.#deliver(record, attempts.get(record.header.contentId) ?? 1, gateway);
+            await this.#deliver(record, attempts, packs, gateway);
           }
           attempts.clear();
           continue;
@@ -308,6 +320,7 @@ export class Member implements AsyncIterable<Job> {
         if (value["type"] === "joined" && parsing(http.url, () => this.#mustRewind(value))) return;
         parsing(http.url, () => {
           if (value["type"] === "joined") this.#joined(stream, value);
+          if (value["type"] === "records") packs.announce(value);
           if (value["type"] === "revoked") this.#revoked(value["ids"]);
           if (value["type"] === "saved") {
             for (const id of this.#unsaved.keys()) if (id <= integer(value["id"])) this.#unsaved.delete(id);
@@ -354,26 +367,34 @@ export class Member implements AsyncIterable<Job> {
     if (this.#progress.size) this.#send({ progress: [...this.#progress] });
     this.#progress.clear();
     // The first window marks the end of the repeated reports; the relay then releases the jobs that never came.
-    this.#send({ window: 0 });
+    this.#send({ window: 0, ...(joined["records"] === true && { records: true }) });
   }
 
   /** Forgets the deliveries that have timed out; without ids, all have. */
   #revoked(ids: unknown): void {
     const named = ids === undefined ? undefined : new Set(array(ids).map((id) => hex(id, 32)));
-    const isVoid = ({ header }: Job): boolean => named?.has(header.contentId) ?? true;
+    const isVoid = (job: Job): boolean => named?.has(this.#idOf(job)) ?? true;
     this.#dequeue([...this.#queue.keys()].filter(isVoid));
     for (const [id, job] of this.#held) if (isVoid(job)) this.#held.delete(id);
     this.#openWindow = 0;
   }
 
-  async #deliver(record: MessageRecord, attempt: number, gateway: Gateway): Promise<void> {
+  async #deliver(
+    record: MessageRecord,
+    attempts: ReadonlyMap<string, number>,
+    packs: PackDeliveries,
+    gateway: Gateway,
+  ): Promise<void> {
     const { header, late } = record;
-    // The application still has it from an earlier connection, and settles both deliveries.
-    if (this.#held.has(header.contentId)) return;
+    const indexes = packs.arrived(record);
+    const all = indexes?.map((index) => recordId(header.contentId, index)) ?? [header.contentId];
+    // The application still has the others from an earlier connection, and settles both deliveries.
+    const ids = new Set(all.filter((id) => !this.#held.has(id)));
+    if (!ids.size) return;
     const refused = this.#owners.refusal(record);
     if (refused) {
       // By these words `luxrelay group retry --all` knows not to sign it.
-      this.#unsent.set(header.contentId, { delayMs: undefined, error: `refused by owners: ${refused.reason}` });
+      for (const id of ids) this.#unsent.set(id, { delayMs: undefined, error: `refused by owners: ${refused.reason}` });
       this.#sendFailures();
       this.#onEvent(refused);
       return;
@@ -388,20 +409,39 @@ export class Member implements AsyncIterable<Job> {
         reason: "unverifiable",
         topic: this.topic,
       });
-      this.#send({ nak: { [header.contentId]: PAYLOAD_PAUSE_MS } });
+      this.#send({ nak: delays([...ids], PAYLOAD_PAUSE_MS) });
       return;
     }
-    const payload = record.payload ?? (await this.#payload(header, gateway));
-    if (!payload || this.#closed) {
-      this.#release([{ header }], payload ? 0 : PAYLOAD_PAUSE_MS);
+    const source = record.payload ?? packs.kept(header) ?? (await this.#payload(header, gateway));
+    if (!source || this.#closed) {
+      this.#release([...ids], source ? 0 : PAYLOAD_PAUSE_MS);
       return;
     }
+    const jobOf = (content: Content, id: string): Job =>
+      new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder);
+    if (indexes) {
+      for (const content of packs.records(header, source, indexes)) {
+        const id = recordId(header.contentId, content.index ?? 0);
+        if (ids.has(id)) this.#enqueue(jobOf(content, id));
+      }
+      return;
+    }
+    let next: Job | undefined;
+    for (const content of contentsOf(source).reverse()) {
+      const job = jobOf(content, header.contentId);
+      if (job.packed) this.#wholePacks.set(job, { id: header.contentId, next });
+      next = job;
+    }
+    if (next) this.#enqueue(next);
+  }
+
+  #enqueue(job: Job): void {
     // An application that polls must find at its next call what has come since the last.
     const holdMs = Math.min(this.#isPolling ? Infinity : HOLD_MS, this.#ackWaitMs / 2);
     const stopTimer = after(holdMs, () => {
       this.#pause();
     });
-    this.#queue.set(new Job(header, payload, late, this.topic, attempt, this.#holder), stopTimer);
+    this.#queue.set(job, stopTimer);
     this.#changed.notify();
   }
 
@@ -433,16 +473,35 @@ export class Member implements AsyncIterable<Job> {
   #pause(): void {
     this.#window = 1;
     this.#setWindow(0);
-    this.#release(this.#dequeue(), 0);
+    this.#release(
+      this.#dequeue().map((job) => this.#idOf(job)),
+      0,
+    );
   }
 
   #holds(job: Job): boolean {
-    return this.#held.get(job.header.contentId) === job;
+    return this.#held.get(this.#idOf(job)) === job;
+  }
+
+  /** Returns the id by which the relay knows a job. */
+  #idOf(job: Job): string {
+    return this.#wholePacks.get(job)?.id ?? job.header.contentId;
   }
 
   async #settle(job: Job, failure?: Failure): Promise<void> {
     if (this.#stop.signal.aborted) throw new ArgumentError("the member is closed");
-    const { contentId } = job.header;
+    const contentId = this.#idOf(job);
+    const whole = this.#wholePacks.get(job);
+    if (whole && failure) failure = { ...failure, error: short(`record ${job.index} failed: ${failure.error}`) };
+    // A relay takes the acknowledgement of a pack for that of all its records.
+    if (whole?.next && !failure) {
+      if (!this.#holds(job)) return;
+      this.#holder.progress(job);
+      this.#held.set(contentId, whole.next);
+      this.#continued.push(whole.next);
+      this.#changed.notify();
+      return;
+    }
     // After its timeout it has failed already, and a failure would hit the next delivery.
     if (this.#holds(job)) {
       this.#held.delete(contentId);
@@ -470,8 +529,8 @@ export class Member implements AsyncIterable<Job> {
   }
 
   /** In one report, whose order the relay keeps: it puts each report's jobs before all that wait. */
-  #release(jobs: { header: Header }[], delayMs: number): void {
-    if (jobs.length) this.#send({ release: Object.fromEntries(jobs.map(({ header }) => [header.contentId, delayMs])) });
+  #release(ids: readonly string[], delayMs: number): void {
+    if (ids.length) this.#send({ release: delays(ids, delayMs) });
   }
 
   #send(report: JsonObject): void {
@@ -500,6 +559,10 @@ export class Member implements AsyncIterable<Job> {
     this.#gaveUp ||= this.#hurriedAt < Infinity;
     throw new UnreachableError("no relay has saved the acknowledgement; the job may come again");
   }
+}
+
+function delays(ids: readonly string[], delayMs: number): JsonObject {
+  return Object.fromEntries(ids.map((id) => [id, delayMs]));
 }
 
 function blockedOf(frame: JsonObject): MemberEvent {

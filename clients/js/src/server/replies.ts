@@ -9,7 +9,7 @@ import type { Gateway } from "../gateway.js";
 import { openStream } from "../relay-socket.js";
 import { verifiedRecords } from "../records.js";
 import type { Mark } from "../reader/actions.js";
-import { Message } from "../message.js";
+import { contentOf, contentsOf, Message } from "../message.js";
 import { OwnerCheck, type Owners } from "../owners/check.js";
 import { Condition } from "../wait.js";
 import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requests.js";
@@ -130,7 +130,7 @@ export class Replies {
             await this.#owners.settle(record, stream.arrivedAt);
             const [{ header, payload, late }, refused] = [record, this.#owners.refusal(record)];
             if (refused) logEvent(refused);
-            else if (payload) this.#take(new Message(header, payload, late, topic.name));
+            else for (const each of contentsOf(payload ?? [])) this.#take(new Message(header, each, late, topic.name));
           }
         }
         this.#changed.notify();
@@ -147,7 +147,8 @@ export class Replies {
     const call = found && this.#calls.get(found.id);
     if (!call || (call.responders && !call.responders.includes(message.sender))) return;
     const { header, late, topic } = message;
-    call.answer ??= { ok: found.ok, reply: new Message(header, found.body, late, topic, call.hasEnvelope) };
+    const content = call.hasEnvelope ? contentOf(found.body) : { payload: found.body };
+    call.answer ??= { ok: found.ok, reply: new Message(header, content, late, topic) };
     // While other calls wait, their replies may lie below this one and not be at this relay yet.
     const { namespaceId: lane, seq, timestamp } = header;
     if (this.#calls.size > 1 || !this.#positions) return;

@@ -10,7 +10,7 @@ import { concat, utf8 } from "../bytes.js";
 import { blobOf, isMarked, unwrap } from "../envelope.js";
 import { LuxRelayError } from "../errors.js";
 import type { Attributes } from "../message-options.js";
-import { Message } from "../message.js";
+import { contentOf, Message } from "../message.js";
 
 const LINE_BYTES_MAX = 128;
 
@@ -78,7 +78,7 @@ export function encodeRequest(
 export function decodeRequest(message: Message): Request | undefined {
   const [[id = "", deadline] = [], body] = split(message, /^REQ1 ([0-9a-f]{32}) (\d{1,16})\n/) ?? [];
   if (!body) return undefined;
-  const request = new Message(message.header, body, message.late, message.topic);
+  const request = new Message(message.header, contentOf(body), message.late, message.topic);
   return Object.assign(request, { id, deadlineMs: Number(deadline), acceptsAttributes: request.payload !== body });
 }
 

@@ -1,0 +1,185 @@
+// Every reader gives one message for each record of a pack.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { memoryStore } from "../dist/index.js";
+import { Client } from "../dist/node.js";
+import { a, b, direct, eventually, excerptWithout, frameOf, keyNumber, Network, numbered } from "./support.js";
+import { openSubscriber, put, signed, signedPack, take, topicOf } from "./support.js";
+
+const EXCERPT = 64;
+const texts = numbered(11);
+
+/** Stores a pack of five, a plain message and another pack. */
+async function stored(t, ...relays) {
+  const key = keyNumber(1);
+  const line = [
+    signedPack(t, key, 1, texts.slice(0, 5)),
+    signed(t, key, 2, texts[5]),
+    signedPack(t, key, 3, texts.slice(6)),
+  ];
+  for (const relay of relays) await put(relay, ...line);
+  return line;
+}
+
+async function receive(source, count) {
+  const messages = [];
+  while (messages.length < count) messages.push(await source.receive(60_000));
+  return messages;
+}
+
+test("a position inside a pack repeats only the record in progress, also beside another open pack", async (t) => {
+  await stored(t, a);
+  const store = memoryStore();
+  const read = async (count) => {
+    const subscriber = await openSubscriber(t, { store });
+    return take(subscriber, count).finally(() => subscriber.close());
+  };
+  assert.deepEqual(await read(3), texts.slice(0, 3));
+  assert.deepEqual(await read(3), texts.slice(2, 5));
+  assert.deepEqual(await read(4), texts.slice(4, 8));
+
+  await put(a, signedPack(t, keyNumber(2), 1, ["x", "y", "z"]));
+  const seen = [];
+  for (let run = 0; run < 6; run++) seen.push((await read(2))[0]);
+  seen.push(...(await read(1)));
+  assert.deepEqual(seen.sort(), [...texts.slice(7), "x", "y", "z"].sort());
+});
+
+test("explicit acknowledgements move the position to the first record without one", async (t) => {
+  await stored(t, a);
+  const options = { store: memoryStore(), ack: "explicit" };
+  const first = await openSubscriber(t, options);
+  const messages = await receive(first, 9);
+  for (const index of [2, 1, 7, 0, 0, 4, 5, 6]) await messages[index].ack();
+  await first.close();
+
+  const second = await openSubscriber(t, options);
+  assert.deepEqual(await take(second, 5), texts.slice(3, 8));
+  await second.ack();
+  await second.close();
+
+  assert.deepEqual(await take(await openSubscriber(t, options), 3), texts.slice(8));
+});
+
+test("pages have so many records, and each record's cursor leads to the ones before it", async (t) => {
+  await stored(t, a);
+  const client = new Client(direct(a));
+  const { messages: all, cursor: end } = await client.history(topicOf(t), { limit: 11 });
+  assert.deepEqual([all.map(({ text }) => text), end], [texts, undefined]);
+  const cursors = all.map(({ cursor }) => cursor);
+  assert.deepEqual([...new Set(cursors)].sort(), cursors);
+  for (const [index, before] of cursors.entries()) {
+    const { messages } = await client.history(topicOf(t), { limit: 3, before });
+    assert.deepEqual(messages, all.slice(Math.max(0, index - 3), index));
+  }
+  for (const limit of [1, 2, 5]) {
+    const found = [];
+    let before;
+    do {
+      const page = await client.history(topicOf(t), { limit, before });
+      found.unshift(...page.messages);
+      before = page.cursor;
+    } while (before);
+    assert.deepEqual(found, all);
+  }
+});
+
+/** Returns a network in which some relays have these excerpts in place of a pack. */
+function erasing(pack, excerpts) {
+  const network = new Network();
+  const recordAt = (relay) => Buffer.from(frameOf({ ...pack, payload: excerpts.get(relay) }, EXCERPT));
+  /** Returns the parts of some binary messages before and after the pack. */
+  const around = (data) => {
+    const at = data.indexOf(pack.header.bytes);
+    return at < 0
+      ? undefined
+      : [data.subarray(0, at - 43), data.subarray(at + pack.header.bytes.length + pack.payload.length)];
+  };
+  network.onFrame = (frame, relay) => {
+    const parts = typeof frame !== "string" && excerpts.has(relay) && around(Buffer.from(frame));
+    if (!parts) return [frame];
+    const [before, after] = parts.map((each) => new Uint8Array(each).buffer);
+    return [before, JSON.stringify({ type: "gap", rest: recordAt(relay).toString("base64") }), after];
+  };
+  network.onRequest = async (url, relay) => {
+    if (!excerpts.has(relay) || !/\/(messages|history)\?/.test(url)) return undefined;
+    const answer = await fetch(url, {
+      headers: { ...network.requests.at(-1).headers, Authorization: `Bearer ${relay.token}` },
+    });
+    const body = Buffer.from(await answer.arrayBuffer());
+    const parts = around(body);
+    const headers = { "luxrelay-page": answer.headers.get("luxrelay-page") };
+    return new Response(parts ? Buffer.concat([parts[0], recordAt(relay), parts[1]]) : body, { headers });
+  };
+  return network;
+}
+
+const erasedIn = (gaps) =>
+  gaps.map(({ first, last, reason, erased, records }) => [first, last, reason, erased, records]);
+
+for (const [what, atA, atB, erased] of [
+  ["both relays have erased", [1, 4], [1, 4], [1, 4]],
+  ["the relays differ on", [0, 1], [1, 2], [1]],
+  ["only one relay calls erased", [1], undefined, []],
+]) {
+  test(`records that ${what}`, async (t) => {
+    const [pack] = await stored(t, a, b);
+    const excerpts = new Map([[a, excerptWithout(pack, ...atA)]]);
+    if (atB) excerpts.set(b, excerptWithout(pack, ...atB));
+    const relay = erasing(pack, excerpts).connect([a, b]);
+    const left = texts.filter((_, index) => !erased.includes(index));
+    const gaps = erased.length ? [[1, 1, "evicted", true, erased]] : [];
+
+    const subscriber = await openSubscriber(t, { relay });
+    assert.deepEqual([await take(subscriber, left.length), erasedIn(subscriber.eventsOf("gap"))], [left, gaps]);
+    const page = await new Client(relay).history(topicOf(t));
+    assert.deepEqual([page.messages.map(({ text }) => text), erasedIn(page.gaps)], [left, gaps]);
+  });
+}
+
+test("an excerpt waits for a relay that is away, and a forged one is rejected", async (t) => {
+  const [pack] = await stored(t, a, b);
+  const excerpt = excerptWithout(pack, 1);
+  const network = erasing(pack, new Map([[a, excerpt]]));
+  network.down.add(b);
+  const relay = network.connect([a, b]);
+  const subscriber = await openSubscriber(t, { relay });
+  assert.deepEqual(await take(subscriber, 6), texts.slice(5));
+  assert.ok((await new Client(relay).history(topicOf(t))).incomplete);
+  network.down.clear();
+  assert.deepEqual(await take(subscriber, 5), texts.slice(0, 5));
+
+  excerpt[excerpt.length - 1] ^= 1;
+  const fooled = await openSubscriber(t, { relay: network.connect([a]) });
+  await eventually(async () => !(await fooled.receive(0)) && fooled.eventsOf("rejected").length);
+  assert.match(fooled.eventsOf("rejected")[0].error.message, /has not signed this excerpt/);
+});
+
+test("a pack that is one job is acknowledged only after its last record", async (t) => {
+  const [{ header }, network] = [signed(t, keyNumber(1), 1, "x"), new Network()];
+  const pack = signedPack(t, keyNumber(1), 1, texts.slice(0, 3));
+  // The relay hands out a plain message, and the member sees a pack in its place.
+  await put(a, signed(t, keyNumber(1), 1, "x", header));
+  network.onFrame = (frame) => [typeof frame === "string" ? frame : frameOf(pack)];
+  const client = new Client(network.connect([a]));
+  t.after(() => client.close());
+  const member = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 4 });
+  const sent = (field) => network.sockets[0].sent.flatMap((frame) => frame[field] ?? []);
+  const id = pack.header.contentId;
+
+  await (await member.receive()).ack();
+  const second = await member.receive();
+  assert.equal(await member.receive(0), undefined);
+  await second.nak(0, "why");
+  assert.deepEqual([sent("ack"), sent("progress"), sent("errors")], [[], [id], [{ [id]: "record 1 failed: why" }]]);
+  assert.equal(await member.receive(0), undefined);
+
+  network.sockets[0].onmessage({ data: frameOf(pack) });
+  for (const text of texts.slice(0, 3)) {
+    const job = await member.receive();
+    assert.deepEqual([job.text, sent("ack")], [text, []]);
+    await job.ack();
+  }
+  assert.deepEqual(sent("ack"), [id]);
+});
