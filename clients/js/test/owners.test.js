@@ -26,6 +26,16 @@ function version(t, network, number, ...writers) {
   return body + sized(text(owner.sign(createHash("sha3-256").update(body, "hex").digest())), 2);
 }
 
+/** Returns the owner's retirement of the key of one message, and the only node of its list, in hex. */
+function retirement(t, key, { header }) {
+  const hash = (digits) => createHash("sha3-256").update(digits, "hex").digest();
+  const node = `${text("lux.ids.v1")}000001${hex(header.seq, 8)}${header.contentId}`;
+  const scope = text("lux.retire.v1") + sized(text("test"), 1) + topicNamespace(topicOf(t)) + hex(0, 32);
+  const body =
+    scope + key.address + hex(header.seq, 8) + hex(1, 8) + text(hash(node)) + sized(text(owner.publicField), 2);
+  return [body + sized(text(owner.sign(hash(body))), 2), node];
+}
+
 /** Returns a connection to a relay that answers for the owner's documents with `served.answer()`. */
 async function serving(t, timeoutMs = 60_000) {
   const headers = { Authorization: `Bearer ${a.token}` };
@@ -47,7 +57,7 @@ function apart(t) {
   t.mock.timers.enable({ apis: ["setTimeout"] });
   t.mock.method(performance, "now", () => now);
   t.mock.method(console, "warn", () => undefined);
-  const [far, stop, message] = [{ state: "up" }, new AbortController(), signed(t, alice, 1, "pay 10")];
+  const [far, stop, message] = [{ state: "up", more: [] }, new AbortController(), signed(t, alice, 1, "pay 10")];
   t.after(() => stop.abort());
   const answer = async (url, { signal }) => {
     const isFar = String(url).includes("127.0.0.1:2/");
@@ -57,7 +67,8 @@ function apart(t) {
     if (String(url).includes("/v1/history")) {
       return new Response(frameOf(message), { headers: { "luxrelay-page": "{}" } });
     }
-    const documents = isFar ? [version(t, "test", 1, alice)] : [];
+    const isNode = String(url).includes("cursor=ffff");
+    const documents = isNode ? [(isFar && far.node) || "00"] : isFar ? [version(t, "test", 1, alice), ...far.more] : [];
     return Response.json({
       documents,
       nextCursor: "",
@@ -89,6 +100,19 @@ function apart(t) {
     },
   };
 }
+
+test("virtual: a retired key's message waits for the owner's list, and counts only if it is there", async (t) => {
+  const { far, record, check, seconds } = apart(t);
+  const [owners, listed] = [check(), record(bob)];
+  const [document, node] = retirement(t, bob, listed);
+  const forged = { ...listed, ...signed(t, bob, 1, "another content"), topic: listed.topic };
+  far.more = [document];
+  setTimeout(() => (far.node = node), 5000);
+  assert.ok((await seconds(owners.settle(listed, 0))) >= 5);
+  assert.equal(owners.refusal(listed), undefined);
+  await seconds(owners.settle(forged, 0));
+  assert.equal(owners.refusal(forged).type, "refused");
+});
 
 for (const state of ["dead", "silent"]) {
   test(`virtual: a refusal waits for a ${state} relay`, async (t) => {

@@ -151,6 +151,7 @@ test("a topic's owner decides whose messages count", () => {
   for (const { name, given, expect } of cases) {
     let policy = new OwnerPolicy(given.namespaceId.slice(2), given.owner.slice(2));
     for (const page of given.pages) policy = policy.merged(page.map(fromHex), given.network);
+    for (const node of (given.nodes ?? []).map(fromHex)) policy.nodes.take(toHex(native.sha3_256(node)), node);
     const counts = given.headers.map((each) => policy.counts(decodeHeader(fromHex(each))));
     assert.deepEqual({ version: policy.newest?.number ?? 0, decidable: !policy.obstacle, counts }, expect, name);
   }

@@ -1,8 +1,9 @@
 """`OwnerPolicy`: whose messages count for a reader that knows only a topic's owner. Pure.
 
 *Decides* from the owner's address and from documents that any relay may have chosen, withheld or
-invented. A message counts if the newest version admits its sender, or a closure lists it. Without a
-version only the owner counts. No timestamp admits anybody, because a sender chooses its own.
+invented. A message counts if the newest version admits its sender, or a closure or a retirement
+lists it. Without a version only the owner counts. No timestamp admits anybody, because a sender
+chooses its own. The caller fetches the nodes of a retirement's list as `look_up` names them.
 *The newest version* is the highest that the owner has signed for the topic and the network. Numbers
 may be skipped, since a later version replaces all before it. So more documents never lead back.
 *A hand-over* is final: after it only the new owner's versions and closures count, however high the
@@ -15,12 +16,14 @@ Source: vectors/owners/FORMAT.md.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
 from luxrelay.bus._closure import PARTS_MAX, ClosurePart
-from luxrelay.bus._policy_chain import Document, Version, decode_document
+from luxrelay.bus._id_list import NodeCache
+from luxrelay.bus._policy_chain import Closing, Document, Version, decode_document
+from luxrelay.bus._retirement import Retirement, by_address, look_up
 from luxrelay.bus.authorization import allowed_scheme, identity_access, key_address
 from luxrelay.bus.header import MsgHeader, NamespaceId
 from luxrelay.bus.policy import Identity, IdentityType, WritersMode
@@ -38,8 +41,9 @@ class OwnerPolicy:
     named: bytes
     """The address that the reader was given."""
     newest: Version | None = None
-    closures: tuple[ClosurePart, ...] = ()
-    """Parts that the present owner has signed. Each counts alone, since a part only admits."""
+    closures: tuple[Closing, ...] = ()
+    """Those that the present owner has signed. Each counts alone, since it only admits."""
+    nodes: NodeCache = field(default_factory=NodeCache, compare=False)
 
     @property
     def owner(self) -> Identity:
@@ -57,7 +61,7 @@ class OwnerPolicy:
         while (version := found._successor(versions, network)) is not None:
             found = found.with_newest(version)
         for part in decoded:
-            found = found._with_part(part, network) if isinstance(part, ClosurePart) else found  # noqa: SLF001
+            found = found if isinstance(part, Version) else found._with_part(part, network)  # noqa: SLF001
         return found
 
     def other_owner(self, documents: Iterable[bytes], network: str) -> bytes | None:
@@ -86,7 +90,7 @@ class OwnerPolicy:
             return True
         return not _hands_over(newest) and _rank(version) < _rank(newest)
 
-    def _with_part(self, part: ClosurePart, network: str) -> OwnerPolicy:
+    def _with_part(self, part: Closing, network: str) -> OwnerPolicy:
         is_new = len(self.closures) < PARTS_MAX and part not in self.closures
         if is_new and self._is_own(part, network) and part.verify():
             return replace(self, closures=(*self.closures, part))
@@ -127,11 +131,25 @@ class OwnerPolicy:
 
     def counts(self, header: MsgHeader) -> bool:
         """Return whether a message with a valid signature counts."""
-        return self.admits(header.sender_pub_key) or self.lists(header.content_id)
+        key = header.sender_pub_key
+        return self.admits(key) or self.look_up(key, header.seq, header.content_id) is True
 
-    def lists(self, content_id: bytes) -> bool:
-        """Return whether a closure lists a message."""
-        return content_id in self._listed
+    def needed_node(self, header: MsgHeader) -> bytes | None:
+        """Return the hash of a node that has to be in ``nodes`` before `counts` is right."""
+        if not self.retirements or self.admits(key := header.sender_pub_key):
+            return None
+        found = self.look_up(key, header.seq, header.content_id)
+        return found if isinstance(found, bytes) else None
+
+    def look_up(self, key_field: bytes, seq: int, content_id: bytes) -> bool | bytes:
+        """Return whether the owner has listed a message, or the hash of a needed node."""
+        own = self.retirements.get(key_address(key_field) or b"", ()) if self.retirements else ()
+        return content_id in self._listed or look_up(own, self.nodes, seq, content_id)
+
+    @cached_property
+    def retirements(self) -> dict[bytes, list[Retirement]]:
+        """By the key's address."""
+        return by_address(self.closures)
 
     @property
     def refusal(self) -> str:
@@ -152,7 +170,8 @@ class OwnerPolicy:
 
     @cached_property
     def _listed(self) -> frozenset[bytes]:
-        return frozenset(content_id for part in self.closures for content_id in part.ids)
+        parts = (each for each in self.closures if isinstance(each, ClosurePart))
+        return frozenset(content_id for part in parts for content_id in part.ids)
 
 
 def _decoded(documents: Iterable[bytes]) -> Iterator[Document]:

@@ -10,9 +10,9 @@ operator's last document, up to the last change of owner (or a former owner coul
 back), and all but the newest `OPEN_MAX`.
 
 Beside its versions a chain has two sets that only grow: the *rivals*, which lost after they had
-started and stay valid for the messages that name them, and the parts of closures. A former owner's
-signature on one of these counts only if a configured source vouches for it: nothing in the document
-shows whether it was signed before the hand-over.
+started and stay valid for the messages that name them, and the *closures*: their parts, and
+retirements. A former owner's signature on one of these counts only if a configured source vouches
+for it: nothing in the document shows whether it was signed before the hand-over.
 
 Source: LP-6411 §2.6, LP-6410 §3; decision H21.
 """
@@ -21,11 +21,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
 from luxrelay.bus._closure import PARTS_MAX, TAG_CLOSURE, ClosurePart, complete
+from luxrelay.bus._id_list import NO_NODES, Nodes
+from luxrelay.bus._retirement import TAG_RETIREMENT, Retirement, by_address
 from luxrelay.bus._validity import PolicyHistory
 from luxrelay.bus.authorization import identity_access
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -59,12 +61,20 @@ class Version(NamedTuple):
         return self.record.document
 
 
-Document = Version | ClosurePart
+Closing = ClosurePart | Retirement
+"""What says which messages of former writers are valid."""
+Document = Version | Closing
+
+
+def decode_closing(data: bytes) -> Closing:
+    """Parse a part of a closure or a retirement without verifying it; raises `PolicyError`."""
+    return Retirement.decode(data) if data.startswith(TAG_RETIREMENT) else ClosurePart.decode(data)
 
 
 def decode_document(data: bytes) -> Document:
-    """Parse a signed policy or a part of a closure without verifying it; raises `PolicyError`."""
-    return ClosurePart.decode(data) if data.startswith(TAG_CLOSURE) else Version.decode(data)
+    """Parse a signed document without verifying it; raises `PolicyError`."""
+    is_closing = data.startswith((TAG_CLOSURE, TAG_RETIREMENT))
+    return decode_closing(data) if is_closing else Version.decode(data)
 
 
 def started(versions: Iterable[Version], now_ms: int) -> list[Version]:
@@ -80,7 +90,9 @@ class PolicyChain:
     given: int
     """How many of them the operator gave."""
     rivals: tuple[Version, ...] = ()
-    closures: tuple[ClosurePart, ...] = ()
+    closures: tuple[Closing, ...] = ()
+    nodes: Nodes = field(default=NO_NODES, compare=False)
+    """Has the lists that its retirements name."""
 
     @classmethod
     def trusting(cls, records: Sequence[PolicyRecord]) -> PolicyChain:
@@ -96,14 +108,21 @@ class PolicyChain:
     def history(self) -> PolicyHistory:
         """The chain as a `PolicyHistory`, by which messages are validated."""
         first, hashes = self.versions[0].document, {each.policy_hash for each in self.records}
+        # A closure lapses with a version that loses: the winner may have other writers.
+        closing = [each for each in self.closures if each.policy_hash in hashes]
         return PolicyHistory(
             first.namespace_id,
             self.records,
             rivals=tuple(each.record for each in self.rivals),
-            # A closure lapses with a version that loses: the winner may have other writers.
-            closures=complete(each for each in self.closures if each.policy_hash in hashes),
+            closures=complete(each for each in closing if isinstance(each, ClosurePart)),
+            retirements=by_address(closing),
+            nodes=self.nodes,
             network=first.network,
         )
+
+    def missing_nodes(self) -> list[bytes]:
+        """Return the hashes of the next few nodes that its retirements lack."""
+        return self.nodes.missing([x.root for x in self.closures if isinstance(x, Retirement)])
 
     @cached_property
     def digests(self) -> frozenset[bytes]:
@@ -176,7 +195,7 @@ class PolicyChain:
         return chain
 
     def with_other(self, document: Document, *, vouched: bool) -> PolicyChain:
-        """Return the chain with a rival or a part of a closure; itself if it has the document.
+        """Return the chain with a document beside its versions; itself if it has that.
 
         Raises:
             PolicyError: no owner has signed it for this namespace, or there are too many.
@@ -235,7 +254,7 @@ def size_of(versions: Sequence[Version]) -> int:
     return sum(len(each.record.document) for each in versions)
 
 
-def _check_scope(new: SignedPolicy | ClosurePart, old: SignedPolicy, where: str) -> None:
+def _check_scope(new: SignedPolicy | Closing, old: SignedPolicy, where: str) -> None:
     if (new.network, new.namespace_id) != (old.network, old.namespace_id):
         raise PolicyError(
             f"the document is for namespace {new.namespace_id.hex()} of network {new.network!r}",

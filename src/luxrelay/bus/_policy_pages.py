@@ -1,8 +1,9 @@
 """The documents of a `PolicyChain` that an `OwnerPolicy` needs, in pages. Pure.
 
-They are the hand-overs and the newest version, and then the parts of closures. For each of the two
-lists a cursor has the number of documents that were sent, and their hash. A list that has changed
-below the cursor begins again, so a reader polls with its last cursor, and usually gets nothing.
+They are the hand-overs and the newest version, and then the closures. For each of the two lists a
+cursor has the number of documents that were sent, and their hash. A list that has changed below the
+cursor begins again, so a reader polls with its last cursor, and usually gets nothing.
+`node_cursor` asks for one node of a retirement's list instead.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from luxrelay.bus._policy_chain import Document, PolicyChain
 from luxrelay.bus.header import NamespaceId
 
 _MARK_BYTES: Final = 18
+_NODE: Final = b"\xff\xff"
+"""No list has so many documents."""
 DOCUMENTS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 512 * 1024
 PAGES_MAX: Final = 80
@@ -39,10 +42,18 @@ class PolicySource(NamedTuple):
     followed: Container[NamespaceId]
 
 
+def node_cursor(name: bytes) -> bytes:
+    """Return the cursor of the page that has only the node with a hash, if the relay has it."""
+    return _NODE + name
+
+
 def page_of(chain: PolicyChain | None, cursor: bytes) -> PolicyPage:
     """Return the documents after a cursor; one that is not known counts as the beginning."""
     if chain is None:
         return PolicyPage((), b"", has_more=False)
+    if cursor.startswith(_NODE):
+        node = chain.nodes.get(cursor.removeprefix(_NODE))
+        return PolicyPage([node] if node else [], b"", has_more=False)
     documents: list[bytes] = []
     marks, size, has_more = b"", 0, False
     for listed in (_deciding_versions(chain), chain.closures):

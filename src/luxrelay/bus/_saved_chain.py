@@ -14,8 +14,15 @@ from typing import Final
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.bus._closure import ClosurePart
-from luxrelay.bus._policy_chain import CHAIN_BYTES_MAX, Document, PolicyChain, Version, started
+from luxrelay.bus._policy_chain import (
+    CHAIN_BYTES_MAX,
+    Closing,
+    Document,
+    PolicyChain,
+    Version,
+    decode_closing,
+    started,
+)
 from luxrelay.bus.registry import PolicyRecord
 from luxrelay.errors import LuxRelayError, PolicyError
 
@@ -34,7 +41,7 @@ class SavedChain:
     configured: tuple[Version, ...] = ()
     """Kept because messages may name them after the operator has replaced them."""
     rivals: tuple[Version, ...] = ()
-    closures: tuple[ClosurePart, ...] = ()
+    closures: tuple[Closing, ...] = ()
 
     def read(
         self, suffix: str, data: bytes, where: object, error: Callable[..., LuxRelayError]
@@ -48,7 +55,7 @@ class SavedChain:
                 if versions := _versions(value["documents"]):
                     return replace(self, versions=versions)
             else:
-                closures = tuple(ClosurePart.decode(from_hex(x)) for x in value["closures"])
+                closures = tuple(decode_closing(from_hex(x)) for x in value["closures"])
                 if all(each.verify() for each in closures):
                     configured, rivals = _versions(value["configured"]), _versions(value["rivals"])
                     return SavedChain(self.versions, configured, rivals, closures)

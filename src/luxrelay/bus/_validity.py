@@ -9,6 +9,8 @@ a rival with the same number stays valid for the messages that name it.
 They are valid if the version in force admits them too, so only a removed writer loses any.
 *Closures*: a timestamp proves nothing, so a removed writer could date new messages before its
 removal. Once the owner has closed the lanes, only the messages that the owner listed are valid.
+*A retirement* does the same for one key, from its arrival. Who lacks its list goes by its last
+sequence.
 *Order*: `judge` costs no signature. The caller then verifies the header's, and calls `judge_fee`.
 
 Source: LP-6411 §2.6, §2.9, §2.10, §3.2; LP-6410 §4; decisions H19, H21, J6.
@@ -17,12 +19,14 @@ Source: LP-6411 §2.6, §2.9, §2.10, §3.2; LP-6410 §4; decisions H19, H21, J6
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 from luxrelay.bus._closure import Closure
+from luxrelay.bus._id_list import NO_NODES, Nodes
+from luxrelay.bus._retirement import Retirement, look_up
 from luxrelay.bus.authorization import Access, allowed_scheme, authorize_write, sidecar_fits
 from luxrelay.bus.constants import FEE_NONE
 from luxrelay.bus.fee import FeeKind, FeeProof, Prepaid
@@ -85,6 +89,24 @@ class PolicyHistory:
     network: str = ""
     """The network for which fee proofs are signed; empty leaves them unchecked."""
     grace_ms: int = RegistryConfig().grace_ms
+    retirements: Mapping[bytes, Sequence[Retirement]] = field(default_factory=dict, hash=False)
+    """By the key's address; each names a version of ``records``."""
+    nodes: Nodes = field(default=NO_NODES, compare=False)
+
+    def retirements_of(self, header: MsgHeader) -> Sequence[Retirement]:
+        """Return those of a message's sender."""
+        return self.retirements.get(header.sender_address, ()) if self.retirements else ()
+
+    def may_list(self, header: MsgHeader) -> bool:
+        """Whether the messages of a sender have to be judged one by one."""
+        return bool(self.closures or self.retirements_of(header))
+
+    def lists(self, header: MsgHeader) -> bool | None:
+        """Whether the owner has listed a message; None if only a missing node could say so."""
+        if any(header.content_id in each.listed for each in self.closures):
+            return True
+        found = look_up(self.retirements_of(header), self.nodes, header.seq, header.content_id)
+        return found if isinstance(found, bool) else None
 
     @cached_property
     def known(self) -> Mapping[bytes, tuple[PolicyRecord, ...]]:
@@ -187,7 +209,9 @@ def judge(header: MsgHeader, history: PolicyHistory) -> Validity:
         return Validity(NOT_IN_FORCE)
     if not (verdict := follows(header, policy)).accepted:
         return Validity(verdict, policy)
-    return _closed(header, policy, history) if history.closures else Validity(ACCEPTED, policy)
+    if history.may_list(header):
+        return _closed(header, policy, history)
+    return Validity(ACCEPTED, policy)
 
 
 _WITHOUT_RULES: Final = Validity(ACCEPTED)
@@ -250,10 +274,14 @@ def _closed(header: MsgHeader, named: NamespacePolicy | None, history: PolicyHis
         >= (named.version if named else 0)
         and not stays_open(header, policy)
     ]
+    is_retired = any(
+        history.known[each.policy_hash][0].policy.version >= (named.version if named else 0)
+        for each in history.retirements_of(header)
+    )
     # Any list will do, so that closing again can add what a forgotten relay holds.
-    if not closing or any(header.content_id in each.listed for each in history.closures):
+    if not (closing or is_retired) or history.lists(header) is not False:
         return Validity(ACCEPTED, named)
-    expired = all(
+    expired = not is_retired and all(
         header.timestamp < each.since_ms or header.seq <= each.floors.get(header.namespace_id, 0)
         for each in closing
     )

@@ -152,11 +152,11 @@ def _validity(header: MsgHeader, context: ValidationContext) -> Verdict:
 def admitting_policy(header: MsgHeader, context: ValidationContext) -> NamespacePolicy | None:
     """Return today's policy for a header: the one that it names if that is still in force.
 
-    None for a message that a closure lists: the owner's signature proves that it was published
+    None for a message that the owner lists: that signature proves that it was published
     under an earlier version, which its timestamp cannot.
     """
-    current, closures = context.current, context.history.closures if context.history else ()
-    if closures and any(header.content_id in each.listed for each in closures):
+    current, history = context.current, context.history
+    if history is not None and history.may_list(header) and history.lists(header):
         return None
     if not current:
         return _policy(header, context)
@@ -620,7 +620,7 @@ def _has_plain_origin(header: MsgHeader, context: ValidationContext) -> bool:
     return (
         header.policy_hash in context.policy_hashes
         and (context.current is None or header.policy_hash in context.current)
-        and (context.history is None or not context.history.closures)
+        and (context.history is None or not context.history.may_list(header))
         and header.fee_proof == c.FEE_NONE
         and not header.flags & (c.FLAG_KZG_COMMITMENT | c.FLAG_TFHE_SIDECAR)
         and key[0] in context.schemes

@@ -17,9 +17,11 @@ from itertools import islice
 from typing import Any
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.bus import NamespaceId, NamespacePolicy, SigningKey
+from luxrelay.bus import MsgHeader, NamespaceId, NamespacePolicy, SigningKey, sender_address
 from luxrelay.bus._closure import PARTS_MAX, Closure, parts_for
+from luxrelay.bus._owner_policy import OwnerPolicy
 from luxrelay.bus._policy_file import DOCUMENTS_MAX
+from luxrelay.bus._policy_pages import PAGES_MAX
 from luxrelay.bus._validity import stays_open
 from luxrelay.bus.authorization import identity_access
 from luxrelay.bus.policy_json import policy_from_json
@@ -34,6 +36,7 @@ from luxrelay.cli.arguments import (
 from luxrelay.cli.gateway import add_gateway, chosen_relays
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.client import Checks, Query, RelayClient
+from luxrelay.client._wire.lanes import policy_page
 from luxrelay.errors import ClientRemoteError, PolicyError, UsageError
 
 
@@ -69,9 +72,11 @@ def _close(arguments: argparse.Namespace) -> int:
                 raise UsageError(what, where=url, hint="wait until `luxrelay policy show` agrees")
         if not identity_access(policy.owner, key.public_field):
             raise UsageError("the key is not the policy's owner", where=str(arguments.key))
-        closure = survey(clients, name, policy, strict=arguments.strict)
+        closure = _survey(
+            clients, verified_policy(clients, name, key), policy, strict=arguments.strict
+        )
         require_room(closure.part_count, PARTS_MAX - parts_used(clients, name))
-        answer = publish_closure(clients, closure, key, name)
+        answer = _publish_closure(clients, closure, key, name)
     print(
         f"closed the lanes that version {policy.version} does not list; "
         f"{len(closure.listed):,} messages at {len(clients)} relays stay valid",
@@ -93,12 +98,30 @@ def each_relay(arguments: argparse.Namespace, stack: ExitStack) -> dict[str, Rel
     return clients
 
 
+def verified_policy(
+    clients: Mapping[str, RelayClient], name: NamespaceId, key: SigningKey
+) -> OwnerPolicy:
+    """Return what the owner has signed: a relay must not choose what it signs next."""
+    known = OwnerPolicy(name, sender_address(key.public_field))
+    for client in clients.values():
+        network = str(client.described("/v1/limits")["network"])
+        cursor = b""
+        for _ in range(PAGES_MAX):
+            page = client.call(policy_page(name, cursor))
+            known = known.merged(page.documents, network)
+            cursor = page.cursor
+            if not page.has_more:
+                break
+    return known
+
+
 def parts_used(clients: Mapping[str, RelayClient], name: NamespaceId) -> int:
-    """Return how many parts the topic's complete closures have at least."""
+    """Return how many parts the topic's complete closures and its retirements have at least."""
     try:
         return max(
-            sum(parts_for(each["messages"]) for each in client.policy(name).get("closures", ()))
-            for client in clients.values()
+            sum(parts_for(each["messages"]) for each in answer.get("closures", ()))
+            + len(answer.get("retirements", ()))
+            for answer in (client.policy(name) for client in clients.values())
         )
     except (LookupError, TypeError) as error:
         raise ClientRemoteError("the answer is not a policy", where="closures") from error
@@ -109,13 +132,13 @@ def require_room(needed: int, available: int) -> None:
     if needed > available:
         raise PolicyError(
             f"this needs {needed:,} of the topic's {PARTS_MAX} closure parts, and "
-            f"{max(0, available)} are available; no closure was published",
+            f"{max(0, available)} are available; nothing was published",
             where="closure",
-            hint="stop the key, and repeat this when more of its messages have expired",
+            hint="a closure needs fewer when more of the messages have expired",
         )
 
 
-def publish_closure(
+def _publish_closure(
     clients: Mapping[str, RelayClient], closure: Closure, key: SigningKey, name: NamespaceId
 ) -> dict[str, Any]:
     """Sign a closure and give it to every relay; return what the last says of the policy."""
@@ -142,15 +165,12 @@ def _settled_policy(client: RelayClient, name: NamespaceId, url: str) -> Namespa
         raise ClientRemoteError("the answer is not a policy", where=url) from error
 
 
-def survey(
-    clients: Mapping[str, RelayClient],
-    name: NamespaceId,
-    policy: NamespacePolicy,
-    *,
-    strict: bool = False,
+def _survey(
+    clients: Mapping[str, RelayClient], known: OwnerPolicy, policy: NamespacePolicy, *, strict: bool
 ) -> Closure:
     """Return the closure that keeps valid what the relays hold or have held."""
-    surveys = {url: _closing(client, name, policy) for url, client in clients.items()}
+    name = known.topic
+    surveys = {url: _closing(client, known, policy) for url, client in clients.items()}
     ids = [set(held) for held, _ in surveys.values()]
     common = set.intersection(*ids)
     listed = common if strict else set.union(*ids)
@@ -173,10 +193,11 @@ def survey(
 
 
 def _closing(
-    client: RelayClient, name: NamespaceId, policy: NamespacePolicy
+    client: RelayClient, known: OwnerPolicy, policy: NamespacePolicy
 ) -> tuple[dict[bytes, float], set[bytes]]:
     """Return the timestamps of a relay's messages that need listing, by id, and its open lanes."""
     policy_hash, held, staying = policy.policy_hash, dict[bytes, float](), set[bytes]()
+    name = known.topic
     lanes = {head.namespace_id for head in client.heads(name)}
     for lane in lanes:
         for header in (each.header for each in client.messages(Query(namespace_id=lane))):
@@ -184,13 +205,20 @@ def _closing(
                 if lane != name and _is_free(policy):
                     staying.add(lane)  # it has one sender
                     break
-            elif header.policy_hash != policy_hash:
+            elif header.policy_hash != policy_hash and not _is_retired(header, known):
                 held[header.content_id] = header.timestamp
-    return dict.fromkeys(_displaced(client, lanes - staying), math.inf) | held, staying
+    losers = (content_id for _, content_id in displaced(client, lanes - staying))
+    return dict.fromkeys(losers, math.inf) | held, staying
 
 
-def _displaced(client: RelayClient, lanes: Container[bytes]) -> Iterator[bytes]:
-    """Yield the content ids of the lanes' messages that lost their slot, which relays keep too."""
+def _is_retired(header: MsgHeader, known: OwnerPolicy) -> bool:
+    """Whether a retirement decides on a message already."""
+    own = known.retirements.get(header.sender_address, ())
+    return any(each.messages and header.seq <= each.last_seq for each in own)
+
+
+def displaced(client: RelayClient, lanes: Container[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yield sequence and content id of the lanes' messages that lost their slot and are kept."""
     query = ""
     while True:
         page = client.described(f"/v1/displaced{query}")
@@ -198,7 +226,7 @@ def _displaced(client: RelayClient, lanes: Container[bytes]) -> Iterator[bytes]:
             for each in page["displaced"]:
                 query = f"?after={from_hex(each['digest']).hex()}"
                 if from_hex(each["namespaceId"]) in lanes:
-                    yield from_hex(each["contentId"])
+                    yield int(each["seq"]), from_hex(each["contentId"])
             if not (page["hasMore"] and page["displaced"]):
                 return
         except (LookupError, TypeError, ValueError) as error:

@@ -89,6 +89,8 @@ def print_versions(arguments: argparse.Namespace, answer: dict[str, Any]) -> Non
     except (LookupError, TypeError) as error:
         raise ClientRemoteError("the answer is not a policy", where=arguments.gateway) from error
     print(table(("version", "state", "start", "origin", "hash"), rows))
+    for each in dict.fromkeys(str(x.get("address")) for x in answer.get("retirements", ())):
+        print(f"retired: {printable(each)}")
     for number in sorted({row[0] for row in rows if row[1] == _LOST}):
         print(
             f"luxrelay: warning: several documents were signed as version {number}; the changes "

@@ -4,7 +4,8 @@ Both sides send the same frame. For each namespace it has the digests of the sen
 versions, and the documents that the receiver's last frame showed it to lack. The answer leaves out
 the namespaces that agree or are unknown, so the usual exchange is one small frame and an empty one.
 
-Rivals and closures are named by short ids, and sent only to a side that asks for them.
+Rivals and closures are named by short ids, and sent only to a side that asks for them. The nodes of
+a retirement's list are asked for in the same way, from the root down.
 
 Source: docs/reference/wire-formats.md; retention document, "SyncDomain::Members"; decision H21.
 """
@@ -33,8 +34,10 @@ ROUNDS_MAX: Final = 32
 """Requests about one group of namespaces; the next exchange continues from there."""
 _DOCUMENT_BYTES: Final = 680 * 1024
 """The bytes that a frame has for documents after the digests; nine of the largest fit."""
-_ID_BYTES: Final = 16
-_IDS_BYTES_MAX: Final = _ID_BYTES * (RIVALS_MAX + PARTS_MAX)
+ID_BYTES: Final = 16
+NODES_MAX: Final = 16
+"""Nodes of lists that are asked for at once."""
+_IDS_BYTES_MAX: Final = ID_BYTES * (RIVALS_MAX + PARTS_MAX)
 
 Chains = Mapping[NamespaceId, PolicyChain]
 
@@ -102,7 +105,7 @@ def _is_well_formed(entry: pb.PolicyState) -> bool:
         and 1 <= len(entry.digests) <= OPEN_MAX + 1
         and all(len(each) == HASH_BYTES for each in entry.digests)
         and all(
-            len(each) <= _IDS_BYTES_MAX and not len(each) % _ID_BYTES
+            len(each) <= _IDS_BYTES_MAX and not len(each) % ID_BYTES
             for each in (entry.others, entry.wanted)
         )
     )
@@ -113,10 +116,10 @@ def openings(chains: Chains) -> Iterator[list[PolicyState]]:
     group: list[PolicyState] = []
     size = 0
     for state in map(_state, chains, chains.values()):
-        size += len(state.others)
+        size += len(state.others) + len(state.wanted)
         if len(group) == NAMESPACES_MAX or size > _DOCUMENT_BYTES:
             yield group
-            group, size = [], len(state.others)
+            group, size = [], len(state.others) + len(state.wanted)
         group.append(state)
     if group:
         yield group
@@ -149,24 +152,28 @@ def reply(chains: Chains, received: Sequence[PolicyState]) -> list[PolicyState]:
 def _answer(chain: PolicyChain, theirs: PolicyState) -> PolicyState | None:
     """Return all that there is to say of one namespace; None if both sides agree."""
     ours, lacking = _state(theirs.namespace_id, chain), _lacking(chain, theirs)
-    if not lacking and (ours.digests[-1], ours.others) == (theirs.digests[-1], theirs.others):
+    asked, held = _ids(theirs.wanted), {each[:ID_BYTES] for each in chain.digests}
+    nodes = list(filter(None, map(chain.nodes.get, sorted(asked - held)[:NODES_MAX])))
+    agrees = (ours.digests[-1], ours.others) == (theirs.digests[-1], theirs.others)
+    if agrees and not (lacking or nodes or _ids(ours.wanted) - asked):
         return None
-    asked, held = _ids(theirs.wanted), {each[:_ID_BYTES] for each in chain.digests}
+    others = [each.encode() for each in chain.others if each.digest[:ID_BYTES] in asked]
     return ours._replace(
         documents=tuple(each.encode() for each in lacking),
-        wanted=b"".join(sorted(_ids(theirs.others) - held)),
-        other_documents=tuple(x.encode() for x in chain.others if x.digest[:_ID_BYTES] in asked),
+        wanted=b"".join(sorted(_ids(theirs.others) - held)) or ours.wanted,
+        other_documents=(*others, *nodes),
     )
 
 
 def _ids(joined: bytes) -> set[bytes]:
-    return {joined[at : at + _ID_BYTES] for at in range(0, len(joined), _ID_BYTES)}
+    return {joined[at : at + ID_BYTES] for at in range(0, len(joined), ID_BYTES)}
 
 
 def _state(name: NamespaceId, chain: PolicyChain) -> PolicyState:
     digests = tuple(each.digest for each in chain.tail)
-    others = b"".join(sorted(each.digest[:_ID_BYTES] for each in chain.others))
-    return PolicyState(name, chain.tail[0].number, digests, others=others)
+    others = b"".join(sorted(each.digest[:ID_BYTES] for each in chain.others))
+    wanted = b"".join(each[:ID_BYTES] for each in chain.missing_nodes())
+    return PolicyState(name, chain.tail[0].number, digests, others=others, wanted=wanted)
 
 
 def _lacking(chain: PolicyChain, theirs: PolicyState) -> list[Version]:

@@ -1,23 +1,36 @@
 """`policy replace-key` retires a writer's key; a version that merely drops one revokes it."""
 
+import json
+import pickle
 import time
-from functools import partialmethod
+from random import Random
 from types import SimpleNamespace
 
 import pytest
+from archives import archive_of
+from planned_stream import rows
 
 from luxrelay import Client, connect
+from luxrelay.archive._policies import current_rules
+from luxrelay.archive.query.reader import ArchiveReader
+from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.source import LuxRelaySource
+from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.upkeep.verification import verify
+from luxrelay.bus import _id_list, lane
 from luxrelay.cli import _policy_close, _policy_replace
 from luxrelay.cli.main import main
-from luxrelay.client import RelayClient
+from luxrelay.client import LaneSigner, Query
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
+from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.cases._owners import JOINS, OUTSIDER, OWNER, STAYS, address
 from luxrelay.testing.cases._validity import listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_owners import publish
-from .test_policy_spread import TOPIC, Relay
+from .test_policy_spread import TOPIC, Relay, now_ms
 
 pytestmark = pytest.mark.slow
 OWNERS = {TOPIC: address(OWNER)}
@@ -33,7 +46,7 @@ class Firm:
         self.connection = connect(self.relay.at.gateway, self.relay.token)
         self.key = folder / "owner.pem"
         create_key_file(self.key, signing_key(number=OWNER))
-        self.while_waiting = lambda: None
+        self.while_waiting, self.slept_s = lambda: None, 0
 
     def publish(self, sender, *texts):
         publish(self.connection, sender, TOPIC, *texts)
@@ -43,9 +56,9 @@ class Firm:
         where = "--topic", TOPIC, "--gateway", self.relay.at.gateway
         return main(["policy", "replace-key", *where, *keys, *more])
 
-    def closures(self):
+    def listed(self, kind="retirements"):
         with self.connection.client() as client:
-            return [each["messages"] for each in client.policy(NAMESPACE)["closures"]]
+            return [each["messages"] for each in client.policy(NAMESPACE)[kind]]
 
     def counted(self):
         with Client(self.connection, owners=OWNERS) as client:
@@ -56,38 +69,31 @@ class Firm:
 def firm(new_node, tmp_path, monkeypatch):
     made = Firm(new_node("home"), tmp_path)
     monkeypatch.setenv("LUXRELAY_TOKEN", made.relay.token)
-    # The command's clock begins an hour ago, so that each grace has ended at the relay.
-    behind_s = [3600.0]
 
     def sleep(seconds):
-        behind_s[0] -= seconds
+        made.slept_s += seconds
         made.while_waiting()
 
-    clock = SimpleNamespace(time_ns=lambda: time.time_ns() - int(behind_s[0] * 1e9), sleep=sleep)
+    clock = SimpleNamespace(time_ns=time.time_ns, monotonic=lambda: made.slept_s, sleep=sleep)
     monkeypatch.setattr(_policy_replace, "time", clock)
-    backdating = partialmethod(RelayClient.publish_policy, backdate=True)
-    monkeypatch.setattr(RelayClient, "publish_policy", backdating)
     return made
 
 
 def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monkeypatch):
-    def checked(step):
-        def run(*arguments):
-            result = step(*arguments)
-            seen.append(firm.counted())
-            return result
+    def give(relays, name, documents):
+        if last and documents[0].startswith(b"lux.retire"):
+            firm.publish(STAYS, last.pop())  # after the list was made
+        step(relays, name, documents)
+        seen.append(firm.counted())
 
-        return run
-
-    seen, last = [], ["b"]
-    for name in ("_publish", "publish_closure"):
-        monkeypatch.setattr(_policy_replace, name, checked(getattr(_policy_replace, name)))
+    seen, last, step = [], ["b"], _policy_replace._give
+    monkeypatch.setattr(_policy_replace, "_give", give)
     firm.publish(STAYS, "a")
-    firm.while_waiting = lambda: last and firm.publish(STAYS, last.pop())
 
     assert firm.replace(STAYS, JOINS, UNUSED) == 0
 
-    assert seen == [["a"], ["a", "b"], ["a", "b"], ["a", "b"]]
+    assert seen == [["a"]] * 2 + [["a", "b"]] * 4
+    assert (firm.listed(), firm.slept_s) == ([1, 1], 11)
     with pytest.raises(PublishError, match="1003"):
         firm.publish(STAYS, "too late")
     firm.publish(JOINS, "c")
@@ -95,6 +101,53 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
     with Client(firm.connection, owners=OWNERS) as client:
         jobs = client.subscribe(TOPIC, group="workers")
         assert sorted(jobs.receive(120).text for _ in range(3)) == ["a", "b", "c"]
+
+
+def test_a_long_past_counts_everywhere_and_a_new_content_for_an_old_slot_nowhere(
+    firm, new_node, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(_id_list, "ENTRIES_MAX", 3)  # four levels
+    texts = [f"order {number:02}" for number in range(40)]
+    with Client(firm.connection, key=signing_key(number=STAYS)) as client:
+        for each in texts:
+            client.publish(TOPIC, each)
+    assert firm.replace(STAYS, JOINS, UNUSED) == 0
+    assert (firm.listed(), firm.counted()) == ([40], texts)
+
+    unaware = Relay(new_node("unaware"), firm.first)
+    key, policy_hash = signing_key(number=STAYS), firm.first.policy.policy_hash
+    forged = [
+        LaneSigner(key, NAMESPACE, policy_hash=policy_hash, next_seq=seq).sign(b"forged", now_ms())
+        for seq in (1, 41)
+    ]
+    with connect(unaware.at.gateway, unaware.token).client() as client:
+        assert all(each.stored for each in client.publish(forged))
+    with firm.connection.client() as client:
+        assert not any(each.stored for each in client.publish(forged))
+        honest = list(client.messages(Query(namespace_id=lane(NAMESPACE, key.public_field))))
+
+    tokens = {each.at.gateway: each.token for each in (unaware, firm.relay)}
+    with Client(connect(tokens), owners=OWNERS) as client:
+        assert "forged" not in [each.text for each in client.history(TOPIC)]
+    with Client(firm.connection, owners=OWNERS) as client:
+        subscriber = client.subscribe(TOPIC)
+        assert [subscriber.receive(120).text for _ in texts] == texts
+
+    options = {"relays": f"{firm.relay.at.sync},{unaware.at.sync}", "subscribe": TOPIC}
+    options |= {"rows": "messages", "owners": json.dumps({TOPIC: address(OWNER).hex()})}
+    reader = (source := LuxRelaySource(options)).reader(source.schema())
+    tasks = pickle.loads(pickle.dumps(reader.partitions()))  # noqa: S301
+    assert sorted(text for _, text in rows(reader, tasks)) == texts
+
+    given = ArchiveRules.of([firm.first], network="test")
+    kept = {"honest": [(x.header.encode(), x.blob) for x in honest]}
+    kept["beyond"] = [(forged[1].header, b"forged")]
+    for name, messages in kept.items():
+        wire = [WireMessage(*each, now_ms(), now_ms()) for each in messages]
+        path = archive_of(tmp_path / name, wire)
+        current_rules(given, open_folder(path), SourceOptions(relays=(firm.relay.at.sync,)))
+        wrong = verify(ArchiveReader(path), rng=Random(1), rules=given).wrong
+        assert bool(wrong) is (name == "beyond")
 
 
 def test_a_key_that_goes_on_publishing_is_not_retired(firm, capsys):
@@ -112,62 +165,62 @@ def test_a_revoked_key_stays_revoked(firm, capsys):
     firm.publish(STAYS, "honest")
     firm.publish(OUTSIDER, "stolen")
     with firm.connection.client() as client:
-        client.publish_policy(NAMESPACE, [listing(2, STAYS, start_ms=2).encode()])
+        client.publish_policy(NAMESPACE, [listing(2, STAYS, start_ms=2).encode()], backdate=True)
 
-    assert firm.replace(OUTSIDER, JOINS) == firm.replace(STAYS, JOINS) == 1
-    errors = capsys.readouterr().err
-    assert "does not list this key" in errors
-    assert "--close-others" in errors
-    assert firm.replace(STAYS, JOINS, "--close-others", UNUSED) == 0
+    assert firm.replace(OUTSIDER, JOINS) == 1
+    assert firm.replace(STAYS, JOINS, UNUSED) == 0
+    assert firm.replace(OUTSIDER, JOINS) == 1  # it is not taken for a repeated run
 
-    assert firm.replace(OUTSIDER, JOINS) == 1  # it is not taken for an interrupted run
-
-    assert "policy close" in capsys.readouterr().err
+    assert capsys.readouterr().err.count("does not list this key") == 2
     assert firm.counted() == ["honest"]
 
 
 def test_a_silent_key_is_retired_only_once_the_new_one_has_published(firm, capsys):
     firm.publish(STAYS, "a")
-    firm.while_waiting = lambda: time.sleep(0.3)
 
-    assert firm.replace(STAYS, JOINS, "--wait-s", "1") == 1
+    assert firm.replace(STAYS, JOINS, "--wait-s", "5") == 1
 
     assert "the new key has published nothing" in capsys.readouterr().err
+    assert firm.slept_s == 5
     firm.publish(STAYS, "b")
     firm.while_waiting = lambda: firm.publish(JOINS, "new")
     assert firm.replace(STAYS, JOINS, "--quiet-s", "1") == 0
-    assert sorted(firm.closures()) == [0, 2]
+    assert firm.listed() == [2]
 
 
 def test_an_interrupted_run_can_be_repeated(firm):
     def interrupt():
-        if firm.closures():
+        if firm.listed():
             raise KeyboardInterrupt
 
     firm.publish(STAYS, "a")
     firm.while_waiting = interrupt
     assert firm.replace(STAYS, JOINS, UNUSED) != 0
-    assert firm.closures() == [1]
+    assert firm.listed() == [1]
     firm.while_waiting = lambda: None
 
     assert firm.replace(STAYS + 100, JOINS) == 1  # a mistyped key
-    assert firm.replace(STAYS, JOINS) == 0
+    assert firm.replace(STAYS, JOINS, UNUSED) == firm.replace(STAYS, JOINS) == 0
 
-    assert (sorted(firm.closures()), firm.counted()) == ([0, 1], ["a"])
+    assert (sum(firm.listed()), firm.counted()) == (1, ["a"])
 
 
-def test_a_closure_that_does_not_fit_is_not_begun(firm, monkeypatch, capsys):
+def test_what_does_not_fit_is_not_begun(firm, monkeypatch, capsys):
     monkeypatch.setattr("luxrelay.bus._closure.ENTRIES_MAX", 2)
-    monkeypatch.setattr(_policy_replace, "_RESERVED_PARTS", 251)
+    monkeypatch.setattr(_policy_replace, "_RESERVED_PARTS", 254)
     firm.publish(STAYS, "a", "b", "c")
-    firm.publish(OUTSIDER, "d", "e", "f")
+    firm.publish(OUTSIDER, "d")
     assert firm.replace(STAYS, JOINS, UNUSED) == 0
 
     assert firm.replace(OUTSIDER, JOINS, UNUSED) == 1
-    assert "needs 3 of the topic's 256 closure parts, and 2 are" in capsys.readouterr().err
-    monkeypatch.setattr(_policy_close, "PARTS_MAX", 4)
+    assert "needs 2 of the topic's 256 closure parts, and 1 are" in capsys.readouterr().err
+    monkeypatch.setattr(
+        _policy_close, "_settled_policy", lambda *_: listing(3, OUTSIDER, JOINS, start_ms=1).policy
+    )
+    monkeypatch.setattr(_policy_close, "PARTS_MAX", 1)
     where = "--topic", TOPIC, "--gateway", firm.relay.at.gateway
     assert main(["policy", "close", *where, "--key", str(firm.key)]) == 1
-    assert "no closure was published" in capsys.readouterr().err
+    # One part, because it need not list the retired key's messages.
+    assert "needs 1 of" in capsys.readouterr().err
 
-    assert sorted(firm.closures()) == [0, 3]
+    assert (firm.listed(), firm.listed("closures")) == ([3], [])

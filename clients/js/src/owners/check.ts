@@ -47,7 +47,7 @@ export class OwnerCheck {
   readonly #quietUntil = new Map<PolicyWatch, number>();
   /** The topics, senders and policy hashes of messages that were refused after a round. */
   readonly #asked = new Map<string, true>();
-  /** The lanes of senders that are not admitted; false if a closure lists a message. */
+  /** The lanes of senders that are not admitted; false if the owner lists a message. */
   readonly #lanes = new Map<string, readonly [PolicyWatch, Uint8Array] | false>();
 
   constructor(
@@ -71,17 +71,20 @@ export class OwnerCheck {
   async settle(record: MessageRecord, since: number, waits = true): Promise<void> {
     const watch = this.#watch(record.topic.name);
     for (let failures = 0; watch;) {
-      const absent = waits && watch.awaited;
+      const node = watch.policy.lookUp(record.header);
+      const lacksNode = typeof node === "string";
+      const absent = !lacksNode && waits && watch.awaited;
       const awaited = absent && !watch.policy.counts(record.header) && absent;
-      const isDoubtful = !!awaited || this.#isDoubtful(watch, record, since);
-      if (watch.isFresh() && !isDoubtful) return;
+      const isDoubtful = !!awaited || (!lacksNode && this.#isDoubtful(watch, record, since));
+      if (watch.isFresh() && !isDoubtful && !lacksNode) return;
       if (awaited && watch.beganAt >= since) {
         if (!failures++) logWarning(new Error(`${awaited.gateway.http.url}: ${ABSENT_RELAY}; a refusal waits`));
         await this.relays.pause(RETRY_PERIODS * this.relays.failoverMs);
       }
       const began = performance.now();
       try {
-        await watch.refresh(awaited ? began : isDoubtful ? since : -Infinity);
+        if (lacksNode) await watch.fetch(node);
+        else await watch.refresh(awaited ? began : isDoubtful ? since : -Infinity);
       } catch (error) {
         if (!this.relays.opened || !mayPass(error)) throw error;
         if (!failures++) logWarning(error as Error);

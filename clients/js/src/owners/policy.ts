@@ -5,6 +5,7 @@ import { sha3_256 } from "#primitives";
 import { toHex } from "../bytes.js";
 import type { Header } from "../header.js";
 import { addressOf, SCHEMES, verifySignature } from "../schemes.js";
+import { NodeCache } from "./lists.js";
 
 const [WALLET, RAW_KEY] = ["01", "80"];
 const [OPEN, ALLOWLIST, TOKEN_GATED] = [0, 1, 2];
@@ -39,12 +40,21 @@ interface ClosurePart extends Signed {
   readonly ids: ReadonlySet<string>;
 }
 
+interface Retirement extends Signed {
+  readonly address: string;
+  /** In hex, as an entry of a list begins. */
+  readonly lastSeq: string;
+  readonly root: string;
+}
+
+type Closing = ClosurePart | Retirement;
+
 function identitiesOf(key: Uint8Array): string[] {
   return [RAW_KEY + toHex(key), WALLET + addressOf(key)];
 }
 
 /** Returns undefined for other bytes. Fields that decide nothing here are left to the owner's signature. */
-export function decodeDocument(bytes: Uint8Array): Version | ClosurePart | undefined {
+export function decodeDocument(bytes: Uint8Array): Version | Closing | undefined {
   let offset = 0;
   const take = (count: number): Uint8Array => {
     if ((offset += count) > bytes.length) throw new RangeError();
@@ -56,7 +66,8 @@ export function decodeDocument(bytes: Uint8Array): Version | ClosurePart | undef
   const setOf = (count: number, each: () => string): Set<string> => new Set(Array.from({ length: count }, each));
   try {
     let tag = text(13);
-    if (tag !== "lux.policy.v1" && (tag += text(1)) !== "lux.closure.v1") return undefined;
+    if (tag === "lux.closure.v") tag += text(1);
+    if (!["lux.policy.v1", "lux.retire.v1", "lux.closure.v1"].includes(tag)) return undefined;
     const scope = { bytes, network: text(number(1)), namespace: toHex(take(20)) };
     const signed = (): Signed => {
       const signer = take(number(2));
@@ -66,7 +77,12 @@ export function decodeDocument(bytes: Uint8Array): Version | ClosurePart | undef
       identitiesOf(signer); // throws for a key that has no address
       return { ...scope, signer, signature, digest };
     };
-    if (tag !== "lux.policy.v1") {
+    if (tag === "lux.retire.v1") {
+      take(32);
+      const [address, lastSeq, root] = [toHex(take(20)), toHex(take(8)), toHex(take(40).subarray(8))];
+      return { address, lastSeq, root, ...signed() };
+    }
+    if (tag === "lux.closure.v1") {
       take(76);
       take(28 * number(2));
       return { ids: setOf(number(2), () => toHex(take(32))), ...signed() };
@@ -98,7 +114,8 @@ export class OwnerPolicy {
     /** The address that the reader was given. */
     readonly named: string,
     readonly newest?: Version,
-    readonly closures: readonly ClosurePart[] = [],
+    readonly closures: readonly Closing[] = [],
+    readonly nodes = new NodeCache(),
   ) {
     const identities = newest ? [newest.owner, ...newest.writers] : [];
     const hasName = identities.some((each) => !each.startsWith(WALLET) && !each.startsWith(RAW_KEY));
@@ -116,11 +133,11 @@ export class OwnerPolicy {
     for (let next; (next = versions.find((each) => found.#precedes(each) && found.#isSigned(each)));) {
       found = found.withNewest(next);
     }
-    for (const part of inScope.filter((each) => "ids" in each)) {
+    for (const part of inScope.filter((each): each is Closing => !("rank" in each))) {
       const { newest, closures } = found;
       const isNew = closures.length < PARTS_MAX && !closures.some(({ digest }) => toHex(digest) === toHex(part.digest));
       if (isNew && found.#isSigned(part))
-        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part]);
+        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part], this.nodes);
     }
     return found;
   }
@@ -135,7 +152,7 @@ export class OwnerPolicy {
   withNewest(version: Version): OwnerPolicy {
     if (this.newest && this.newest.rank <= version.rank) return this;
     const kept = this.closures.filter(({ signer }) => identitiesOf(signer).includes(version.owner));
-    return new OwnerPolicy(this.namespace, this.named, version, kept);
+    return new OwnerPolicy(this.namespace, this.named, version, kept, this.nodes);
   }
 
   /** Returns whether all messages of a key count. */
@@ -149,8 +166,21 @@ export class OwnerPolicy {
   }
 
   /** Returns whether a message with a valid signature counts. */
-  counts({ senderPubKey, contentId }: Header): boolean {
-    return this.admits(senderPubKey) || this.closures.some(({ ids }) => ids.has(contentId));
+  counts(header: Header): boolean {
+    return this.lookUp(header) === true;
+  }
+
+  /** Returns the same, or the hash of a node that has to be in `nodes` first. */
+  lookUp({ senderPubKey, seq, contentId }: Header): boolean | string {
+    if (this.admits(senderPubKey)) return true;
+    const place = seq.toString(16).padStart(16, "0");
+    const address = this.closures.length ? addressOf(senderPubKey) : "";
+    const answers = this.closures.map((each) =>
+      "ids" in each
+        ? each.ids.has(contentId)
+        : each.address === address && place <= each.lastSeq && this.nodes.find(each.root, place + contentId),
+    );
+    return answers.includes(true) || (answers.find(Boolean) ?? false);
   }
 
   /** The reason to give for a message that does not count. */
@@ -160,7 +190,7 @@ export class OwnerPolicy {
       : "its sender is not the owner, and no relay has a policy of the owner";
   }
 
-  #inScope(documents: readonly Uint8Array[], network: string): (Version | ClosurePart)[] {
+  #inScope(documents: readonly Uint8Array[], network: string): (Version | Closing)[] {
     return documents.flatMap((bytes) => {
       const found = decodeDocument(bytes);
       return found?.network === network && found.namespace === this.namespace ? [found] : [];

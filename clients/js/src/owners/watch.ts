@@ -82,6 +82,8 @@ export class PolicyWatch {
   #known: Known | undefined;
   #network = "";
   #saved: Uint8Array | undefined;
+  /** The relay that gave the last node. */
+  #nodeSource: Source | undefined;
   readonly #sources: Source[];
   readonly #changed = new Condition();
 
@@ -146,6 +148,23 @@ export class PolicyWatch {
     while (this.beganAt < since || performance.now() >= this.#freshUntil) await this.#start();
     const { obstacle } = this.policy;
     if (obstacle) throw new PolicyError(`${this.topic}: ${obstacle}, which a client cannot check`);
+  }
+
+  /** Gets a node of a retired key's list; throws `UnreachableError` if no relay gives it. */
+  async fetch(node: string): Promise<void> {
+    const path = `/v1/namespaces/${this.policy.namespace}/policy/documents?cursor=ffff${node}`;
+    const rank = (source: Source): number => (source.isAbsent ? 2 : +(source !== this.#nodeSource));
+    for (const source of [...this.#sources].sort((x, y) => rank(x) - rank(y))) {
+      try {
+        const bytes = await source.gateway.json(path, (value) => fromHex(string(array(value["documents"])[0] ?? "")));
+        if (!this.policy.nodes.take(node, bytes)) continue;
+        this.#nodeSource = source;
+        return;
+      } catch (error) {
+        if (!isRelayError(error)) throw error;
+      }
+    }
+    throw new UnreachableError(`${this.topic}: no relay gives the owner's list of a retired key's messages`);
   }
 
   #start(): Promise<void> {

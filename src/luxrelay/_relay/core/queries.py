@@ -35,6 +35,7 @@ from luxrelay.bus._model.resolution import Resolution, topic_or_pattern
 from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus._policy_pages import PolicyPage, page_of
+from luxrelay.bus._retirement import Retirement
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest
 from luxrelay.bus._storage_receipt import MESSAGES_MAX
 from luxrelay.bus.answers import Head
@@ -94,6 +95,7 @@ class Policies(NamedTuple):
     closures: Sequence[Closure]
     packs: bool
     """Senders may pack records unasked."""
+    retirements: Sequence[Retirement]
 
     @classmethod
     def of(cls, parts: RelayParts, hosted: HostedNamespace) -> Policies:
@@ -110,6 +112,7 @@ class Policies(NamedTuple):
             chain.history.rivals[-_RECEIVED_SHOWN:] if chain else (),
             chain.history.closures if chain else (),
             parts.allows_packs(hosted.namespace_id),
+            [x for own in chain.history.retirements.values() for x in own] if chain else (),
         )
 
 

@@ -9,7 +9,9 @@ from typing import Final
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, NamespaceId, sender_address
 from luxrelay.bus._closure import Closure, ClosurePart
+from luxrelay.bus._id_list import build, entry_of, node_hash
 from luxrelay.bus._owner_policy import OwnerPolicy
+from luxrelay.bus._retirement import Retirement
 from luxrelay.bus.policy import Identity, IdentityType, PqMode, TokenGate, TokenKind, WritersMode
 from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.testing.cases._policy_sync import version
@@ -28,7 +30,7 @@ from luxrelay.testing.messages import NAMESPACE, signing_key
 OWNER: Final = 1
 _SENDERS: Final = OWNER, STAYS, LEAVES, JOINS, OUTSIDER
 """Numbers of test keys."""
-_Page = Sequence[SignedPolicy | ClosurePart | bytes]
+_Page = Sequence[SignedPolicy | ClosurePart | Retirement | bytes]
 
 
 def address(number: int) -> bytes:
@@ -43,9 +45,27 @@ def closing(named: SignedPolicy, *listed: MsgHeader, by: int = OWNER) -> list[Cl
     return closure.sign(signing_key(number=by), "test", NAMESPACE)
 
 
+def retiring(
+    named: SignedPolicy, sender: int, *listed: MsgHeader, by: int = OWNER
+) -> tuple[Retirement, list[bytes]]:
+    """Return the retirement of a key, and the nodes of its list."""
+    nodes: list[bytes] = []
+    root, count = build(sorted(entry_of(x.seq, x.content_id) for x in listed), nodes.append)
+    retirement = Retirement(
+        network="test",
+        namespace_id=NAMESPACE,
+        policy_hash=named.policy.policy_hash,
+        address=address(sender),
+        last_seq=max(each.seq for each in listed),
+        messages=count,
+        root=root,
+    )
+    return retirement.signed_by(signing_key(number=by)), nodes
+
+
 def files() -> Iterator[tuple[str, list[Case]]]:
     """Yield the files."""
-    yield "valid-documents", [*_versions(), *_hand_overs(), *_closures()]
+    yield "valid-documents", [*_versions(), *_hand_overs(), *_closures(), *_retirements()]
     yield "reject-documents", list(_ignored())
     yield "reject-policies", list(_undecidable())
 
@@ -128,6 +148,25 @@ def _closures() -> Iterator[Case]:
     yield _case("the new owner closes again", pages, 3, STAYS, LEAVES)
 
 
+def _retirements() -> Iterator[Case]:
+    def case(name: str, made: tuple[Retirement, list[bytes]], *counts: int) -> Case:
+        found = _case(name, [[listing(2, STAYS, start_ms=20), made[0]]], 2, STAYS, *counts)
+        return Case(name, {**found.given, "nodes": list(map(to_hex, made[1]))}, found.expect)
+
+    listed, other = _message(LEAVES), header(LEAVES, _first(), FIRST_MS, blob=b"other")
+    retirement, (leaf,) = retiring(_first(), LEAVES, listed, other)
+    yield case("a retirement lists it", (retirement, [leaf]), LEAVES)
+    yield case("a retirement lists another content", retiring(_first(), LEAVES, other))
+    yield case("the retirement of another key", retiring(_first(), JOINS, listed))
+    yield case("a retirement of no owner", retiring(_first(), LEAVES, listed, by=LEAVES))
+    short = replace(retirement, last_seq=listed.seq - 1).signed_by(signing_key())
+    yield case("above a retirement's last sequence", (short, [leaf]))
+    rows = (bytes(72), leaf[13:53] + node_hash(leaf), b"\xff" * 72)
+    top = leaf[:10] + b"\x01\x00\x03" + b"".join(rows)
+    tall = replace(retirement, root=node_hash(top)).signed_by(signing_key())
+    yield case("a list of two levels", (tall, [top, leaf]), LEAVES)
+
+
 def _ignored() -> Iterator[Case]:
     owner, elsewhere = signing_key(), NamespaceId(b"\x01" * 20)
     wanted, (part,) = listing(2, OUTSIDER, start_ms=20), closing(_first(), _message(OUTSIDER))
@@ -167,6 +206,8 @@ def answer(given: Json) -> Json:
     policy = OwnerPolicy(NamespaceId(from_hex(given["namespaceId"])), from_hex(given["owner"]))
     for page in given["pages"]:
         policy = policy.merged(map(from_hex, page), given["network"])
+    for node in map(from_hex, given.get("nodes", ())):
+        policy.nodes.take(node_hash(node), [node])
     return {
         "version": policy.newest.number if policy.newest else 0,
         "decidable": not policy.obstacle,

@@ -357,6 +357,10 @@ def policies_json(found: Policies) -> dict[str, Any]:
             for each in found.closures
         ],
         "packs": found.packs,
+        "retirements": [
+            {"address": to_hex(each.address), "messages": each.messages}
+            for each in found.retirements
+        ],
     }
 
 

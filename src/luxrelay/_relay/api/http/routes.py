@@ -297,7 +297,7 @@ def _displaced(handlers: Handlers) -> list[Route]:
             "Displacements",
             Param(name="after", kind=hex_of(32), sentence="The last digest of the page before."),
             LIMIT,
-            sentence="They are kept until they expire, the newest 32 MiB at most.",
+            sentence="They are kept until they expire, unless there are too many.",
             by_topic=True,
         ),
         read(
@@ -387,8 +387,8 @@ def _namespaces(handlers: Handlers) -> list[Route]:
             "PolicyDocuments",
             NAMESPACE,
             replace(_CURSOR, sentence="nextCursor of the last answer, also of a last page."),
-            sentence="The changes of owner, the newest version and the closures, in hex; with a "
-            "cursor, only what is new.",
+            sentence="The changes of owner, the newest version, closures and retirements, in hex; "
+            "with a cursor, only what is new.",
             statuses=(404,),
             by_topic=True,
         ),

@@ -376,6 +376,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             ),
             "closures": list_of(_object({"policyHash": bytes_in_hex(32), "messages": _COUNT})),
             "packs": {"type": "boolean"},
+            "retirements": list_of(_object({"address": bytes_in_hex(20), "messages": _COUNT})),
         }
     ),
     "PolicyDocuments": _object(

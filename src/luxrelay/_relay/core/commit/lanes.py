@@ -102,7 +102,7 @@ class LaneTerms:
             header.fee_proof != c.FEE_NONE
             or context.fees is not FREE_ONLY
             or header.flags & (c.FLAG_KZG_COMMITMENT | c.FLAG_TFHE_SIDECAR)
-            or self.history.closures  # they list single messages
+            or self.history.may_list(header)
             or (has_provider and policy is not None and policy.writers_mode is not WritersMode.OPEN)
         )
         self.cleared = not varies and check_context(header, context, rules.of_lane).accepted

@@ -215,7 +215,9 @@ class Ingest:
     def policy_terms(self, parent: NamespaceId) -> frozenset[object]:
         """Return a value that changes whenever a namespace's policies may admit more."""
         history = self.validator.history(parent)
-        sizes = len(history.records), len(history.rivals), len(history.closures)
+        retirements = sum(map(len, history.retirements.values()))
+        lists = len(history.closures), retirements, len(history.nodes) if retirements else 0
+        sizes = len(history.records), len(history.rivals), *lists
         return frozenset({sizes, *self.validator.policies(parent), *history.known})
 
     def _write(self, checked: Checked) -> Commit:

@@ -20,11 +20,14 @@ from luxrelay._base.observers import Observers
 from luxrelay._base.os.files import make_folder, read_bounded, sync_folder, write_whole
 from luxrelay._relay.core.clock import wall_ms
 from luxrelay._relay.core.log import field_log
+from luxrelay._relay.core.topics.node_files import NodeFiles
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._closure import ClosurePart
+from luxrelay.bus._id_list import TAG_NODE, SignedNode, node_hash
 from luxrelay.bus._policy_chain import PolicyChain, Version, decode_document, started
 from luxrelay.bus._saved_chain import CHAINS_FOLDER, FILE_BYTES_MAX, SUFFIXES, SavedChain
 from luxrelay.bus._validity import PolicyHistory
+from luxrelay.bus.authorization import identity_access
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.policy import EncryptionMode
 from luxrelay.bus.registry import PolicyRecord, RegistryConfig
@@ -69,6 +72,7 @@ class PolicyStore:
         self._clock = clock
         self._now_ms = now_ms
         self._folder: Path | None = None
+        self._nodes: NodeFiles | None = None
         self._saved: dict[NamespaceId, SavedChain] = {}
         self._troubles: dict[NamespaceId, tuple[float, str, str]] = {}
 
@@ -85,6 +89,7 @@ class PolicyStore:
 
         """
         self._folder, self._saved, self.chains = folder, read_chains(folder), {}
+        self._nodes = NodeFiles(folder)
 
     def trust(self, given: Mapping[NamespaceId, tuple[PolicyRecord, ...]]) -> None:
         """Begin each chain with the operator's documents; saved versions stay if they follow."""
@@ -120,14 +125,16 @@ class PolicyStore:
             words = "received policy versions do not follow the configured ones and are not used"
             log(logging.WARNING, words, namespace=name.hex(), what=f"{error.where}: {error.what}")
 
-        return self._saved_of(name).restored(records, self._now_ms(), refused)
+        chain = self._saved_of(name).restored(records, self._now_ms(), refused)
+        return chain if self._nodes is None else replace(chain, nodes=self._nodes)
 
     def publish(
         self, name: NamespaceId, documents: Sequence[bytes], now_ms: int, *, backdate: bool
     ) -> None:
         """Take all of an owner's documents, or raise `GatewayError` and take none."""
         try:
-            decoded = [decode_document(each) for each in documents]
+            nodes = [SignedNode.decode(x) for x in documents if x.startswith(TAG_NODE)]
+            decoded = [decode_document(x) for x in documents if not x.startswith(TAG_NODE)]
             with self.lock:
                 if (chain := self.chains.get(name)) is None:
                     raise GatewayError(
@@ -142,7 +149,9 @@ class PolicyStore:
                 for each in decoded:
                     if isinstance(each, ClosurePart):
                         _require_grace_over(each, chain, now_ms)
+                    if not isinstance(each, Version):
                         chain = chain.with_other(each, vouched=False)
+                self._add_nodes([_of_owner(each, chain) for each in nodes])
                 self._keep(name, chain, "client")
         except PolicyError as error:
             raise GatewayError(error.what, where=error.where, hint=error.hint) from error
@@ -198,7 +207,8 @@ class PolicyStore:
         name, now_ms = state.namespace_id, self._now_ms()
         try:
             offered = [Version.decode(each) for each in state.documents]
-            others = [decode_document(each) for each in state.other_documents]
+            nodes = [x for x in state.other_documents if x.startswith(TAG_NODE)]
+            others = [decode_document(x) for x in state.other_documents if x not in nodes]
             with self.lock:
                 if (held := self.chains.get(name)) is None:
                     return
@@ -217,12 +227,19 @@ class PolicyStore:
                     .with_others([*started(offered, now_ms), *others], vouched=configured)
                 )
                 self._keep(name, chain, peer)
+                missing = chain.missing_nodes() if nodes else ()
+                self._add_nodes([each for each in nodes if node_hash(each) in missing])
         except PolicyError as error:
             # No penalty: the operator of an honest peer may trust another owner.
             self.metrics.refused += 1
             log(logging.DEBUG, "policy refused", namespace=name.hex(), peer=peer, what=error.what)
         except OSError as error:
             self._report_unsaved(name, error)
+
+    def _add_nodes(self, nodes: Sequence[bytes]) -> None:
+        for each in nodes:
+            assert self._nodes is not None, "it is not open"
+            self._nodes.add(each)
 
     def troubles(self) -> list[tuple[NamespaceId, str, str]]:
         """Return why a chain lately differed from a peer's or has a conflict, with remedies."""
@@ -323,6 +340,13 @@ def _lost(rival: Version) -> str:
         f"two documents were signed as version {rival.number}, and the rules of "
         f"{rival.record.policy_hash.hex():.16} are not in force"
     )
+
+
+def _of_owner(signed: SignedNode, chain: PolicyChain) -> bytes:
+    """Return a node, which takes room on the disk, if the owner has signed it."""
+    if not (identity_access(chain.records[-1].policy.owner, signed.signer) and signed.verify()):
+        raise PolicyError("the owner has not signed it", where="list of messages")
+    return signed.node
 
 
 def _require_grace_over(part: ClosurePart, chain: PolicyChain, now_ms: int) -> None:

@@ -23,11 +23,12 @@ from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.archive.rows.rules import lane_of
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.archive.source._clock import Clock
+from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.archive.source.options import TIMEOUT_MIN_MS, SourceOptions
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
-from luxrelay.bus._policy_pages import PAGE_BYTES_MAX, PAGES_MAX
+from luxrelay.bus._policy_pages import PAGE_BYTES_MAX, PAGES_MAX, node_cursor
 from luxrelay.errors import PolicyError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync.rpc.client import RelaySyncClient
 
@@ -178,6 +179,31 @@ def await_policies(
     return policies, absent
 
 
+class NodeFetcher:
+    """Gets the nodes of retired keys' lists for a task, from the relay that gave the last one."""
+
+    def __init__(self, options: SourceOptions) -> None:
+        self._options, self._relays = options, list(options.relays)
+
+    def __call__(self, policy: OwnerPolicy, node: bytes) -> None:
+        """Put a node into a policy's cache; raises `SyncUnreachableError` if no relay gives it."""
+        Outage(self._options.outage_ms).outlast(lambda: self._fetch(policy, node))
+
+    def _fetch(self, policy: OwnerPolicy, node: bytes) -> None:
+        def ask(_: str, client: RelaySyncClient) -> bool:
+            assert isinstance(client, SourceClient)
+            request = pb.PolicyDocumentsRequest(namespace_id=policy.topic, cursor=node_cursor(node))
+            page = client.policy_documents(request)
+            return page is not None and policy.nodes.take(node, page.documents)
+
+        for relay in self._relays:
+            if ask_each(self._options, [relay], ask)[0].get(relay):
+                self._relays.sort(key=relay.__ne__)
+                return
+        what = "no relay gives the owner's list of a retired key's messages"
+        raise SyncUnreachableError(what, where=", ".join(self._relays))
+
+
 def _read(client: SourceClient, topic: bytes, cursor: bytes) -> _Answer | None:
     documents: list[bytes] = []
     for _ in range(PAGES_MAX):
@@ -200,6 +226,7 @@ class RowScreen:
         policies: Of the owned topics.
         topics: All that the task reads. A relay only claims a row's topic, and its lane proves it.
         confirm: Called before the first refusal; returns as `await_policies`.
+        fetch: Gets a node that a policy needs.
         marks: Keep the rows, with the column `REFUSED`.
     """
 
@@ -208,9 +235,11 @@ class RowScreen:
         policies: Policies,
         topics: Iterable[bytes],
         confirm: Callable[[], tuple[Policies, frozenset[str]]] | None,
+        fetch: Callable[[OwnerPolicy, bytes], None],
         *,
         marks: bool = False,
     ) -> None:
+        self._fetch = fetch
         self._confirm, self._marks, self._doubt = confirm, marks, ""
         self._policies, self._others = policies, frozenset(topics).difference(policies)
         self._refused: dict[bytes, bytes] = {}
@@ -231,9 +260,12 @@ class RowScreen:
         if all(each is True for each in rules.values()):
             return [True] * len(lanes)
         kept = []
-        for lane, content_id in zip(lanes, rows["content_id"].to_pylist(), strict=True):
+        seqs, ids = rows["seq"].to_pylist(), rows["content_id"].to_pylist()
+        for lane, seq, content_id in zip(lanes, seqs, ids, strict=True):
             rule = rules[lane]
-            kept.append(rule if isinstance(rule, bool) else rule.lists(content_id))
+            kept.append(
+                rule if isinstance(rule, bool) else self._lists(rule, lane[1], seq, content_id)
+            )
             if not kept[-1]:
                 if self._confirm is not None:
                     (self._policies, absent), self._confirm = self._confirm(), None
@@ -242,6 +274,11 @@ class RowScreen:
                     return self._counts(rows)
                 self._refused[content_id] = lane[1]
         return kept
+
+    def _lists(self, policy: OwnerPolicy, key: bytes, seq: int, content_id: bytes) -> bool:
+        while isinstance(found := policy.look_up(key, seq, content_id), bytes):
+            self._fetch(policy, found)
+        return found
 
     def _rule(self, namespace: bytes, key: bytes, parent: bytes | None) -> bool | OwnerPolicy:
         """Return whether a key's rows count, or the policy whose closures decide."""

@@ -18,6 +18,7 @@ from luxrelay.archive.source._checkpoint.position import Content, Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._relays.contests import Offer, fetched
 from luxrelay.archive.source._relays.owners import (
+    NodeFetcher,
     Policies,
     RowScreen,
     await_policies,
@@ -176,7 +177,9 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
         until_ms = task.partition.awaited_ms if options.fail_on_data_loss else 0
         confirm = partial(await_policies, options, policies, absent, until_ms, Clock())
         topics = options.parents or task.partition.topics
-        screen = RowScreen(policies, topics, confirm, marks=options.include_refused)
+        screen = RowScreen(
+            policies, topics, confirm, NodeFetcher(options), marks=options.include_refused
+        )
     lenient = task.partition.lenient
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part, lenient=lenient)).rows()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -59,7 +59,7 @@ class OwnerCheck:
         self._asked: OrderedDict[tuple[bytes, bytes, bytes], None] = OrderedDict()
         """The topics, senders and policy hashes of messages that were refused after a round."""
         self._lanes: OrderedDict[NamespaceId, tuple[PolicyWatch, bytes] | None] = OrderedDict()
-        """The lanes of senders that are not admitted; None if a closure lists a message."""
+        """The lanes of senders that are not admitted; None if the owner lists a message."""
         self._saved: SavedPolicies | None = None
         self._save: Callable[[], Awaitable[None]]
 
@@ -94,10 +94,19 @@ class OwnerCheck:
             return False
         if not watch.is_fresh() or watch.policy.obstacle or self._is_unsaved(watch):
             return True
+        if watch.policy.needed_node(message.header):
+            return True
         return bool(self._awaited(watch, message)) or self._is_doubtful(watch, message, since)
 
-    async def settle(self, messages: Iterable[Message], since: float) -> None:
+    async def settle(self, messages: Sequence[Message], since: float) -> None:
         """Learn all that the verdicts on some messages need."""
+        policies = [each.policy for each in self._watches.values()]
+        await self._settle_each(messages, since)
+        # A key may have been retired while a later message waited.
+        if len(messages) > 1 and policies != [each.policy for each in self._watches.values()]:
+            await self._settle_each(messages, since)
+
+    async def _settle_each(self, messages: Sequence[Message], since: float) -> None:
         for message in messages:
             failures = 0
             while self.is_unsettled(message, since):
@@ -111,6 +120,9 @@ class OwnerCheck:
                     await self._runtime.sleep(self._core.pause_s(failures))
 
     async def _ask(self, watch: PolicyWatch, message: Message, since: float) -> None:
+        if node := watch.policy.needed_node(message.header):
+            await watch.fetch(node)
+            return
         if place := self._awaited(watch, message):
             if watch.began_at >= since:
                 what = "a refusal waits for a relay that has not answered for the owner's policy"

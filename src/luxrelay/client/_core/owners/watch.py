@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
@@ -23,13 +24,13 @@ from typing import Final, Protocol
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._owner_policy import OwnerPolicy
 from luxrelay.bus._policy_chain import Version
-from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage
+from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage, node_cursor
 from luxrelay.client._core.activity import LOG, Activity
 from luxrelay.client._core.backoff import WAIT_S, patiently
 from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._core.owners.presence import RelayPresence
 from luxrelay.client._core.ports import Limits, ReadRelay, Runtime
-from luxrelay.client._core.relay_choice import RelayChoice, may_retry
+from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, may_retry
 from luxrelay.client._core.witnesses.claims import TURN_PERIODS
 from luxrelay.errors import (
     ClientRefusedError,
@@ -107,6 +108,8 @@ class PolicyWatch(Activity):
         self.other_owner: bytes | None = None
         """Whose policy a relay has served while the named owner had none."""
         self._has_warned = False
+        self._node_source = 0
+        """The relay that gave the last node."""
 
     @property
     def has_absent_relay(self) -> bool:
@@ -157,6 +160,21 @@ class PolicyWatch(Activity):
             hint = "have the owner list keys or addresses, or read the topic without `owners`"
             what = f"{obstacle}, which a client cannot check"
             raise PolicyError(what, where=self.name, hint=hint)
+
+    async def fetch(self, node: bytes) -> None:
+        """Get a node of a retired key's list, or raise `ClientUnreachableError`."""
+        relays = self._relays
+        sources = sorted(self._sources, key=lambda x: (x.is_absent, x.index != self._node_source))
+        for source in sources:
+            relay = (relays.probes or relays.clients)[source.index]
+            patience_s = WAIT_S if source is sources[-1] else self._core.failover_s
+            with suppress(*FAULTS), self._runtime.timeout(patience_s):
+                page = await self._page(relay, node_cursor(node))
+                if self.policy.nodes.take(node, page.documents):
+                    self._node_source = source.index
+                    return
+        what = "no relay gives the owner's list of a retired key's messages"
+        raise ClientUnreachableError(what, where=self.name)
 
     def _start(self) -> None:
         if not self._is_running:

@@ -15,6 +15,7 @@ from luxrelay._relay.core.provider.verifiers import verifiers_of
 from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import ChannelTerms, Code, FeePayer, OnChain, StateChannel, VerdictKind
 from luxrelay.bus._closure import ENTRIES_MAX, PARTS_MAX, Closure, ClosurePart
+from luxrelay.bus._id_list import SignedNode, node_hash
 from luxrelay.bus._policy_chain import Version
 from luxrelay.bus.policy import Identity, IdentityType, TokenGate, TokenKind, WritersMode
 from luxrelay.errors import GatewayError, PolicyError
@@ -23,6 +24,7 @@ from luxrelay.store import RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem
 from luxrelay.sync._policy_exchange import encode
 from luxrelay.sync.messages import WireMessage
+from luxrelay.testing.cases._owners import retiring
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.cases._validity import JOINS, LEAVES, OUTSIDER, STAYS, header, listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
@@ -341,3 +343,54 @@ def test_a_decorated_method_without_the_time_keeps_working(relay):
     at = relay(policy, provider=type("Provider", (), {"holds": forwarding})())
 
     assert at.publish(header(STAYS, policy, NOW)) == Code.OK
+
+
+def retired(at, *listed):
+    retirement, nodes = retiring(ONE, LEAVES, *listed)
+    at.take(*(SignedNode.of(each, signing_key()) for each in nodes), retirement)
+    return nodes
+
+
+def test_a_retired_key_adds_nothing_even_while_a_version_lists_it(relay):
+    at, past = relay(ONE), header(LEAVES, ONE, BEFORE)
+    assert at.publish(header(LEAVES, ONE, NOW, 2)) is Code.OK
+
+    retired(at, past)
+
+    assert at.publish(header(LEAVES, ONE, NOW, 3)) is Code.POLICY_VIOLATION
+    assert at.history(header(LEAVES, ONE, BEFORE - 1), LISTED) is Code.POLICY_VIOLATION
+    assert at.publish(header(STAYS, ONE, NOW)) is Code.OK
+    at.take(TWO)
+    assert at.history(past, UNLISTED) is Code.OK
+    at.take(three := listing(3, LEAVES, start_ms=NOW - MINUTE))
+    assert at.publish(header(LEAVES, three, NOW, 3)) is Code.OK
+
+
+def test_only_the_owner_gives_a_relay_nodes(relay):
+    _, (node,) = retiring(ONE, LEAVES, header(LEAVES, ONE, BEFORE))
+    of_writer = SignedNode.of(node, signing_key(number=LEAVES))
+    for each in (of_writer, of_writer._replace(signer=signing_key().public_field)):
+        with pytest.raises(GatewayError, match="the owner has not signed it"):
+            relay(ONE).take(each)
+
+
+def test_a_peer_gets_a_retired_keys_list_and_replaces_a_damaged_node(relay, monkeypatch, tmp_path):
+    monkeypatch.setattr("luxrelay.bus._id_list.ENTRIES_MAX", 3)
+    home, peer = relay(ONE, TWO), relay(ONE, TWO)
+    past = [header(LEAVES, ONE, BEFORE, seq) for seq in range(1, 61)]
+    nodes = retired(home, *past)
+
+    exchange(home.chains, peer.chains)
+
+    assert len(peer.chains.history(NAMESPACE).nodes) == len(nodes) == 31
+    for each in (tmp_path / "1/policies").glob("*.ids"):
+        each.write_bytes(b"damaged")
+    peer.chains.open(tmp_path / "1/policies")
+    trust(peer.chains, ONE, TWO)
+    assert peer.history(past[0], UNLISTED) is Code.POLICY_VIOLATION
+    assert peer.history(past[0], LISTED) is Code.OK
+    assert peer.history(header(LEAVES, ONE, BEFORE, 61), LISTED) is Code.POLICY_VIOLATION
+    nodes_of = peer.chains.history(NAMESPACE).nodes
+    assert not any(nodes_of.get(node_hash(each)) for each in nodes)
+    exchange(peer.chains, home.chains)
+    assert {peer.history(each, UNLISTED) for each in past[1:]} == {Code.OK}
