@@ -86,6 +86,7 @@ class Seal:
     is_for_partner: bool
     start: str
     stop: str
+    issued: int = 0
     sources: set[str] = field(default_factory=set)
     doubts: list[tuple[str, range]] = field(default_factory=list)
     runs: list[Run] = field(default_factory=list)
@@ -175,6 +176,7 @@ def read_part(note: str, topic: bytes, day: range) -> Seal:
             part.runs.append(read_run(line, period, day))
     require(len(sources) <= 256 and len(part.doubts) <= 512 and len(part.runs) <= 4096, "limits")
     part.sources.update(sources)
+    part.issued = int(issued)
     part.doubts.append(("open", range(int(issued), period.stop)))
     return part
 
@@ -194,6 +196,7 @@ def joined(parts: Iterable[Seal]) -> list[Seal]:
         seal.sources &= part.sources
         seal.doubts += part.doubts
         seal.runs += part.runs
+        seal.issued = min(seal.issued, part.issued)
         seal.stop = part.stop
     require(not seals or seals[-1].stop == "-", "a seal's last part")
     return seals
@@ -261,9 +264,24 @@ def check_times(
                 yield "partial"
 
 
-def rebuild(seal: Seal, period: range, messages: list[Message]) -> list[tuple[Run, list[Message]]]:
+def rivals_of(seal: Seal, period: range, seals: list[Seal]) -> set[bytes]:
+    """Return the digests of the messages that belong to no run of a seal."""
+
+    def named(each: Seal) -> set[bytes]:
+        return {x.digest for x in each.runs if x.is_rival}
+
+    def unknown(each: Seal) -> set[range]:
+        return {y for x, y in each.doubts if x == "unknown" and overlap(y, period)}
+
+    later = (x for x in seals if x.signers & seal.signers and x.issued > seal.issued)
+    same_store = (x for x in later if named(x) >= named(seal) and unknown(x) <= unknown(seal))
+    return named(seal).union(*map(named, same_store))
+
+
+def rebuild(
+    seal: Seal, period: range, messages: list[Message], rivals: set[bytes]
+) -> list[tuple[Run, list[Message]]]:
     """Return the runs that reach into the period with their messages, and fill ``seal.listed``."""
-    rivals = {x.digest for x in seal.runs if x.is_rival}
     candidates = defaultdict(list)
     for message in messages:
         alone = sha3(bytes(32), message.id)
@@ -274,7 +292,10 @@ def rebuild(seal: Seal, period: range, messages: list[Message]) -> list[tuple[Ru
         for x in candidates[run.digest if run.is_rival else run.lane]:
             if x.seq in run.seqs and x.time in run.times and (not own or own[-1].seq < x.seq):
                 own.append(x)
-        seal.listed.update(own)
+            if len(run.seqs) == 1 and sha3(bytes(32), x.id) == run.digest:
+                own = [x]
+        is_other = len(run.seqs) == 1 and any(sha3(bytes(32), x.id) != run.digest for x in own)
+        seal.listed.update(() if is_other else own)
         found.append((run, own))
     return found
 
@@ -358,7 +379,8 @@ def check_day(
     yield from check_times(period, counted, earlier if kept else None, signers)
     require(len({x.is_bound for x in counted}) == 1, "one kind of signatures")
     for seal in earlier + exported:
-        for run, own in rebuild(seal, period, day.messages):
+        rivals = rivals_of(seal, period, earlier + exported)
+        for run, own in rebuild(seal, period, day.messages, rivals):
             if seal in counted:
                 yield from check_run(run, own, day.erased)
     witnesses = [(file, file) for file in kept]

@@ -151,6 +151,14 @@ def _runs() -> Iterator[Case]:
     yield case("a rival is dropped", 1, day([listed], ALL))
     yield case("a rival stands in for the first content", 1, day([listed], [A1, rival, A3, B1]))
     yield case("a rival is added", 1, day([OURS], [*ALL, message(ALICE, 2, hour(10.5), b"again")]))
+    first = message(ALICE, 2, hour(9.1), b"charge 2, which came second")
+    doubts = (SealDoubt("open", hour(9), hour(24), "a relay is away"),)
+    early = seal(SHIPPER, *RUNS, doubts=doubts, issued_ms=hour(12))
+    late = seal(SHIPPER, *RUNS, run(first, is_rival=True))
+    yield case("only a later seal has a rival", 0, day([early, late], [*ALL, first]))
+    yield case("a later rival stands in", 1, day([early, late], [A1, first, A3, B1]))
+    twin = message(BOB, 1, B1.header.timestamp, b"at the same time")
+    yield case("two runs of one message", 0, day([seal(SHIPPER, *RUNS, run(twin))], [*ALL, twin]))
     tail = [A1.bare, A2.bare, A3]
     for name, code, messages in (
         ("headers before the period", 0, tail),

@@ -38,7 +38,7 @@ from typing import Final, NamedTuple, TypeAlias
 from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap
 from luxrelay.bus._pack import RECORDS_MAX, Row, unpack
-from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, FLAG_TFHE_SIDECAR, HASH_BYTES
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey, VerifyKey
 from luxrelay.bus.schemes import SCHEMES, SignatureScheme
@@ -54,6 +54,8 @@ _SALT_BYTES: Final = 16
 _FAN_OUT: Final = 64
 _SIGNED: Final = struct.Struct(">20sQQIH")
 _LENGTHS: Final = struct.Struct(">II")
+_WHOLE_ONLY: Final = FLAG_KZG_COMMITMENT | FLAG_TFHE_SIDECAR
+"""An excerpt would drop the proofs or the sidecar."""
 _NO_ATTRIBUTES: Final = bytes(4)
 EXCERPT_OVERHEAD_MAX: Final = RECORDS_MAX * HASH_BYTES + 8 * 1024
 """An excerpt is at most this much longer than the blob of its pack."""
@@ -80,6 +82,8 @@ class Excerpt:
     @classmethod
     def of_pack(cls, header: MsgHeader, blob: bytes) -> Excerpt | None:
         """Return all records of a verified blob; None unless it is a pack that is signed twice."""
+        if header.flags & _WHOLE_ONLY:
+            return None
         envelope, payload = unwrap(blob)
         value = "" if envelope is None else envelope.attributes.get(SIGNATURE_ATTRIBUTE, "")
         # An excerpt would drop anything else that the envelope says.
@@ -102,6 +106,8 @@ class Excerpt:
             ProofError: it is malformed, or the header's sender has not signed it for that header.
         """
         reader = ByteReader(data, ProofError, "excerpt")
+        if header.flags & _WHOLE_ONLY:
+            raise reader.fail("a message with a sidecar or a KZG commitment has no excerpts")
         if len(data) > header.blob_len + EXCERPT_OVERHEAD_MAX:
             raise reader.fail("the excerpt is larger than its pack")
         if reader.take(len(EXCERPT_MARKER)) != EXCERPT_MARKER:
@@ -184,7 +190,7 @@ def sign_pack(
         namespace: The header's, as are ``seq`` and ``timestamp``.
         seq: The header's.
         timestamp: The header's.
-        seed: `SEED_BYTES` random bytes, which no other pack has.
+        seed: `SEED_BYTES` bytes that nobody can guess, and that no other pack has.
 
     Raises:
         BusArgumentError: it is no pack.

@@ -18,7 +18,7 @@ from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.bus import MsgHeader, seq_ranges
 from luxrelay.bus import constants as c
 from luxrelay.bus._seals.seal import SealedRun
-from luxrelay.bus._seals.tally import RunTally
+from luxrelay.bus._seals.tally import RunTally, share_rivals
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict
 from luxrelay.bus.seq_ranges import SeqRanges
 
@@ -85,7 +85,7 @@ def compare(
     found, members = SealFindings(subject), defaultdict[str, list[_Witness]](list)
     for seal in exported(kept):
         if content := seal.content:
-            (tally := RunTally(subject.period)).add(seal.runs())
+            tally = seal.tally(subject.period)
             certain = content.times(without=_DOUBTS)
             members[seal.member].append(_Witness(seal, content, tally, certain))
     for seal in (each for each in kept if not each.content):
@@ -95,6 +95,7 @@ def compare(
             who = seal.member or "a relay"
             found.remarks.add(("open" if may_ask else "partial", f"a seal of {who} is absent"))
     for witnesses in members.values():
+        share_rivals(([each.seal.signer], each.tally) for each in witnesses)
         found.remarks.update(_doubts(subject, [each.content for each in witnesses]))
     for entry in entries:
         _check(found, [*members.values()], entry, may_ask=may_ask)

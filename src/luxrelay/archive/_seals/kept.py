@@ -13,6 +13,7 @@ from typing import Final, Self
 
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals.seal import Seal, SealDoubt, SealedRun, SealPeriod, read_seal
+from luxrelay.bus._seals.tally import RunTally
 from luxrelay.bus.seq_ranges import SeqRanges
 
 KEPT_MAX: Final = 8
@@ -110,6 +111,13 @@ class KeptSeal:
     def runs(self) -> Iterator[SealedRun]:
         """Yield the runs of all parts."""
         return (run for note in self.notes for run in read_seal(note)[1].runs)
+
+    def tally(self, period: SealPeriod) -> RunTally:
+        """Return a new tally of all parts."""
+        tally = RunTally(period)
+        for note in self.notes:
+            tally.add(read_seal(note)[1])
+        return tally
 
 
 def with_answers(kept: Sequence[KeptSeal], answers: Iterable[KeptSeal]) -> list[KeptSeal]:

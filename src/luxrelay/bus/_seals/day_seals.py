@@ -11,7 +11,7 @@ from typing import Final
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals.lines import ExportReader
 from luxrelay.bus._seals.seal import Seal, SealDoubt, SealPeriod, members_among
-from luxrelay.bus._seals.tally import RunTally
+from luxrelay.bus._seals.tally import RunTally, share_rivals
 from luxrelay.bus._seals.verdict import SHOWN_MAX, ExportVerdict, SealSummary, add_time
 from luxrelay.bus.seq_ranges import SeqRanges
 
@@ -131,7 +131,7 @@ class DaySeals:
         if self._runs > RUNS_MAX or self._doubts > DAY_DOUBTS_MAX:
             what = f"a day has more than {RUNS_MAX:,} runs, or {DAY_DOUBTS_MAX:,} doubts"
             raise seal.file.error(what)
-        seal.tally.add(part.runs)
+        seal.tally.add(part)
         seal.doubts |= doubts
         # The parts are signed one after another, and the whole holds for the earliest of them.
         seal.issued_ms = min(seal.issued_ms, part.issued_ms)
@@ -157,6 +157,7 @@ class DaySeals:
 
     def finish(self, *, has_kept: bool) -> None:
         """Check the times. Another seal can clear one that is open or unknown, but never a loss."""
+        share_rivals((each.signers, each.tally) for each in (*self.counted, *self.ignored))
         for seal in self.counted:
             self._verdict.seals.append(_summary(seal))
             self._report([seal], "lost", [_span(self._period)])

@@ -9,7 +9,7 @@ from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals import lines
 from luxrelay.bus._seals.lines import ErasedRange, signed_part
 from luxrelay.bus._seals.seal import SealPeriod, read_seal
-from luxrelay.bus._seals.tally import RunTally
+from luxrelay.bus._seals.tally import RunTally, share_rivals
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.seq_ranges import SeqRanges
 
@@ -49,15 +49,18 @@ def export_lines(
     for day in period.days():
         yield lines.day_line(day)
         tallies: list[RunTally] = []
+        signers: list[list[str]] = []
         is_bound = False
         for note in records.seals(day):
             if messages:
-                _, part = read_seal(note)
+                signer, part = read_seal(note)
                 if not (part.start and tallies):
                     tallies.append(RunTally(day))
-                tallies[-1].add(part.runs)
+                    signers.append([signer])
+                tallies[-1].add(part)
                 is_bound = part.is_bound
             yield lines.seal_line(note)
+        share_rivals(zip(signers, tallies, strict=True))
         if messages:
             for header, blob in _messages(day, records, tallies, payloads=payloads):
                 yield lines.message_line(header if is_bound else signed_part(header), blob)

@@ -3,20 +3,25 @@
 No run steps back in time, so messages that come by timestamp, lane and sequence reach each run in
 its own order. A run therefore needs only its next sequence and its digest so far, and no message
 is kept.
+
+A sender may sign a sequence twice, and a run does not say which of the two it has. The seal names
+the other as a rival if its signer had stored it; if that came later, the signer's later seal does.
+Neither can excuse a change, since a run must still have its digest.
 """
 
 from __future__ import annotations
 
 import re
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, permutations
 from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.seal import EMPTY_DIGEST, SealedRun, SealPeriod, chained
+from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, SealedRun, SealPeriod, chained
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.header import MsgHeader
 
 _OVERLAPS_MAX: Final = 64
@@ -66,19 +71,26 @@ class RunTally:
         """By lane, in the order of their first sequences."""
         self._rivals: dict[bytes, SealedRun] = {}
         """Those of the period by digest, until their message has come."""
-        self._other_rivals: set[bytes] = set()
-        """The digests of those outside the period, whose messages the export need not have."""
+        self._all_rivals: set[bytes] = set()
+        """The digests, also of those outside the period, which the export need not have."""
+        self._later: list[set[bytes]] = []
+        """The digests of the rivals in later seals of the same signer."""
+        self._issued_ms = MAX_U64
+        self._unknown: set[SealDoubt] = set()
         self._failed: list[_Progress] = []
         self.reach = period
         """The period with the times of those runs, some of which begin or end outside it."""
 
-    def add(self, runs: Iterable[SealedRun]) -> None:
+    def add(self, part: Seal) -> None:
         """Take the runs of one part."""
+        self._issued_ms = min(self._issued_ms, part.issued_ms)
+        unknown = (x for x in part.doubts if x.kind == "unknown")
+        self._unknown |= {x for x in unknown if self._period.meets(x.since_ms, x.until_ms - 1)}
         since_ms, until_ms = self.reach
-        for x in runs:
+        for x in part.runs:
+            if x.is_rival:
+                self._all_rivals.add(x.digest)
             if not self._period.meets(x.oldest_ms, x.newest_ms):
-                if x.is_rival:
-                    self._other_rivals.add(x.digest)
                 continue
             since_ms, until_ms = min(since_ms, x.oldest_ms), max(until_ms, x.newest_ms + 1)
             if x.is_rival:
@@ -88,14 +100,21 @@ class RunTally:
                 self._waiting.append(_PACKED.pack(*fields))
         self.reach = SealPeriod(since_ms, until_ms)
 
+    def learn_from(self, other: RunTally) -> None:
+        """Take the rivals of another seal of the same signer, if that is a later one."""
+        # A signer that has lost its store may have got the same messages in another order.
+        is_same_store = other._all_rivals > self._all_rivals and other._unknown <= self._unknown
+        if is_same_store and other._issued_ms > self._issued_ms:
+            self._later.append(other._all_rivals)
+
     def take(self, header: MsgHeader) -> bool:
         """Count the next message; return whether a run has a place for it."""
         self._begin_runs(header.timestamp)
-        if self._rivals or self._other_rivals:
+        if self._all_rivals or self._later:
             alone = chained(EMPTY_DIGEST, header.content_id)
             if self._rivals.pop(alone, None):
                 return True
-            if alone in self._other_rivals:
+            if alone in self._all_rivals or any(alone in each for each in self._later):
                 return False
         begun, seq, is_listed = self._begun.get(header.namespace_id, []), header.seq, False
         end = bisect_right(begun, seq, key=_FIRST)
@@ -103,7 +122,11 @@ class RunTally:
             each = begun[at]
             is_over = each.run.newest_ms < header.timestamp
             place = seq - each.run.first
-            if not is_over and seq <= each.run.last and each.taken.bit_length() <= place:
+            if not is_over and seq == each.run.first == each.run.last:
+                each.taken, each.digest = 1, chained(EMPTY_DIGEST, header.content_id)
+                is_over = each.digest == each.run.digest  # else its message may still come
+                is_listed |= is_over
+            elif not is_over and seq <= each.run.last and each.taken.bit_length() <= place:
                 each.taken |= 1 << place
                 each.digest = chained(each.digest, header.content_id)
                 is_listed, is_over = True, seq == each.run.last
@@ -138,6 +161,13 @@ class RunTally:
         run = progress.run
         if progress.taken.bit_count() <= run.last - run.first or progress.digest != run.digest:
             self._failed.append(progress)
+
+
+def share_rivals(seals: Iterable[tuple[Collection[str], RunTally]]) -> None:
+    """Give the tallies of a day, each with its seal's signers, the rivals of their later seals."""
+    for (signers, tally), (others, other) in permutations(seals, 2):
+        if any(each in others for each in signers):
+            tally.learn_from(other)
 
 
 def _unpacked(packed: bytes) -> SealedRun:

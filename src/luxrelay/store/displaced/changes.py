@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, MessageId, NamespaceId
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.store import layout
 from luxrelay.store.displaced import limits, rows
@@ -48,6 +48,11 @@ class DisplacedChanges:
         for entry in self._index.messages(lane):
             if entry.winner == winner:
                 self._new.setdefault(entry.content_id, entry)
+
+    def has_loser(self, slot: MessageId) -> bool:
+        """Return whether a slot has had another content."""
+        new = (row.message.header.message_id for row in self._rows.values())
+        return bool(self._index.named(slot)) or slot in new
 
     def lose(self, loss: DisplacedLoss) -> bool:
         """Put a loss on record; False if that has it already."""

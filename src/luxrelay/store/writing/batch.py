@@ -754,7 +754,8 @@ class PendingWrite:
             self._rows.add_sidecar(where, key, sidecar)
         self._note_unwritten(row, blob, sidecar)
         if blob:
-            self._record(state, message, rival=len(rows) > 1)
+            is_rival = len(rows) > 1 or self.displaced.has_loser(message.header.message_id)
+            self._record(state, message, rival=is_rival)
         self.displaced.winner_completed(state.namespace_id, content)
         self._first_time = min(self._first_time, message.header.timestamp)
         self._change(state)

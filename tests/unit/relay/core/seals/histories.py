@@ -221,13 +221,14 @@ class SealHistory:
         holdings = Holdings(notes, self.shared)
         verdict = verdict_of(period, holdings, self.firms, kept)
         culprits = {fault.sender for fault in verdict.faults}
-        # Only their own firm seals retries, and both of its relays may have lost their records.
-        suspects = TWICE, *[RETRYING] * self.has_doubts
+        has_lost = self.has_doubts or any(each.losses for each in self.relays)
+        # A relay that has lost one of two messages with a sequence cannot name it as a rival.
+        suspects = [TWICE] * has_lost
         assert culprits <= {sent(x, 1, 0).header.sender_address for x in suspects}, verdict.faults
         assert not verdict.unsealed
         if kept and world.verdict_of_seals(period, kept, self.firms[:1]).state != "verified":
             return False
-        if not (self.has_doubts or culprits or any(each.losses for each in self.relays)):
+        if not has_lost:
             own = verdict_of(period, holdings, self.firms[:1], kept)
             assert own.state == "verified", own
             assert own.messages == len(set(self.within(period, self.shared)))
@@ -280,13 +281,13 @@ class SealHistory:
                 forged = (self.forged(at, day, each) for at, each in enumerate(listed))
                 notes[day.day] = [*forged, *kept[day.day] * rng.randrange(2)]
             holdings = Holdings(notes, [*changed, *outside])
-            required = rng.choice(([first], [first + second], [partner]))
-            more = [*required, rng.choice((first, second, partner, second + partner))]
-            fewer, all_of = (verdict_of(period, holdings, x).state for x in (required, more))
-            assert (fewer, all_of) != ("failed", "verified")
-            for each in required, more:
-                if verdict_of(period, holdings, each, kept).state == "verified":
-                    assert set(changed) == self.listed_in(kept, inside), "a change verifies"
+            for required in [first], [first + second], [partner]:
+                more = [*required, rng.choice((first, second, partner, second + partner))]
+                fewer, all_of = (verdict_of(period, holdings, x).state for x in (required, more))
+                assert (fewer, all_of) != ("failed", "verified")
+                for each in required, more:
+                    if verdict_of(period, holdings, each, kept).state == "verified":
+                        assert set(changed) == self.listed_in(kept, inside), "a change verifies"
 
     def forged(self, number, day, messages):
         """Return a seal of some messages by a relay's key or a new one, with any claims."""
