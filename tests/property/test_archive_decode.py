@@ -64,6 +64,11 @@ BLOBS = (b"hello", b"hello of the same length", b"x" * 400)
 
 def _plain(row: dict[str, Any], said: bytes | None, rules: ArchiveRules) -> dict[str, Any]:
     """Return the checked row; ``said`` is the parent that the first row of its header named."""
+    out = _plain_message(row, said, rules)
+    return out | {"records": int(out["blob"] is not None)}  # none of these payloads is a pack
+
+
+def _plain_message(row: dict[str, Any], said: bytes | None, rules: ArchiveRules) -> dict[str, Any]:
     data, blob = row["header"], row["blob"]
     out: dict[str, Any] = dict.fromkeys(CHECKED.names)
     out |= {name: row[name] for name in ("relay", "received_at", "expires_at", "finality")}

@@ -15,7 +15,7 @@ from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MESSAGES, RAW, ROOTS
+from luxrelay.archive.rows.schema import EXCERPT, MESSAGES, RAW, ROOTS
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
 from luxrelay.bus.inclusion import join, leaf, seal
@@ -65,7 +65,8 @@ def archive_of(
         for message in messages
     ]
     batch = pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
-    checked = check_batch(batch, rules).to_pylist()
+    excerpts = pa.array([message.excerpt or None for message in messages], pa.binary())
+    checked = check_batch(batch.append_column(EXCERPT, excerpts), rules).to_pylist()
     assert {row["code"] for row in checked} == {0}
     own = {"copies": 1, "relays": ["a:1"], "ingested_at": ingested_at}
     kept = [

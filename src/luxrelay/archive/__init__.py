@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from luxrelay.archive.query.names import create_views
     from luxrelay.archive.query.reader import ArchiveReader
     from luxrelay.archive.query.reporting import report
+    from luxrelay.archive.rows.records import records_of
     from luxrelay.archive.session import ArchiveSession, register_source
     from luxrelay.archive.source._checkpoint.progress import StreamStatus, stream_status
     from luxrelay.archive.upkeep.completeness import audit
@@ -31,6 +32,7 @@ __all__ = [
     "erase",
     "ingest",
     "read_channel",
+    "records_of",
     "register_source",
     "register_tables",
     "report",
@@ -51,6 +53,7 @@ _HOMES = {
     "erase": "upkeep.maintenance",
     "ingest": "pipeline",
     "read_channel": "channels",
+    "records_of": "rows.records",
     "register_source": "session",
     "register_tables": "query._catalog",
     "report": "query.reporting",

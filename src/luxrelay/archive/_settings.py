@@ -31,7 +31,7 @@ FEW_ROWS: Final = {
 """Spark settings for the driver's few rows: code generation and replanning would not pay."""
 _UNIQUE: Final = (
     "header", "blob", "blob_commitment", "signature", "header_hash", "digest", "message_id",
-    "content_id", "sidecar",
+    "content_id", "sidecar", "excerpt", "remainder",
 )  # fmt: skip
 """Columns whose values hardly repeat: neither a dictionary nor bounds of them are of any use."""
 _TIMES: Final = ("timestamp", "received_at", "expires_at")

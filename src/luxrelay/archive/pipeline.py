@@ -107,6 +107,11 @@ class IngestReport:
         return sum(batch.messages for batch in self.batches) + self.refetched
 
     @property
+    def records(self) -> int:
+        """Records in the messages of its batches; a plain message is one."""
+        return sum(batch.records for batch in self.batches)
+
+    @property
     def lost(self) -> int:
         """Sequences that had expired unread; they are in the table ``gaps``."""
         return sum(batch.lost for batch in self.batches)

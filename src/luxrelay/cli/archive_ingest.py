@@ -320,6 +320,7 @@ def _ingest_json(done: IngestReport) -> dict[str, Any]:
         "batches": len(done.batches),
         "rows": done.rows,
         "messages": done.messages,
+        "records": done.records,
         "rejected": done.rejected,
         "ephemeral": done.ephemeral,
         "erased": done.erased,

@@ -44,7 +44,7 @@ def register_people(actions: SubParsers) -> None:
     erase = add_action(
         actions,
         "erase",
-        "permanently delete the messages of senders, of a namespace or of erasure orders",
+        "permanently delete messages: by id, sender, namespace or erasure order",
         " --namespace HEX --yes",
         _erase,
     )
@@ -62,6 +62,9 @@ def register_people(actions: SubParsers) -> None:
         "--list", type=local_path, metavar="FILE", help="file with one --sender value per line"
     )
     what.add_argument(
+        "--message", action="append", metavar="ID", help="a message's or record's id; repeatable"
+    )
+    what.add_argument(
         "--orders", type=local_path, metavar="FILE", help="erasures.jsonl of a relay's data folder"
     )
     erase.add_argument(
@@ -70,6 +73,11 @@ def register_people(actions: SubParsers) -> None:
         default=[],
         metavar="HEX",
         help="with --orders: a key of node.erase_keys; repeatable",
+    )
+    erase.add_argument(
+        "--whole-pack",
+        action="store_true",
+        help="where a record cannot be erased alone, erase the others of its pack too",
     )
     erase.add_argument("--dry-run", action="store_true", help="only count what would be deleted")
     erase.add_argument(
@@ -110,9 +118,10 @@ def _erase(arguments: argparse.Namespace) -> int:
     from luxrelay.archive.upkeep.maintenance import erase  # noqa: PLC0415  as above
 
     namespace, senders = None, []
+    content_ids = [hex_bytes(each, 32, "--message") for each in arguments.message or ()]
     if arguments.namespace is not None:
         namespace = hex_bytes(arguments.namespace, 20, "--namespace")
-    elif arguments.orders is None:
+    elif arguments.orders is None and not content_ids:
         senders = addresses_of(arguments.out, arguments.sender or _lines(arguments.list))
     signers = [hex_bytes(each, None, "--signer") for each in arguments.signer]
     if bool(signers) != (arguments.orders is not None):
@@ -133,9 +142,11 @@ def _erase(arguments: argparse.Namespace) -> int:
             signers=signers,
             only_writer=arguments.only_writer,
             allow_unmatched=arguments.allow_unmatched,
+            content_ids=content_ids,
+            whole_pack=arguments.whole_pack,
         )
     more = {"senders": len(senders), "dryRun": arguments.dry_run, "runId": done.run_id}
-    show(arguments, removed(done) | more)
+    show(arguments, removed(done) | {"recordsOfPacks": done.records} | more)
     return 0
 
 

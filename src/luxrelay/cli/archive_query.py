@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._seals.verdict import add_time
 from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period, moment_ms
@@ -112,7 +113,7 @@ def register_query(actions: SubParsers) -> None:
         type=whole_number(1, 10_000),
         default=100,
         metavar="N",
-        help="messages per page (default %(default)s)",
+        help="records per page (default %(default)s)",
     )
     query.add_argument("--descending", action="store_true", help="newest first")
     query.add_argument(
@@ -150,6 +151,11 @@ def _register_prove(actions: SubParsers) -> None:
         action="store_true",
         help="omit payloads and show only their commitments",
     )
+    prove.add_argument(
+        "--whole-pack",
+        action="store_true",
+        help="prove a record's whole pack, which discloses its other records",
+    )
     prove.add_argument("--network", metavar="NAME", help="the network's name, for --bound")
     prove.add_argument("--bound", action="store_true", help="the network uses bound signatures")
 
@@ -166,10 +172,13 @@ def _prove(arguments: argparse.Namespace) -> int:
     if arguments.bound and not arguments.network:
         raise UsageError("bound signatures need the network's name", where="--network")
     network = arguments.network if arguments.bound else None
-    proof = ArchiveReader(arguments.out).message_proof(content_id, bound_network=network)
+    # Without a payload, a proof has only the header, which is the pack's.
+    whole_pack = arguments.whole_pack or arguments.without_payload
+    reader = ArchiveReader(arguments.out)
+    proof = reader.message_proof(content_id, bound_network=network, whole_pack=whole_pack)
     if arguments.without_payload:
         proof = replace(proof, blob=None)
-    elif proof.blob is None:
+    elif proof.blob is None and proof.record is None:
         print("luxrelay: no relay served the payload; its commitment is shown", file=sys.stderr)
     sys.stdout.buffer.write(proof.encode())
     return 0
@@ -219,7 +228,7 @@ def run_query(arguments: argparse.Namespace) -> int:
     if arguments.json:
         messages = messages_json(reader, page.messages, proof=arguments.proof)
         for value, each in zip(messages, page.messages, strict=True):
-            value.update(envelope_json(_signed(each)))
+            value.update({} if each.is_packed else envelope_json(_signed(each)))
         print_json({"messages": messages, "nextCursor": page.next_cursor.hex()})
         return 0
     head = ("time", "namespace", "seq", "sender", "copies", "payload", "proof")
@@ -316,7 +325,9 @@ def _as_row(message: ArchivedMessage, names: dict[bytes, str], *, root: bytes) -
 
 
 def _signed(message: ArchivedMessage) -> bytes:
-    """Return a message's blob without its KZG proofs."""
+    """Return a message's blob without its KZG proofs, or a record as if it had been sent alone."""
+    if message.is_packed:
+        return wrap(message.body or b"", MessageEnvelope(message.attributes))
     return (message.blob or b"")[: MsgHeader.decode(message.header).blob_len]
 
 

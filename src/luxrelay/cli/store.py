@@ -414,9 +414,10 @@ def export_segments(arguments: argparse.Namespace, chosen: NamespaceId | None) -
 def _batches(store: RelayStore, heads: list[NamespaceHead], relay: str) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa  # noqa: PLC0415  with the extra only
 
-    from luxrelay.archive.rows.schema import RAW  # noqa: PLC0415  as above
+    from luxrelay.archive.rows.schema import EXCERPT, RAW  # noqa: PLC0415  as above
     from luxrelay.archive.source.segment_files import SEGMENT_BYTES, SEGMENT_ROWS  # noqa: PLC0415
 
+    schema = RAW.arrow().append(pa.field(EXCERPT, pa.binary()))
     rows: list[dict[str, object]] = []
     size = 0
     for head in heads:
@@ -434,11 +435,13 @@ def _batches(store: RelayStore, heads: list[NamespaceHead], relay: str) -> Itera
                     "finality": message.finality,
                     "parent": head.parent,
                     "sidecar": sidecar,
+                    EXCERPT: message.excerpt or None,
                 }
             )
+            size += len(message.excerpt)
             size += len(message.header_bytes) + len(message.blob or b"") + len(sidecar or b"")
             if len(rows) >= SEGMENT_ROWS or size >= SEGMENT_BYTES:
-                yield pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
+                yield pa.RecordBatch.from_pylist(rows, schema=schema)
                 rows, size = [], 0
     if rows:
-        yield pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
+        yield pa.RecordBatch.from_pylist(rows, schema=schema)

@@ -183,6 +183,9 @@ def test_an_archive_with_packs_and_an_order_takes_the_next_order(spark, folder):
     create_views(spark.spark, out)
     payloads = {bytes(x) for (x,) in spark.spark.sql("SELECT payload FROM records").collect()}
     assert payloads >= {b"before", b"after", *(b"line %d" % n for n in range(records))}
+    ids = [bytes(x) for (x,) in spark.spark.sql("SELECT content_id FROM chat").collect()]
+    page = ArchiveReader(out).search(limit=10_000)
+    assert sorted(ids) == sorted({each.place.content_id for each in page.messages})
     assert (done.messages, payloads & {b"a secret", b"of bob"}) == (1, set())
     assert list(audit(spark, out=out).gaps) == []
     assert derived_differences(out) == []

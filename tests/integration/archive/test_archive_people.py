@@ -26,6 +26,7 @@ from luxrelay.archive.upkeep import completeness
 from luxrelay.archive.upkeep import maintenance as upkeep
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, sender_address, topic_namespace
+from luxrelay.bus._pack import pack
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
@@ -45,7 +46,7 @@ UNNAMED = sender_address(STRANGER.public_field).hex()
 RECEIPTS = shlex.quote("SELECT * FROM runs WHERE kind = 'erase' ORDER BY began_at")
 ANSWERS = [
     [("alice", "private: Release is out"), ("bob", "grüße"), (UNNAMED, None)],
-    [("alice", 155), ("bob", 4), (UNNAMED, 1)],
+    [("alice", 155), ("bob", 5), (UNNAMED, 1)],
     [(EVE, 2, 3), (DAY, 0, 0)],
     [(Code.INVALID_SIGNATURE, 2)],
     [(2, 2, lane(topic_namespace(ROOM), BOB.public_field))],
@@ -94,7 +95,7 @@ def desk(
         said(BOB, ROOM, 1, "grüße".encode(), NOW - 2),
         said(STRANGER, ROOM, 1, b"\xff\xfe", NOW - 1),
         said(BOB, ROOM, 2, b"forged"),
-        said(BOB, ROOM, 3, b"morning"),
+        said(BOB, ROOM, 3, pack([(b"morning", b""), (b"again", b"")])),
         *(said(ALICE, room, 1, b"private") for room in ROOMS),
         *(said(PHONE, SHARED, seq, b"private") for seq in (1, 3)),
         *(said(BOB, SHARED, seq, b"stays") for seq in (2, 4)),
@@ -201,7 +202,7 @@ def never_again(desk: Desk, spark: ArchiveSession, out: Path) -> None:
     assert ingest(spark, relays=[desk.relay], out=out, derived=False).erased == 6
     assert not on_disk(out, b"private", b"alice")
     left = desk.run("archive query --sql 'SELECT sender FROM chat'")
-    assert sorted(row["sender"] for row in left) == sorted([UNNAMED, *["bob"] * 5])
+    assert sorted(row["sender"] for row in left) == sorted([UNNAMED, *["bob"] * 6])
 
 
 @pytest.mark.long
@@ -216,7 +217,7 @@ def test_the_whole_life_on_an_object_store(desk: Desk, s3: ObjectStore, tmp_path
     done = run(f"ingest --relay {desk.relay} --rows-per-batch 100")
     assert [done[x] for x in ("batches", "messages", "rejected", "missing")] == [2, 160, 2, 1]
     run(f"name --topic {ROOM} --person KEY=alice --person {PHONE.public_field.hex()}=alice")
-    assert len(run(f"query --topic {ROOM} --proof")["messages"]) == 4
+    assert len(run(f"query --topic {ROOM} --proof")["messages"]) == 5
 
     with RelayStore.open(tmp_path / "honest", RelayStoreConfig.small(), now_ms=NOW) as store:
         store.put_many([said(BOB, ROOM, 2, b"true")], NOW)

@@ -14,7 +14,7 @@ from archives import archive_of
 from deltalake import DeltaTable
 from enveloped_blobs import blobs, chat_row, pack_blobs, record_rows
 
-from luxrelay.archive import register_tables
+from luxrelay.archive import ArchiveReader, register_tables
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names
 from luxrelay.archive.rows.schema import TABLES
@@ -69,6 +69,9 @@ def test_tables_are_registered_once_and_the_archive_is_untouched(spark, tmp_path
         assert [row.asDict() for row in rows[1:]] == list(map(chat_row, blobs()))
         with pytest.raises(ArchiveArgumentError, match="not from this archive"):
             register_tables(spark.spark, other, schema="history")
+        sql("CREATE OR REPLACE VIEW history.chat AS SELECT 1 AS own")
+        with pytest.raises(ArchiveArgumentError, match=r"history\.chat, and not from"):
+            register_tables(spark.spark, path, schema="history")
     finally:
         sql("DROP SCHEMA IF EXISTS history CASCADE")
     assert versions(path) == before
@@ -80,6 +83,9 @@ def test_the_view_of_records_reads_packs_as_the_clients_do(spark, tmp_path):
         register_tables(spark.spark, archive(tmp_path / "a", pack_blobs()), schema="packs")
         query = "SELECT index, payload, attributes FROM packs.records WHERE seq > 1 ORDER BY seq, 1"
         assert list(map(tuple, sql(query).collect())) == record_rows(pack_blobs())
+        ids = sql("SELECT content_id FROM packs.chat ORDER BY seq, index").collect()
+        page = ArchiveReader(tmp_path / "a").search(limit=10_000)
+        assert [x for (x,) in ids] == [each.place.content_id for each in page.messages]
     finally:
         sql("DROP SCHEMA IF EXISTS packs CASCADE")
 

@@ -32,7 +32,7 @@ def test_the_statements_are_printed_with_the_path_as_text(archive, capsys):
     )
 
     schema, *tables, records, view = capsys.readouterr().out.splitlines()
-    assert records.startswith("CREATE VIEW IF NOT EXISTS `a`.`b`.records AS SELECT")
+    assert records.startswith("CREATE OR REPLACE VIEW `a`.`b`.records AS SELECT")
     assert schema == "CREATE SCHEMA IF NOT EXISTS `a`.`b`;"
     assert tables == [
         f"CREATE TABLE IF NOT EXISTS `a`.`b`.`{table.name}` USING delta "

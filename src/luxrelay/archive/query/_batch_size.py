@@ -1,6 +1,6 @@
 """How many rows delta-rs may take at a time, so that the views of payloads fit into memory.
 
-The view ``records`` needs about nine times the bytes of a batch's payloads.
+A view needs about nine times the bytes of a batch's payloads.
 The engine counts a batch in rows, with one number for a whole statement, and small batches are
 slow. So a statement begins with a number that suits packs. The view that feeds the others fails it
 at a larger payload. Then the sizes are measured, and it runs again with the number that they allow.
@@ -31,12 +31,14 @@ class BatchSize:
     measured: str = "false"
     """A condition in SQL."""
 
-    def guarded_messages(self) -> str:
+    def guarded_messages(self, *, has_excerpts: bool) -> str:
         """Return a SELECT of ``messages`` that fails where a payload is used that may not fit."""
         fits = f"blob_len <= {BATCH_BYTES // self.rows} OR {self.measured}"
         failure = f"CAST(concat('{_UNMEASURED}', date) AS INT) = 0"
-        blob = f"CASE WHEN {fits} THEN blob WHEN {failure} THEN blob END"
-        return f"SELECT * REPLACE ({blob} AS blob) FROM messages"  # noqa: S608  no text of users
+        kept = "coalesce(blob, remainder)" if has_excerpts else "blob"
+        blob = f"CASE WHEN {fits} THEN {kept} WHEN {failure} THEN {kept} END"
+        more = "" if has_excerpts else ", CAST(NULL AS BIGINT[]) AS omitted"
+        return f"SELECT * REPLACE ({blob} AS blob){more} FROM messages"  # noqa: S608  no text of users
 
     def after(self, error: str, folder: ArchiveFolder) -> BatchSize | None:
         """Return the size to try after an error of the engine; None if no size is its cause."""

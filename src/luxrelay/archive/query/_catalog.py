@@ -6,11 +6,13 @@ import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from luxrelay.archive.query.names import _VIEWS_IN_SPARK
+from luxrelay.archive.query._views import VIEWS_IN_SPARK
 from luxrelay.archive.rows.schema import MESSAGES, PEOPLE, TABLES, TOPICS, Table
 from luxrelay.archive.tables.commits import spark_errors
+from luxrelay.archive.tables.delta import open_table
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
 from luxrelay.archive.tables.root import Root, spark_path
+from luxrelay.archive.tables.snapshot import require_columns
 from luxrelay.errors import ArchiveArgumentError
 
 if TYPE_CHECKING:
@@ -24,7 +26,7 @@ def register_tables(spark: SparkSession, out: Root, *, schema: str = DEFAULT_SCH
     """Register an archive's tables and views in a catalog; return their names.
 
     The archive is not changed, and dropping a table leaves its files. Calling it again adds what
-    is missing.
+    is missing, and replaces the views ``chat`` and ``records``.
 
     Args:
         spark: A session with Delta's extension and catalog.
@@ -42,6 +44,8 @@ def register_tables(spark: SparkSession, out: Root, *, schema: str = DEFAULT_SCH
     with spark_errors("register"):
         for table in _present(folder):
             _require_free(spark, f"{_quoted(schema)}.`{table.name}`", folder, table)
+        for view in VIEWS_IN_SPARK:
+            _require_own_view(spark, _quoted(schema), view)
         for statement in statements.values():
             spark.sql(statement)
     return [name for name in statements if name != schema]
@@ -68,9 +72,11 @@ def registration(out: Root, schema: str) -> dict[str, str]:
             f"LOCATION {_literal(spark_path(folder.table(table)))}"
         )
     if all(table in tables for table in (MESSAGES, TOPICS, PEOPLE)):
-        for name, text in _VIEWS_IN_SPARK.items():
+        # A view outlasts this call, so it must not be made without a column that it will need.
+        require_columns(folder, {x.name for x in open_table(folder, MESSAGES).schema().fields})
+        for name, text in VIEWS_IN_SPARK.items():
             query = re.sub(r"\b(FROM|JOIN) ", rf"\1 {quoted}.", " ".join(text.split()))
-            statements[f"{schema}.{name}"] = f"CREATE VIEW IF NOT EXISTS {quoted}.{name} AS {query}"
+            statements[f"{schema}.{name}"] = f"CREATE OR REPLACE VIEW {quoted}.{name} AS {query}"
     return statements
 
 
@@ -83,14 +89,29 @@ def _require_free(spark: SparkSession, name: str, folder: ArchiveFolder, table: 
     """Refuse a name that leads elsewhere, which ``IF NOT EXISTS`` would pass over in silence."""
     if not spark.catalog.tableExists(name):
         return
-    described = {row[0]: row[1] for row in spark.sql(f"DESCRIBE TABLE EXTENDED {name}").collect()}
-    there = re.sub(r"^file:/+", "/", described.get("Location", "")).rstrip("/")
+    there = re.sub(r"^file:/+", "/", _described(spark, name, "Location")).rstrip("/")
     if spark_path(folder.table(table)) not in {there, unquote(there)}:
-        raise ArchiveArgumentError(
-            f"the catalog already has {name.replace('`', '')}, and not from this archive",
-            where=there or "a view",
-            hint="choose another schema, or drop what it has",
-        )
+        raise _taken(name, there or "a view")
+
+
+def _require_own_view(spark: SparkSession, quoted: str, view: str) -> None:
+    """Refuse to replace a view that somebody else has defined."""
+    name, own = f"{quoted}.{view}", f"{quoted}.people p ON p.sender_address = m.sender_address"
+    if spark.catalog.tableExists(name) and own not in _described(spark, name, "View Text"):
+        raise _taken(name, "a view")
+
+
+def _described(spark: SparkSession, name: str, what: str) -> str:
+    rows = spark.sql(f"DESCRIBE TABLE EXTENDED {name}").collect()
+    return str({row[0]: row[1] for row in rows}.get(what, ""))
+
+
+def _taken(name: str, where: str) -> ArchiveArgumentError:
+    return ArchiveArgumentError(
+        f"the catalog already has {name.replace('`', '')}, and not from this archive",
+        where=where,
+        hint="choose another schema, or drop what it has",
+    )
 
 
 def _quoted(schema: str) -> str:

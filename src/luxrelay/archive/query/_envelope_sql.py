@@ -60,7 +60,10 @@ def in_spark(blob: str, length: str) -> str:
 
 
 def records_in_spark(blob: str, length: str) -> str:
-    """Return an array of structs: each record's payload, and an envelope for `in_spark`."""
+    """Return an array of structs: each record's payload, an envelope for `in_spark`, a number.
+
+    The number is the index plus one, and 0 for a plain message.
+    """
 
     def number(data: str, at: object, size: int) -> str:
         return f"try_cast(conv(hex(substring({data}, {at}, {size})), 16, 10) AS BIGINT)"
@@ -80,8 +83,9 @@ def records_in_spark(blob: str, length: str) -> str:
     records = f"""CASE WHEN e = sort_array(e) AND {data_at} + element_at(e, -1) = length(q)
         THEN transform(sequence(0, {count} - 1), n -> named_struct('payload', {cell("n")},
             'envelope', CASE WHEN {columns} = 2
-                THEN concat(X'{BEFORE_ATTRIBUTES.hex()}', {cell(f"n + {count}")}) END))
-        ELSE array(named_struct('payload', q, 'envelope', substring(w, 1, z))) END"""
+                THEN concat(X'{BEFORE_ATTRIBUTES.hex()}', {cell(f"n + {count}")}) END,
+            'number', n + 1))
+        ELSE array(named_struct('payload', q, 'envelope', substring(w, 1, z), 'number', 0)) END"""
     # Each value is bound to a name, or Spark would compute it again for every record.
     for name, value in (
         ("e", ends),
@@ -107,23 +111,23 @@ def in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
     selections = [
         f"""{columns}, CASE WHEN {blob} >= X'{MARKER.hex()}' AND {blob} < X'{after}'
         THEN substr(encode(blob, 'hex'), 1, 2 * least(blob_len, {ENVELOPE_BYTES_MAX})) END AS _h""",
-        f"*, {_number(_ID_LENGTH_AT, 1)} AS _id_size",
-        f"*, {_number(f'{id_at} + _id_size', 1)} AS _count",
+        f"*, {hex_number(_ID_LENGTH_AT, 1)} AS _id_size",
+        f"*, {hex_number(f'{id_at} + _id_size', 1)} AS _count",
         f"""{kept}, '' AS _k, '' AS _v,
         {id_at + 1} + _id_size + CASE WHEN _count > {steps} THEN {too_many} ELSE 0 END AS _p""",
     ]
     for step in range(steps):
         # No text has a zero byte, so one can stand before each name and each value.
         selections += [
-            f"*, CASE WHEN _count > {step} THEN {_number('_p', 1)} END AS _n",
-            f"*, CASE WHEN _count > {step} THEN {_number('_p + 1 + _n', 2)} END AS _w",
+            f"*, CASE WHEN _count > {step} THEN {hex_number('_p', 1)} END AS _n",
+            f"*, CASE WHEN _count > {step} THEN {hex_number('_p + 1 + _n', 2)} END AS _w",
             f"""{kept}, concat(_k, '00' || {_hex("_p + 1", "_n")}) AS _k,
             concat(_v, '00' || {_hex("_p + 3 + _n", "_w")}) AS _v,
             _p + coalesce(3 + _n + _w, 0) AS _p""",
         ]
     selections += [
         f"""{columns}, _count, _p, _p - 1 <= length(_h) / 2 AND _count <= {ATTRIBUTES_MAX}
-            AND {_hex(_DELAY_AT, 3)} = '000000' AS _fits, {_number(_DELAY_AT + 3, 5)} AS _delay,
+            AND {_hex(_DELAY_AT, 3)} = '000000' AS _fits, {hex_number(_DELAY_AT + 3, 5)} AS _delay,
         {_text(_hex(id_at, "_id_size"))} AS _id,
         CASE WHEN _h IS NOT NULL THEN {_text("_k")} END AS _k,
         CASE WHEN _h IS NOT NULL THEN {_text("_v")} END AS _v""",
@@ -144,10 +148,14 @@ def in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
 
 
 def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
-    """Return CTEs as `in_delta_rs` does, with a row for each record: index, payload, attributes."""
+    """Return CTEs as `in_delta_rs` does, with a row for each record that is not ``omitted``.
+
+    It has ``index`` and ``payload``, and ``_number`` as in `records_in_spark`.
+    """
+    given, columns = columns, f"{columns}, omitted"
 
     def cell(start: str, end: str) -> str:
-        first, last = (_number(1, END_BYTES, each) for each in (start, end))
+        first, last = (hex_number(1, END_BYTES, each) for each in (start, end))
         return f"substr(_data, 1 + 2 * {first}, 2 * ({last} - {first}))"
 
     def bounds(first: str) -> str:
@@ -158,10 +166,10 @@ def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
     selections = [
         f"""{columns}, 2 * coalesce(size, 0) AS _z,
         substr(encode(blob, 'hex'), 1, 2 * blob_len) AS _h""",
-        f"""{columns}, _z > 0 AND ({_number(len(MARKER) + 1, 1)} & {PACK_FLAG}) > 0 AS _flagged,
+        f"""{columns}, _z > 0 AND ({hex_number(len(MARKER) + 1, 1)} & {PACK_FLAG}) > 0 AS _flagged,
         substr(_h, 1, _z) AS _envelope, substr(_h, 1 + _z) AS _body""",
-        f"""*, {_number(ENDS_AT - 2, 2, "_body")} AS _records,
-        {_number(ENDS_AT, 1, "_body")} AS _columns""",
+        f"""*, {hex_number(ENDS_AT - 2, 2, "_body")} AS _records,
+        {hex_number(ENDS_AT, 1, "_body")} AS _columns""",
         f"""*, CASE WHEN _flagged AND starts_with(_body, '{PACK_MARKER.hex()}')
             AND _records BETWEEN 1 AND {RECORDS_MAX} AND _columns IN (1, 2)
             THEN string_to_array('{"0" * width}' || regexp_replace(arrow_cast(substr(_body,
@@ -169,27 +177,32 @@ def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
         END AS _ends""",
         "*, array_element(_ends, -1) AS _last",
         f"""*, array_sort(_ends) = _ends AND length(_body)
-            = {2 * ENDS_AT} + {table_size} + 2 * {_number(1, END_BYTES, "_last")} AS _valid""",
+            = {2 * ENDS_AT} + {table_size} + 2 * {hex_number(1, END_BYTES, "_last")} AS _valid""",
         # Any other payload is one cell. The records of a pack share a view of its data, not copies.
         f"""{columns}, CASE WHEN _valid THEN NULL ELSE _envelope END AS _envelope,
         CASE WHEN _valid THEN _records ELSE 1 END AS _records,
+        CASE WHEN _valid THEN 1 ELSE 0 END AS _first,
         CASE WHEN _valid THEN _ends ELSE string_to_array(concat('{"0" * width},',
             arrow_cast(lpad(to_hex(coalesce(length(_body), 0) / 2), {width}, '0'), 'Utf8')), ',')
         END AS _ends,
         arrow_cast(substr(_body, CASE WHEN _valid THEN {2 * ENDS_AT + 1} + {table_size} ELSE 1 END),
             'Utf8View') AS _data""",
-        f"""{columns}, _envelope, _data, unnest(range(_records)) AS index, {bounds("1")} AS _a,
-        {bounds("2")} AS _b, {bounds("_records + 1")} AS _c, {bounds("_records + 2")} AS _d""",
-        f"""{columns}, CAST(index AS INT) AS index, decode({cell("_a", "_b")}, 'hex') AS payload,
+        f"""{columns}, _envelope, _data, _first, unnest(range(_records)) AS index,
+        {bounds("1")} AS _a, {bounds("2")} AS _b,
+        {bounds("_records + 1")} AS _c, {bounds("_records + 2")} AS _d""",
+        f"""{given}, CAST(index AS INT) AS index, index + _first AS _number,
+        array_has(omitted, index) IS TRUE AS _is_omitted,
+        decode({cell("_a", "_b")}, 'hex') AS payload,
         coalesce(_envelope, '{BEFORE_ATTRIBUTES.hex()}' || {cell("_c", "_d")}) AS _envelope""",
         "*, decode(_envelope, 'hex') AS blob, length(_envelope) / 2 AS blob_len",
     ]
     opened, cut = f"{name}_opened", f"{name}_cut"
+    kept = f"{cut} WHERE NOT _is_omitted"
     return ", ".join(
         (
             in_delta_rs(table, f"{columns}, blob, blob_len", opened, steps),
             _chain(opened, selections, cut),
-            in_delta_rs(cut, f"{columns}, index, payload", name, steps),
+            in_delta_rs(kept, f"{given}, index, _number, payload", name, steps),
         )
     )
 
@@ -212,7 +225,7 @@ def _text(digits: str) -> str:
     return f"arrow_cast(TRY_CAST(decode({digits}, 'hex') AS VARCHAR), 'Utf8')"
 
 
-def _number(at: object, size: int, text: str = "_h") -> str:
+def hex_number(at: object, size: int, text: str = "_h") -> str:
     """Return a big-endian number; what lies beyond the end counts as some digit."""
     digits = (
         f"CAST(strpos('123456789abcdef', substr({text}, 2 * ({at}) - 1 + {place}, 1)) AS BIGINT)"

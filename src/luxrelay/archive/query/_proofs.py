@@ -32,7 +32,7 @@ class _LaneDay(NamedTuple):
     def prove(self, message: ArchivedMessage) -> Proven:
         if self.tree is None:
             return None
-        wanted = message.place.seq, message.place.content_id
+        wanted = message.place.seq, message.pack_id
         proof = self.tree.prove(wanted)
         if not proof.holds(*wanted, self.root):
             raise ArchiveError(

@@ -13,8 +13,9 @@ import pyarrow as pa
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.query._batch_size import BatchSize
 from luxrelay.archive.query._envelope_sql import TOO_FEW_STEPS
-from luxrelay.archive.query.names import _VIEWS_IN_DELTA_RS
+from luxrelay.archive.query._views import in_delta_rs
 from luxrelay.archive.rows.schema import (
+    MESSAGES,
     PEOPLE,
     TABLES,
     TOPICS,
@@ -34,8 +35,10 @@ SELECT m.* REPLACE (coalesce(f.finality, m.finality) AS finality)
 FROM _messages m LEFT JOIN finality f ON f.content_id = m.content_id
 """
 """Stands in for the table while its column is out of date; a reader changes nothing."""
-_STEPS: Final = (0, 8, ATTRIBUTES_MAX)
-"""A view for `ATTRIBUTES_MAX` takes most of a second to plan, so smaller ones are tried first."""
+_STEPS: Final = (1, 8, ATTRIBUTES_MAX)
+"""A view for `ATTRIBUTES_MAX` takes most of a second to plan, so smaller ones are tried first. A
+pack has one attribute, its second signature."""
+_VIEWS: Final = ("chat", "records")
 
 
 def answer(folder: ArchiveFolder, statement: str) -> pa.Table:
@@ -96,8 +99,8 @@ def _run(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -> 
 def _views(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -> list[str]:
     """Return what creates the views that a statement may name."""
     views = {
-        name: view(steps)
-        for name, view in _VIEWS_IN_DELTA_RS.items()
+        name: in_delta_rs(name, steps)
+        for name in _VIEWS
         if re.search(rf"\b{name}\b", statement, re.IGNORECASE)
     }
     if not views:
@@ -107,12 +110,13 @@ def _views(folder: ArchiveFolder, statement: str, steps: int, size: BatchSize) -
         for table in (TOPICS, PEOPLE)
         if not folder.has_table(table)
     }
-    views = empty | {"_guarded": size.guarded_messages()} | views
+    has_excerpts = "omitted" in {x.name for x in open_table(folder, MESSAGES).schema().fields}
+    views = empty | {"_guarded": size.guarded_messages(has_excerpts=has_excerpts)} | views
     return [f"CREATE VIEW {name} AS {query}" for name, query in views.items()]
 
 
 def _wrong(reason: str) -> ArchiveError:
-    names = ", ".join([*_VIEWS_IN_DELTA_RS, *(table.name for table in TABLES)])
+    names = ", ".join([*_VIEWS, *(table.name for table in TABLES)])
     return ArchiveError(
         f"the query cannot be answered: {reason}",
         where="SQL",

@@ -7,14 +7,16 @@ Does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import date
 from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import Row, decode_attributes, record_id, rows_of
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.messages import WireMessage
 
@@ -51,16 +53,17 @@ class AnswerPlace(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchivedMessage:
-    """One message of the archive."""
+    """One record of the archive: a plain message, or one of a pack with that pack's header."""
 
     place: AnswerPlace
-    """Timestamp, namespace, sequence and content id."""
+    """Timestamp, namespace, sequence and its own content id."""
     date: date
     """The day whose root proves it."""
     header: bytes
     """The bytes that arrived."""
     blob: bytes | None
-    """As it was signed, with any envelope and KZG proofs; None when no relay had it."""
+    """As it was signed, with any envelope and KZG proofs, so for a record its whole pack. None when
+    no relay had it, or when a record of the pack was erased."""
     received_at: int
     """When the first relay received it, ms."""
     expires_at: int
@@ -75,11 +78,28 @@ class ArchivedMessage:
     """The parent of its lane, or its own namespace; None if no relay reported it."""
     sidecar: bytes | None = None
     """The TFHE sidecar; None without one or when no relay had it."""
+    excerpt: bytes | None = None
+    """In place of the blob: proves the records that erasure has left of a pack."""
+    index: int = 0
+    """Its place in its pack; 0 for a plain message."""
+    _row: Row | None = field(default=None, repr=False)
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether it is a record of a pack."""
+        return self._row is not None
+
+    @property
+    def pack_id(self) -> bytes:
+        """The content id of the signed message, as in the table ``messages``."""
+        # XOR undoes itself.
+        own_id = self.place.content_id
+        return record_id(own_id, self.index) if self.is_packed else own_id
 
     @property
     def body(self) -> bytes | None:
         """The application's payload, without envelope and proofs; None when no relay had it."""
-        return None if self.blob is None else self._opened()[1]
+        return None if self.blob is None and self._row is None else self._opened()[1]
 
     @property
     def attributes(self) -> Mapping[str, str]:
@@ -96,7 +116,23 @@ class ArchivedMessage:
         """Seconds after its timestamp before a group could deliver it."""
         return self._opened()[0].delay_ms / 1000
 
+    def _records(self, *, descending: bool = False) -> Iterator[ArchivedMessage]:
+        """Yield the records of a signed message; a plain one is its own."""
+        header = MsgHeader.decode(self.header)
+        if self.excerpt is not None:
+            rows = Excerpt.decode(header, self.excerpt).rows
+        elif found := rows_of((self.blob or b"")[: header.blob_len]):
+            rows = dict(enumerate(found))
+        else:
+            yield self
+            return
+        for index in reversed(rows) if descending else rows:
+            place = self.place._replace(content_id=record_id(self.place.content_id, index))
+            yield replace(self, place=place, index=index, _row=rows[index])
+
     def _opened(self) -> tuple[MessageEnvelope, bytes]:
+        if self._row is not None:
+            return MessageEnvelope(decode_attributes(self._row[1])), self._row[0]
         envelope, body = unwrap((self.blob or b"")[: MsgHeader.decode(self.header).blob_len])
         return envelope or MessageEnvelope(), body
 
@@ -115,6 +151,7 @@ class ArchivedMessage:
             expires_at=self.expires_at,
             finality=self.finality,
             sidecar_len=len(self.sidecar or b""),
+            excerpt=self.excerpt or b"",
         )
 
 

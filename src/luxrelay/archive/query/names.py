@@ -1,4 +1,4 @@
-"""Names of topics and people, and the view ``chat`` that shows messages by them.
+"""Names of topics and people, and the views that show records by them.
 
 A header carries only hashes, so the archive's operator supplies the names. A topic's name can be
 verified, because the namespace derives from it; a person's name cannot. Names are tables beside the
@@ -22,7 +22,7 @@ import pyarrow as pa
 
 from luxrelay._base.parsing.text import is_text
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.archive.query import _envelope_sql
+from luxrelay.archive.query._views import VIEWS_IN_SPARK
 from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS, Row, Table
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.delta import (
@@ -47,75 +47,6 @@ if TYPE_CHECKING:
 NAME_MAX: Final = 256
 """Characters of a person's name."""
 _HEX: Final = re.compile(r"(0[xX])?[0-9a-fA-F]{32,}")
-_CHAT: Final = """
-SELECT {sent_at} AS sent_at, coalesce(t.topic, {room}) AS room,
-       coalesce(p.name, {sender}) AS sender, {text} AS text, m.date, m.seq, m.content_id,
-       {envelope}.attributes AS attributes, {envelope}.id AS id, {envelope}.delay_s AS delay_s
-FROM {messages} m
-LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
-LEFT JOIN people p ON p.sender_address = m.sender_address
-"""
-_ENVELOPE: Final = _envelope_sql.in_spark("m.blob", "m.blob_len")
-_IN_SPARK: Final = {
-    "sent_at": "timestamp_millis(m.timestamp)",
-    "room": "lower(hex(coalesce(m.parent_id, m.namespace_id)))",
-    "sender": "lower(hex(m.sender_address))",
-}
-_IN_DELTA_RS: Final = {
-    "sent_at": "to_timestamp_millis(m.timestamp)",
-    "room": "encode(coalesce(m.parent_id, m.namespace_id), 'hex')",
-    "sender": "encode(m.sender_address, 'hex')",
-    "envelope": "m",
-    "messages": "_opened",
-}
-CHAT_IN_SPARK: Final = _CHAT.format(
-    **_IN_SPARK,
-    text="try_validate_utf8(CAST(substring(substring(m.blob, 1, CAST(m.blob_len AS INT)), "
-    f"1 + coalesce({_ENVELOPE}.size, 0)) AS STRING))",
-    envelope=_ENVELOPE,
-    messages="messages",
-)
-_RECORDS: Final = """
-SELECT {sent_at} AS sent_at, coalesce(t.topic, {room}) AS topic,
-       coalesce(p.name, {sender}) AS sender, {payload} AS payload,
-       {envelope}.attributes AS attributes, m.date, m.seq, m.content_id, {index} AS index
-FROM {messages} m
-LEFT JOIN topics t ON t.namespace_id = coalesce(m.parent_id, m.namespace_id)
-LEFT JOIN people p ON p.sender_address = m.sender_address
-"""
-_RECORDS_IN_SPARK: Final = _RECORDS.format(
-    **_IN_SPARK,
-    payload="r.record.payload",
-    envelope=_envelope_sql.in_spark("r.record.envelope", "length(r.record.envelope)"),
-    index="r.index",
-    messages="messages",
-) + (
-    f"LATERAL VIEW posexplode({_envelope_sql.records_in_spark('m.blob', 'm.blob_len')}) "
-    "r AS index, record"
-)
-_VIEWS_IN_SPARK: Final = {"records": _RECORDS_IN_SPARK, "chat": CHAT_IN_SPARK}
-_OVER_OPENED: Final = _CHAT.format(
-    **_IN_DELTA_RS,
-    # KZG proofs (flag 2) follow the payload, and this engine's substr takes only text.
-    text="TRY_CAST(CASE WHEN (m.flags & 2) = 0 AND m.size IS NULL "
-    "THEN arrow_cast(m.blob, 'Binary') ELSE decode(substr(substr(encode(m.blob, 'hex'), "
-    "1, 2 * m.blob_len), 1 + 2 * coalesce(m.size, 0)), 'hex') END AS VARCHAR)",
-)
-_COLUMNS: Final = "timestamp, parent_id, namespace_id, sender_address, date, seq, content_id"
-
-
-def _chat_in_delta_rs(steps: int) -> str:
-    columns = f"{_COLUMNS}, flags, blob, blob_len"
-    return f"WITH {_envelope_sql.in_delta_rs('_guarded', columns, '_opened', steps)} {_OVER_OPENED}"
-
-
-def _records_in_delta_rs(steps: int) -> str:
-    opened = _envelope_sql.records_in_delta_rs("_guarded", _COLUMNS, "_opened", steps)
-    return f"WITH {opened} {_RECORDS.format(**_IN_DELTA_RS, payload='m.payload', index='m.index')}"
-
-
-_VIEWS_IN_DELTA_RS: Final = {"chat": _chat_in_delta_rs, "records": _records_in_delta_rs}
-"""Each returns its view for messages with up to so many attributes."""
 
 
 def add_names(
@@ -248,11 +179,10 @@ def addresses_of(out: Root, senders: Iterable[str]) -> list[bytes]:
 def create_views(spark: SparkSession, out: Root) -> None:
     """Make an archive's tables, ``chat`` and ``records`` temporary views of a Spark with Delta.
 
-    ``chat`` has ``sent_at`` (TIMESTAMP), ``room``, ``sender``, ``text``, ``date``, ``seq``,
-    ``content_id``, ``attributes``, ``id`` and ``delay_s``. What has no name is shown in hex;
-    ``text`` is null unless the payload is UTF-8. ``records`` has a row for each record of a pack
-    and each plain message: ``sent_at``, ``topic``, ``sender``, ``payload``, ``attributes``,
-    ``date``, ``seq``, ``content_id`` and ``index``.
+    Both have a row for each record, with ``sent_at`` (TIMESTAMP), ``sender``, ``attributes``,
+    ``date``, ``seq``, ``index``, its own ``content_id``, and ``pack_id``, which is the content id
+    in ``messages``. ``records`` adds ``topic`` and ``payload``. ``chat`` adds ``room``, ``id``,
+    ``delay_s`` and ``text``, null unless the payload is UTF-8. What has no name is shown in hex.
 
     Raises:
         ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.
@@ -263,8 +193,12 @@ def create_views(spark: SparkSession, out: Root) -> None:
     for table in TABLES:
         if folder.has_table(table):
             frame = read_table(spark, folder, table)
+            there = frame.columns  # a writer adds the new columns
+            lacking = (x for x in table.columns if x.name not in there)
+            nulls = (f"CAST(NULL AS {x.kind.ddl}) AS {x.name}" for x in lacking)
+            frame = frame.selectExpr("*", *nulls)
         else:  # a reader changes nothing
             frame = spark.createDataFrame([], table.plain_ddl())
         frame.createOrReplaceTempView(table.name)
-    for name, query in _VIEWS_IN_SPARK.items():
+    for name, query in VIEWS_IN_SPARK.items():
         spark.sql(query).createOrReplaceTempView(name)

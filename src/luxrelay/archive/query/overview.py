@@ -26,6 +26,7 @@ from luxrelay.archive.tables._account import gap_rows
 from luxrelay.archive.tables.delta import file_counts, table_rows
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
 from luxrelay.archive.tables.root import Root
+from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.archive.upkeep.completeness import AuditReport
 from luxrelay.archive.upkeep.maintenance import KEEP_DAYS
 from luxrelay.bus.policy import RetentionClass
@@ -57,6 +58,7 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     copies, rejected = _sum(minutes, "copies"), _sum(minutes, "rejected")
     tiles = (
         Tile(label="Messages", value=f"{messages:,}", note=_span_note(namespaces)),
+        *_records(folder),
         Tile(label="Payloads", value=size_text(_sum(namespaces, "blob_bytes"))),
         Tile(
             label="Duplicates",
@@ -82,6 +84,15 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
         tables=tuple(_tables(folder, namespaces, minutes, now)),
         namespace_labels=namespace_labels(folder, listed),
     )
+
+
+def _records(folder: ArchiveFolder) -> Iterable[Tile]:
+    """Yield the tile of records, if packs make them more than the messages."""
+    counts = TableSnapshot(folder).rows(["records"]).column(0)
+    records = (pc.sum(counts).as_py() or 0) + counts.null_count
+    if records > len(counts):
+        note = "at least; some rows have no count" if counts.null_count else "in packs and alone"
+        yield Tile(label="Records", value=f"{records:,}", note=note)
 
 
 def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:

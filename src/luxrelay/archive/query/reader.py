@@ -3,9 +3,10 @@
 delta-rs reads the tables. A page is built in two steps: first the sort keys of its messages
 (timestamp, namespace, sequence, content id), day by day, from narrow columns of the files that the
 bounds do not exclude; then the rows with these keys. A cursor is the key of the last message, so it
-stays valid while the archive grows.
+stays valid while the archive grows. A pack is returned as its records, and a cursor within one also
+has an index. What stands in for a relay takes packs whole (`ArchiveReader._of_packs`).
 
-A page has at most ``limit`` messages, up to `LIMIT_MAX`. The matching keys of one day are in memory
+A page has at most ``limit`` records, up to `LIMIT_MAX`. The matching keys of one day are in memory
 at once, about 100 bytes each. A reader sees the tables as of its last `refresh`. The root of its
 day proves a message (`proofs`); there is no proof until that root is written.
 
@@ -16,16 +17,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
-from itertools import accumulate, pairwise
-from operator import gt, lt
+from itertools import accumulate, islice, pairwise
+from operator import ge, gt, le, lt
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.archive.query._proofs import PageProver
+from luxrelay.archive.query._records import cursor_after, in_portions, records_behind, split_cursor
 from luxrelay.archive.query._sender_order import first_in_lanes
 from luxrelay.archive.query._sql import answer
 from luxrelay.archive.query.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
@@ -44,6 +47,8 @@ from luxrelay.archive.tables.folder import committed_offsets, open_folder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.tables.snapshot import TableSnapshot
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import INDEX_BYTES
 from luxrelay.bus._slots import SlotCandidate, settle
 from luxrelay.bus.header import ContentId, MsgHeader
 from luxrelay.bus.inclusion import InclusionProof, MessageProof, ServedCopy
@@ -54,7 +59,7 @@ if TYPE_CHECKING:
 
 
 LIMIT_MAX: Final = 10_000
-"""Messages of one page at most."""
+"""Records of one page at most."""
 WINDOW: Final = 4
 """Sequences of a namespace looked at first, for each message wanted."""
 WINDOW_GROWTH: Final = 64
@@ -63,7 +68,7 @@ _EPOCH: Final = date(1970, 1, 1)
 _PLACE_COLUMNS: Final = ("timestamp", "namespace_id", "seq", "content_id")
 _ROW_COLUMNS: Final = (
     *_PLACE_COLUMNS, "date", "header", "blob", "received_at", "expires_at", "finality", "copies",
-    "sender_address", "parent_id", "sidecar",
+    "sender_address", "parent_id", "sidecar", "excerpt",
 )  # fmt: skip
 
 
@@ -104,6 +109,13 @@ class ArchiveReader:
         self._bytes_max = page_bytes_max
         self._table = TableSnapshot(self._folder)
         self._prover = PageProver(self._folder, self._table)
+        self._opens_packs = True
+
+    def _of_packs(self) -> ArchiveReader:
+        """Return a reader of the same tables whose pages have signed messages, packs whole."""
+        reader = copy(self)
+        reader._opens_packs = False  # noqa: SLF001
+        return reader
 
     def refresh(self) -> bool:
         """Load the current version of the tables; return whether messages have changed."""
@@ -127,7 +139,7 @@ class ArchiveReader:
             namespace_id: 20 bytes.
             from_seq: Lowest sequence.
             to_seq: Highest sequence.
-            limit: Messages of the page.
+            limit: Records of the page.
             cursor: ``next_cursor`` of the page before.
             max_bytes: Payload bytes of the page, but one message at least; 0 for no bound.
             descending: The highest sequence first.
@@ -254,24 +266,26 @@ class ArchiveReader:
         """Return `prove` of each message; a page of them costs about as much as one."""
         return self._prover.prove(messages)
 
-    def message_proof(self, content_id: bytes, *, bound_network: str | None = None) -> MessageProof:
-        """Return the checked proof of one message; scans every file.
+    def message_proof(
+        self, content_id: bytes, *, bound_network: str | None = None, whole_pack: bool = False
+    ) -> MessageProof:
+        """Return the checked proof of one message, or of one record alone; scans every file.
 
         Args:
             content_id: 32 bytes.
             bound_network: The network, if its signatures are bound.
+            whole_pack: Prove the whole pack of a record, which discloses its other records.
 
         Raises:
             ArchiveArgumentError: no message has this id.
             ArchiveError: ``archive.failed``: its day has no root yet, or the proof does not hold.
+            ProofError: its pack can only be proven whole.
 
         """
         where = content_id.hex()
-        found = self.by_ids("content_id", [content_id])
-        if not found:
+        if (message := self._by_own_id(content_id)) is None:
             hint = "it is not ingested yet, or was deleted; `archive query --json` shows contentId"
             raise ArchiveArgumentError("the archive has no such message", where=where, hint=hint)
-        message = found[0][1]
         proven = self.prove(message)
         if proven is None:
             hint = "run `luxrelay archive ingest`, which writes roots at its end"
@@ -287,6 +301,9 @@ class ArchiveReader:
             bound_network=bound_network,
             receipts=self._served(message),
         )
+        if message.is_packed and not whole_pack:
+            source = message.blob or Excerpt.decode(proof.header, message.excerpt or b"")
+            proof = proof.of_record(source, message.index)
         try:
             proof.check()
         except ProofError as error:
@@ -294,17 +311,27 @@ class ArchiveReader:
             raise ArchiveError(error.what, where=where, hint=hint, code="archive.failed") from None
         return proof
 
+    def _by_own_id(self, content_id: bytes) -> ArchivedMessage | None:
+        """Return the message or the record that has an id."""
+        ids = self._table.rows(["content_id"]).column(0)
+        related = ids.filter(pc.ends_with(ids, content_id[INDEX_BYTES:])).to_pylist()
+        for _, message in self.by_ids("content_id", related[:LIMIT_MAX]) if related else ():
+            for each in (message, *message._records()):  # noqa: SLF001
+                if each.place.content_id == content_id:
+                    return each
+        return None
+
     def _served(self, message: ArchivedMessage) -> tuple[ServedCopy, ...]:
         """Return who served a message; the times are in ``raw``, which is kept for less long."""
         place = message.place
-        own = _is("date", message.date) & _is("content_id", place.content_id)
+        own = _is("date", message.date) & _is("content_id", message.pack_id)
         lists = self.rows(["relays"], own).column(0).to_pylist()
         slot = _is("namespace", place.namespace_id) & _is("seq", place.seq) & _is("code", 0)
         rows = table_rows(self._folder, SERVED, ["relay", "header", "received_at"], slot)
         times = {
             row["relay"]: row["received_at"]
             for row in rows.to_pylist()
-            if MsgHeader.decode(row["header"]).content_id == place.content_id
+            if MsgHeader.decode(row["header"]).content_id == message.pack_id
         }
         return tuple(ServedCopy(relay, times.get(relay)) for relays in lists for relay in relays)
 
@@ -441,8 +468,29 @@ class ArchiveReader:
 
     def _page(self, scope: _Scope, limit: int, cursor: bytes, max_bytes: int = 0) -> ArchivePage:
         _check(1 <= limit <= LIMIT_MAX, f"a page has 1 to {LIMIT_MAX} messages", "limit")
-        after = AnswerPlace.decode(cursor) if cursor else None
-        return self._cut(self._places(scope, limit + 1, after), limit, max_bytes)
+        after, index = split_cursor(cursor)
+        if not self._opens_packs:
+            return self._cut(self._places(scope, limit + 1, after), limit, max_bytes)
+        # The pack of the cursor comes again, and may have no record left.
+        found = self._places(scope, limit + 2, after, with_cursor=index is not None)
+        messages = in_portions(found.places, self._rows)
+        following = records_behind(messages, cursor, descending=scope.descending)
+        records, room = list[ArchivedMessage](), max_bytes or self._bytes_max or MAX_I64
+        has_more = len(found.places) == limit + 2
+        for record in islice(following, limit + 1):
+            room -= len((record.body if record.is_packed else record.blob) or b"")
+            if len(records) == limit or (records and room < 0):
+                has_more = True
+                break
+            records.append(record)
+        # Without a record, all these messages were deleted since their places were read.
+        last = cursor_after(records[-1]) if records else b""
+        return ArchivePage(
+            messages=tuple(records),
+            next_cursor=(last or found.places[-1][0].encode()) if has_more else b"",
+            files=found.files,
+            files_in_all=self._table.files,
+        )
 
     def _cut(self, found: _Matches, limit: int, max_bytes: int) -> ArchivePage:
         if max_bytes := max_bytes or self._bytes_max:
@@ -457,11 +505,15 @@ class ArchiveReader:
             files_in_all=self._table.files,
         )
 
-    def _places(self, scope: _Scope, wanted: int, after: AnswerPlace | None) -> _Matches:
-        """Return the sort keys of the first ``wanted`` matches after a cursor."""
+    def _places(
+        self, scope: _Scope, wanted: int, after: AnswerPlace | None, *, with_cursor: bool = False
+    ) -> _Matches:
+        """Return the sort keys of the first ``wanted`` matches after a cursor, or from it on."""
         found = _Matches()
         order = _time_order if scope.seqs is None else _seq_order
         parts, follows = (self._parts_back, lt) if scope.descending else (self._parts, gt)
+        if with_cursor:
+            follows = le if scope.descending else ge
         for part in parts(scope, wanted, after):
             found.files += self._table.files_of(part)
             rows = self._table.rows((*_PLACE_COLUMNS, "blob_len"), part)
@@ -552,6 +604,7 @@ def _message(place: AnswerPlace, row: dict[str, Any]) -> ArchivedMessage:
         sender_address=row["sender_address"],
         parent_id=row["parent_id"],
         sidecar=row["sidecar"],
+        excerpt=row["excerpt"],
     )
 
 

@@ -93,8 +93,9 @@ class ArchiveStore:
 
     def __init__(self, path: Root) -> None:
         self._lock, self._search_lock = threading.Lock(), threading.Lock()
-        self._reader = ArchiveReader(path)
-        self._searcher = ArchiveReader(path)  # so that a long search does not delay pages
+        self._reader = ArchiveReader(path)._of_packs()  # noqa: SLF001
+        # A second one, so that a long search does not delay pages.
+        self._searcher = ArchiveReader(path)._of_packs()  # noqa: SLF001
         self._heads: dict[bytes, ArchiveHead] = {}
         self._left_out = self._reader.left_out()
         self._reader.refresh()
@@ -348,4 +349,5 @@ def _stored(message: ArchivedMessage) -> StoredMessage:
         expires_at=message.expires_at,
         finality=message.finality,
         sidecar_len=len(message.sidecar or b""),
+        excerpt=message.excerpt or b"",
     )

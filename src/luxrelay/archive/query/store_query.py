@@ -6,7 +6,8 @@ Theory of operation
 *Does not know* tables; `query` reads them.
 A query names a namespace, a sender, a blob or a span of time, and returns a page of messages with a
 cursor. Each message is returned as its signed bytes, so that the client can verify it, and on
-request with a proof of inclusion in the root of its namespace and day.
+request with a proof of inclusion in the root of its namespace and day. A record of a pack has that
+pack's header and no blob; its proof is the pack's, with an excerpt that discloses no other record.
 *Bounds*: ``LIMIT_MAX`` messages and ``PAGE_BYTES_MAX`` payload bytes a page; ``CALLS_MAX``
 queries at once, answered one after the other; an idle client is disconnected.
 
@@ -20,7 +21,7 @@ import json
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
@@ -32,6 +33,7 @@ from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncArgumentError
 from luxrelay.sync.cursors import CursorSeal
 
@@ -183,23 +185,38 @@ def messages_json(
             "path": ["0x" + node.hex() for node in found[0].path],
             "root": "0x" + found[1].hex(),
         }
+    excerpts = lru_cache(1)(_excerpt_of)  # a pack's records follow each other
+    for value, each in zip(values, messages, strict=True) if proof else ():
+        if each.is_packed:
+            whole = excerpts(each.header, each.blob, each.excerpt)
+            value["excerpt"] = whole and "0x" + whole.only([each.index]).encode().hex()
     return values
 
 
+def _excerpt_of(data: bytes, blob: bytes | None, excerpt: bytes | None) -> Excerpt | None:
+    header = MsgHeader.decode(data)
+    return Excerpt.decode(header, excerpt) if excerpt else Excerpt.of_pack(header, blob or b"")
+
+
 def _message_json(message: ArchivedMessage) -> dict[str, Any]:
-    value = {
+    blob, payload = None if message.is_packed else message.blob, message.body
+    value: dict[str, Any] = {
         "namespaceId": "0x" + message.place.namespace_id.hex(),
         "seq": message.place.seq,
         "timestamp": message.place.timestamp,
         "contentId": "0x" + message.place.content_id.hex(),
         "header": "0x" + message.header.hex(),
         "headerHash": "0x" + MsgHeader.decode(message.header).header_hash.hex(),
-        "blob": None if message.blob is None else "0x" + message.blob.hex(),
+        "blob": None if blob is None else "0x" + blob.hex(),
+        "payload": None if payload is None else "0x" + payload.hex(),
         "receivedAt": message.received_at,
         "expiresAt": message.expires_at,
         "finality": message.finality,
         "copies": message.copies,
     }
+    if message.is_packed:
+        value |= {"packId": "0x" + message.pack_id.hex(), "index": message.index}
+        value["attributes"] = dict(message.attributes)
     if message.sidecar is not None:
         value["sidecar"] = "0x" + message.sidecar.hex()
     return value

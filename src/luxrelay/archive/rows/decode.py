@@ -4,7 +4,7 @@ Theory of operation
 -------------------
 *Decides* for each raw row whether it is a message, and which rule it breaks first: structure of
 the header, what a table can hold, the signature, the policy in force (`rules`), the namespace it
-was served under, the payload.
+was served under, the payload or its excerpt.
 *Does not know* relays, Spark, tables.
 Signatures cost most, and the copies of a header from several relays are close together, so a batch
 is first reduced to its distinct headers. `luxrelay.bus.structure_batch` parses those and finds the
@@ -38,6 +38,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive.rows.excerpts import CutPack, cut_pack, record_counts
 from luxrelay.archive.rows.rules import (
     CODE_ERASED,
     UNKNOWN,
@@ -50,6 +51,7 @@ from luxrelay.archive.rows.rules import GOOD as _GOOD
 from luxrelay.archive.rows.schema import (
     CHECKED,
     CODE_UNREAD,
+    EXCERPT,
     HASHED,
     MAX_I64,
     MAX_TIMESTAMP_MS,
@@ -59,13 +61,13 @@ from luxrelay.archive.rows.schema import (
 )
 from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_headers
 from luxrelay.bus import constants as c
-from luxrelay.bus._erasure import COPY_MARKS, Erasures
+from luxrelay.bus._erasure import COPY_MARKS, Erasures, OrderScope
 from luxrelay.bus._signatures import verify_signatures
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.schemes import SCHEMES
 from luxrelay.bus.structure import structure_verdict
 from luxrelay.bus.structure_batch import HASHES, decode_columns
-from luxrelay.errors import BusArgumentError, HeaderError
+from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 KEPT_MAX: Final = 4096
 """Addresses and lanes remembered from batch to batch; a key has 2,593 bytes at most."""
@@ -105,18 +107,20 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
         for an unread relay has ``CODE_UNREAD``.
 
     """
+    rules = rules or ArchiveRules()
     heads = _distinct(batch.column("header"))
-    bad, judged = _check_headers(heads, batch.column("parent"), rules or ArchiveRules())
+    bad, judged = _check_headers(heads, batch.column("parent"), rules)
     columns = _spread(heads, bad, judged)
     outcomes, columns["blob"] = _check_rows(batch, heads, bad, columns)
     code, reason = np.zeros(len(batch), np.int32), [""] * len(batch)
     columns["sidecar"] = _check_sidecars(batch, outcomes)
+    columns |= _check_packs(batch, heads, columns, outcomes, rules._erasures)  # noqa: SLF001
     for row, outcome in outcomes.items():
         code[row], reason[row] = outcome
     columns["parent_id"] = _parents(batch.column("parent"), columns)
     columns |= {name: batch.column(name) for name in _KEPT_AS_READ}
     columns["served_seq"] = seqs = batch.column("seq")
-    if rules is not None and (rules.erased or rules._erasures.count):  # noqa: SLF001
+    if rules.erased or rules._erasures.count:  # noqa: SLF001
         erased = _erased(batch, heads, columns["parent_id"], code, rules)
         # A forged row must not claim a sequence: it would hide the gap of a real message.
         columns["served_seq"] = _if_any(erased & (code > 0), pa.scalar(None, pa.int64()), seqs)
@@ -146,6 +150,9 @@ def _erased(
     times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
     edge = pa.scalar(erasures.dated_until_ms.to_bytes(8), times.type)
     early = _bools(pc.less_equal(times, edge).fill_null(fill_value=False))
+    if ids := erasures.until_ms[OrderScope.MESSAGE]:  # a content id holds whatever the time
+        named = [each in ids for each in _values(heads.decoded.column("content_id"))]
+        early = early | np.array([*named, False])[heads.places]
     for row in np.flatnonzero((letters | early) & ~erased & (heads.places >= 0)).tolist():
         parent = (batch.column("parent") if code[row] else parents)[row].as_py()
         blob = blobs[row].as_py() if letters[row] else None
@@ -350,6 +357,46 @@ def _check_rows(
     absent = left & (sizes == 0)
     kept = _if_any(unread | (absent & (stated > 0)), pa.scalar(None, pa.binary()), blobs)
     return outcomes, _if_any(absent & (stated == 0), pa.scalar(b"", pa.binary()), kept)
+
+
+def _check_packs(
+    batch: pa.RecordBatch,
+    heads: _Heads,
+    columns: Mapping[str, pa.Array],
+    outcomes: Outcomes,
+    erasures: Erasures,
+) -> dict[str, pa.Array]:
+    """Return ``blob`` and the columns of `CutPack`; note false excerpts and erased packs."""
+    blobs, count = columns["blob"], len(batch)
+    excerpts = batch[EXCERPT] if EXCERPT in batch.schema.names else pa.nulls(count, pa.binary())
+    named = np.zeros(count, np.bool_)
+    if erasures.until_ms[OrderScope.MESSAGE]:
+        ids = _values(heads.decoded.column("content_id"))
+        named = np.array([*(bool(x and erasures.records_of(x)) for x in ids), False])[heads.places]
+    cuts: dict[int, CutPack] = {}
+    emptied = named & _mask(outcomes, count)  # a rejected copy may have the erased record
+    for row in np.flatnonzero((named | _bools(excerpts.is_valid())) & ~emptied).tolist():
+        if row in outcomes:
+            continue
+        header = MsgHeader.decode(batch.column("header")[row].as_py())
+        try:
+            cut = cut_pack(erasures, header, blobs[row].as_py(), excerpts[row].as_py())
+        except ProofError as error:
+            outcomes[row] = RuleOutcome(int(Code.BLOB_MISMATCH), f"invalid excerpt: {error.what}")
+            continue
+        if cut is not None:
+            cuts[row], emptied[row] = cut, True
+            if cut.excerpt is None and cut.as_ordered:
+                outcomes[row] = RuleOutcome(CODE_ERASED, "")
+    blobs = _if_any(emptied, pa.scalar(None, pa.binary()), blobs)
+    places = np.zeros(count, np.int64)
+    places[[*cuts]] = np.arange(1, len(cuts) + 1)
+    made = {"blob": blobs}
+    for name in CutPack._fields:
+        values = [None, *(getattr(cut, name) for cut in cuts.values())]
+        made[name] = pa.array(values, _CHECKED_SCHEMA.field(name).type).take(places)
+    counts = pa.array(record_counts(blobs, columns["blob_len"]))
+    return made | {"records": pc.coalesce(made["records"], counts)}
 
 
 def _check_sidecars(batch: pa.RecordBatch, outcomes: Outcomes) -> pa.Array:

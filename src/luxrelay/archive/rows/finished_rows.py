@@ -69,10 +69,12 @@ def _joined(good: pa.RecordBatch, ids: np.ndarray) -> tuple[pa.RecordBatch, dict
     """Return the copy to keep of each message, and the columns that all its copies make up.
 
     Copies may differ in unsigned bytes, and a relay may hold the header alone. So a copy with its
-    payload is preferred, then one with its sidecar, then the earliest. `_copies` does the same in
-    Spark. ``ids`` numbers the messages from 0.
+    payload is preferred, then the excerpt with the most records, then a copy with its sidecar,
+    then the earliest. `_copies` does the same in Spark. ``ids`` numbers the messages from 0.
     """
-    order = {"id": ids, "bare": good["blob"].is_null(), "no_sidecar": good["sidecar"].is_null()}
+    order = {"id": ids, "bare": good["blob"].is_null()}
+    order["omitted"] = pc.list_value_length(good["omitted"])  # nulls come last
+    order["no_sidecar"] = good["sidecar"].is_null()
     order |= {name: good[name] for name in ("received_at", "digest")}
     ranked = pc.sort_indices(pa.table(order), [(name, "ascending") for name in order]).to_numpy()
     best = ranked[np.flatnonzero(np.diff(ids[ranked], prepend=-1))]

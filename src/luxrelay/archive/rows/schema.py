@@ -180,6 +180,8 @@ HASHED: Final = "hashed"
 """A further column of raw rows inside an ingest task: its reader has checked the payload."""
 SKIPPED: Final = "blob_skipped"
 """Another, which checked rows keep: this relay was not asked for the payload."""
+EXCERPT: Final = "excerpt"
+"""Another, also of segments: what a relay serves in place of a pack that has lost records."""
 
 _HEADER_COLUMNS: Final = (
     Column("date", ColumnKind.DATE, "UTC day of the header timestamp", required=True),
@@ -233,7 +235,15 @@ _HEADER_COLUMNS: Final = (
     ),
 )
 
-ADDED_COLUMNS: Final = ("sidecar",)
+_RECORD_COLUMNS: Final = (
+    Column("records", ColumnKind.INT, "records that the row holds; null if they were not counted"),
+    Column(EXCERPT, ColumnKind.BINARY, "proves the rest of a pack with erased records, or null"),
+    Column("remainder", ColumnKind.BINARY, "that pack with the erased records empty, or null"),
+    Column("omitted", ColumnKind.LONGS, "indexes of the erased records, or null"),
+)
+
+RECORD_COLUMNS: Final = tuple(column.name for column in _RECORD_COLUMNS)
+ADDED_COLUMNS: Final = ("sidecar", *RECORD_COLUMNS)
 """Columns of ``RAW`` and ``MESSAGES`` that stored files may lack; read as null."""
 
 CHECKED: Final = Table(
@@ -245,6 +255,8 @@ CHECKED: Final = Table(
         Column("reason", ColumnKind.STRING, "the verdict in words, empty when good"),
         Column("served_seq", ColumnKind.LONG, "sequence number by the bytes of the header"),
         *_HEADER_COLUMNS,
+        *_RECORD_COLUMNS,
+        Column("as_ordered", ColumnKind.FLAG, "orders of the archive name all omitted records"),
     ),
 )
 
@@ -280,6 +292,7 @@ MESSAGES: Final = Table(
         Column("copies", ColumnKind.INT, "number of relays that served it", required=True),
         Column("relays", ColumnKind.NAMES, "the relays that served it, sorted", required=True),
         Column("ingested_at", ColumnKind.LONG, "when its batch was written, ms", required=True),
+        *_RECORD_COLUMNS,
     ),
     partition_by=("date",),
     key=("content_id",),

@@ -54,7 +54,9 @@ _EXCLUSIVE: Final = (
 )
 _REMOVED: Final = {"topics": "subscribe", "topicPattern": "subscribePattern"}
 _VERIFIED: Final = ("messages", "records")
-_OF_MESSAGES: Final = ("boundNetwork", "includeAttributes", "owners", "waitForResolved")
+_OF_MESSAGES: Final = (
+    "boundNetwork", "includeAttributes", "packIdColumn", "owners", "waitForResolved",
+)  # fmt: skip
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
 _REGULAR_EXPRESSION: Final = re.compile(r"\.[*+]|^\^|\$$|[|\\]|\[.+\]")
@@ -93,7 +95,7 @@ class SourceOptions:
     ending: Offsets | None = None
     """``endingOffsets``: the last sequence of each namespace in a batch read; None for latest."""
     rows: Literal["raw", "messages", "records"] = "records"
-    """``rows``: verified ``records`` or ``messages``, each once; or every relay's ``raw`` copy."""
+    """``rows``: verified ``records``, as ``messages`` without ``index``; or each ``raw`` copy."""
     is_rows_given: bool = False
     subscribes: bool = False
     """``subscribe`` or ``subscribePattern`` is given."""
@@ -142,6 +144,8 @@ class SourceOptions:
     (`task_source`)."""
     late: bool = False
     """``lateColumn``: rows have the column ``late``."""
+    pack_id: bool = False
+    """``packIdColumn``: records have the column ``pack_id``."""
     topic_column: bool = False
     """``topicColumn``: raw rows have the column ``topic``."""
     handoff: bool = False
@@ -600,6 +604,7 @@ _TABLE: Final = (
     ("faultRows", _Flag("fault_rows")),
     ("sidecar", _Flag("sidecar")),
     ("lateColumn", _Flag("late")),
+    ("packIdColumn", _Flag("pack_id")),
     ("comparePayloads", _Flag("compare_payloads")),
     ("handoff", _Flag("handoff")),
     ("topicColumn", _Flag("topic_column")),

@@ -82,6 +82,11 @@ def is_whole(message: WireMessage) -> bool:
     return bool(message.blob) or message.header.startswith(_NO_PAYLOAD, c.OFFSET_BLOB_LEN)
 
 
+def has_arrived(message: WireMessage) -> bool:
+    """Return whether a message is whole, or came as an excerpt of the records that are left."""
+    return is_whole(message) or bool(message.excerpt)
+
+
 def timestamp_of(message: WireMessage) -> int:
     """Return the timestamp in a message's header."""
     return int.from_bytes(message.header[c.OFFSET_TIMESTAMP :][:8], "big")

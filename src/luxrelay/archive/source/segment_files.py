@@ -23,7 +23,7 @@ import pyarrow.ipc
 import pyarrow.parquet as pq
 
 from luxrelay._base.os.formats import check_version
-from luxrelay.archive.rows.schema import ADDED_COLUMNS, RAW
+from luxrelay.archive.rows.schema import ADDED_COLUMNS, EXCERPT, RAW
 from luxrelay.archive.tables.root import require_local
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -46,7 +46,7 @@ def write_segments(
 
     Args:
         folder: Made when absent.
-        batches: Rows of ``schema.RAW``; each batch becomes a file.
+        batches: Rows of ``schema.RAW``, maybe with ``excerpt``; each batch becomes a file.
         prefix: Beginning of the names; must sort above those that are there.
         kind: ``arrow`` or ``parquet``.
 
@@ -58,7 +58,7 @@ def write_segments(
     for number, batch in enumerate(batches):
         path = folder / f"{prefix}-{number:06}.{kind}"
         draft = path.with_suffix(".new")
-        table = pa.Table.from_batches([batch], RAW.arrow())
+        table = pa.Table.from_batches([batch])
         table = table.replace_schema_metadata({_VERSION_KEY: str(_VERSION)})
         if kind == "arrow":
             with pa.ipc.new_file(str(draft), table.schema) as file:
@@ -127,6 +127,8 @@ def _pieces(batch: pa.RecordBatch, path: Path) -> Iterator[pa.RecordBatch]:
         for name, column in _COLUMNS.items()
     ]
     whole = pa.RecordBatch.from_arrays(columns, schema=RAW.arrow())
+    if EXCERPT in batch.schema.names:
+        whole = whole.append_column(EXCERPT, batch[EXCERPT].cast(pa.binary()))
     for name in _NEVER_NULL:
         if nulls := whole.column(name).null_count:
             raise unreadable(path, f"{nulls} of its rows have no value in the column {name}")

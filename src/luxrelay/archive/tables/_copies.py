@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from luxrelay.archive.rows.schema import MESSAGES
+from luxrelay.archive.rows.schema import MESSAGES, RECORD_COLUMNS
 from luxrelay.archive.source.offsets import Span, described, joined
 from luxrelay.archive.tables.commits import Txn, append, inserting, merge, on_days, read_table
 from luxrelay.archive.tables.delta import is_append_only
@@ -24,10 +24,15 @@ _JOINED: Final = {
     "copies": f"size({_SERVED_BY})",
 }
 _RELAYS: Final = "array_sort(array_union(t.relays, s.relays))"
+_OMITTED: Final = "coalesce(array_size({0}omitted), 2147483647)"
+_FILLS: Final = (
+    "(t.blob IS NULL AND"
+    f" (s.blob IS NOT NULL OR {_OMITTED.format('s.')} < {_OMITTED.format('t.')}))"
+)
 _KNOWN: Final = {
     "relays": _RELAYS,
     "copies": f"size({_RELAYS})",
-    "blob": "coalesce(t.blob, s.blob)",
+    **{name: f"if({_FILLS}, s.{name}, t.{name})" for name in ("blob", *RECORD_COLUMNS)},
     # A sidecar belongs to the header that refers to it, and to no other copy:
     # a literal signature does not cover the reference.
     "sidecar": "if(t.digest = s.digest, coalesce(t.sidecar, s.sidecar), t.sidecar)",
@@ -35,7 +40,6 @@ _KNOWN: Final = {
     "latency_ms": "least(t.latency_ms, s.latency_ms)",
     "expires_at": "greatest(t.expires_at, s.expires_at)",
 }
-_FILLS: Final = "t.blob IS NULL AND s.blob IS NOT NULL"
 _BRINGS_MORE: Final = f"size(array_except(s.relays, t.relays)) > 0 OR {_FILLS}"
 
 
@@ -48,7 +52,7 @@ def without_copies(rows: DataFrame) -> DataFrame:
     from pyspark.sql import functions as f  # noqa: PLC0415  # heavy; a session is here
 
     own = [name for name in MESSAGES.names if name not in {"content_id", *_JOINED}]
-    order = "struct(blob IS NULL, sidecar IS NULL, received_at, digest)"
+    order = f"struct(blob IS NULL, {_OMITTED.format('')}, sidecar IS NULL, received_at, digest)"
     grouped = rows.groupBy("content_id").agg(
         f.expr(f"min_by(struct({', '.join(own)}), {order}) AS kept"),
         *(f.expr(f"{value} AS {name}") for name, value in _JOINED.items()),

@@ -65,6 +65,7 @@ class Note:
     groups: list[tuple[str, int, int]] = field(default_factory=list)
     """Relay, code, and how many rows have both."""
     messages: int = 0
+    records: int = 0
     lost: int = 0
     files: dict[str, list[str]] = field(default_factory=dict)
     """The staged files, by table."""
@@ -222,9 +223,11 @@ class _Stage:
         served = checked["namespace_id"], checked["served_seq"]
         note.rejected += runs_of(*served, pc.greater(code, 0))
         note.passed += runs_of(*served, pc.is_in(code, pa.array(PASSED_CODES, code.type)))
+        note.passed += runs_of(*served, checked["as_ordered"])
         good = messages_of(only(checked, pc.equal(code, 0)))
         new = self._new(good["content_id"].to_pylist())
         note.messages += len(new)
+        note.records += pc.sum(good["records"].take(pa.array(new, pa.int64()))).as_py() or 0
         if not self._task.merged and len(new) < good.num_rows:
             good = good.take(pa.array(new, pa.int64()))
         note.valid += runs_of(good["namespace_id"], good["seq"])

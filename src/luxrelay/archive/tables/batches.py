@@ -71,6 +71,8 @@ class BatchReport:
     """Time from reading to the commit."""
     lost: int = 0
     """Sequences that had expired unread, where that is allowed."""
+    records: int = 0
+    """Records in its messages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,6 +234,7 @@ class BatchTables:
             rejected=sum(rejected.values()),
             seconds=time.monotonic() - began,
             lost=sum(note.lost for note in notes),
+            records=sum(note.records for note in notes),
         )
         return BatchCounts(
             report=report,

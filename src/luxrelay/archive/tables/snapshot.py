@@ -7,7 +7,7 @@ of that version is missing too, it reports the archive as damaged.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import date
 from typing import TYPE_CHECKING
 
@@ -54,15 +54,7 @@ class TableSnapshot:
         if table.version() == self.version:
             return version != self._finality[0]
         messages = TableScan(table, self._folder.table(MESSAGES))
-        readable = {*messages.schema.names, *ADDED_COLUMNS}
-        lacking = [name for name in MESSAGES.names if name not in readable]
-        if lacking:
-            raise ArchiveError(
-                f"the archive is older: its messages have no column {lacking[0]}",
-                where=str(self._folder.path),
-                hint="run `luxrelay archive ingest` or `compact` once, which adds it",
-                code="archive.foreign",
-            )
+        require_columns(self._folder, {*messages.schema.names, *ADDED_COLUMNS})
         actions = pa.table(table.get_add_actions(flatten=True))
         days = actions.column("partition.date").cast(pa.date32())
         bounded = "max.seq" in actions.column_names  # a team may have chosen other columns
@@ -109,6 +101,17 @@ class TableSnapshot:
     def files_of(self, condition: Expression) -> int:
         """Return how many files bounds do not rule out."""
         return self._messages.files_of(condition)
+
+
+def require_columns(folder: ArchiveFolder, readable: Collection[str]) -> None:
+    """Raise ``archive.foreign`` unless these are all the columns of ``messages``."""
+    if lacking := [name for name in MESSAGES.names if name not in readable]:
+        raise ArchiveError(
+            f"the archive is older: its messages have no column {lacking[0]}",
+            where=str(folder.path),
+            hint="run `luxrelay archive ingest` or `compact` once, which adds it",
+            code="archive.foreign",
+        )
 
 
 def _finality(messages: pa.Table, states: TableScan) -> pa.ChunkedArray:

@@ -14,7 +14,7 @@ from typing import Final
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, Row
-from luxrelay.archive.source.offsets import Span, joined
+from luxrelay.archive.source.offsets import Span, beside, joined
 from luxrelay.archive.tables.delta import erasure_orders, is_in, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import NamespaceId
@@ -46,7 +46,20 @@ def ordered(folder: ArchiveFolder, spans: Sequence[Span], parents: Mapping[str, 
     for name, seq in islice(slots, _SLOTS_MAX if orders[OrderScope.MESSAGE] else 0):
         if erasures.names_slot(message_id(NamespaceId(name), seq)):
             found.append(Span(name, seq, seq))
-    return joined(found)
+    # Whether orders explain an excerpt was decided by its records, when it was written.
+    return beside(joined(found), excerpted(folder, found))
+
+
+def excerpted(folder: ArchiveFolder, spans: Sequence[Span]) -> list[Span]:
+    """Return the sequences near some spans of which the archive has an excerpt."""
+    if not spans:
+        return []
+    seq = pc.field("seq")
+    condition = is_in(MESSAGES, "namespace_id", {span.namespace for span in spans})
+    condition &= (seq >= min(x.first for x in spans)) & (seq <= max(x.last for x in spans))
+    batches = table_batches(folder, MESSAGES, ["namespace_id", "seq", "omitted"], condition)
+    rows = (x for batch in batches for x in batch.drop_null().to_pylist())
+    return joined(Span(x["namespace_id"], x["seq"], x["seq"]) for x in rows)
 
 
 def _neighbours(folder: ArchiveFolder, spans: Sequence[Span]) -> dict[tuple[bytes, int], Row]:

@@ -11,7 +11,7 @@ rows are deleted, the table ``retired`` notes up to which sequence a namespace h
 retired: what was deleted on purpose is no gap. An erased namespace is recorded as such, its rows
 are deleted from every table and every older version, and `ingest` never reads it again. The same
 happens to the lanes of an erased sender; in shared namespaces that sender's sequences are recorded
-in ``passed``.
+in ``passed``. So is that of a pack that loses a record, whose row stays (`_erased_records`).
 *Bounds*: a day is rewritten when it has ``FILES_MIN`` files or more, into files of
 ``FILE_BYTES``.
 *What else to change when you change this*: `schema`, `derived`, `batches`.
@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -81,6 +82,7 @@ from luxrelay.archive.tables.delta import (
     among,
     erased,
     erased_senders,
+    erasure_orders,
     file_counts,
     is_append_only,
     rows_of,
@@ -89,10 +91,11 @@ from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Location, Root
 from luxrelay.archive.upkeep._closing import erase_names
+from luxrelay.archive.upkeep._erased_records import ErasedRecords
 from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
 from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
-from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus._erasure import Erasures, Order, OrderScope
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -139,7 +142,9 @@ class RetainReport:
     """What `retain` or `erase` removed."""
 
     messages: int
-    """Messages."""
+    """Signed messages."""
+    records: int = 0
+    """Records that were erased from packs which stay."""
     others: int
     """Rows of ``raw`` and ``rejects``."""
     namespaces: int
@@ -298,12 +303,15 @@ def erase(
     signers: Collection[bytes] = (),
     only_writer: bool = False,
     allow_unmatched: bool = False,
+    content_ids: Collection[bytes] = (),
+    whole_pack: bool = False,
 ) -> RetainReport:
     """Delete messages from every table and from the disk, and never archive them again.
 
-    The dead letters that hold copies of them go too. Older versions of the tables and their change
-    feeds cannot be read afterwards, unless no file had such a message and no earlier erasure was
-    cut off. May run again after a crash. The table ``runs`` gets a receipt.
+    The dead letters that hold copies of them go too. A record goes alone, and the others of its
+    pack stay. Older versions of the tables and their change feeds cannot be read afterwards, unless
+    no file had such a message and no earlier erasure was cut off. May run again after a crash. The
+    table ``runs`` gets a receipt.
 
     Args:
         session: A running Spark.
@@ -317,10 +325,14 @@ def erase(
         signers: The key fields of which one must have signed each order.
         only_writer: No other program is writing to the tables. Files of the last day that no
             commit names are then deleted too, as what a killed writer has left.
-        allow_unmatched: Accept a namespace or a sender of which the archive has nothing.
+        allow_unmatched: Accept a namespace, a sender or an id of which the archive has nothing.
+        content_ids: Of messages or records, 32 bytes each.
+        whole_pack: Erase a whole pack where its sender has not signed its records singly, or
+            where ``content_ids`` has the pack's own id.
 
     Raises:
-        ArchiveArgumentError: a value is out of range, or matches nothing; nothing is changed then.
+        ArchiveArgumentError: a value is out of range, matches nothing, or would erase other records
+            too; nothing is changed then.
         ArchiveError: ``archive.foreign``, ``archive.busy``, ``archive.failed``, or
             ``archive.unconfirmed``: the rows are deleted, but a file was left because another
             writer may be about to commit it.
@@ -328,15 +340,21 @@ def erase(
     named = [] if namespace_id is None else [namespace_id]
     given = [] if orders is None else signed_orders(orders, signers)
     sizes = {len(each) for each in (*named, *senders)}
-    if (sizes != {20} and (sizes or orders is None)) or len(senders) > SENDERS_MAX:
+    if {len(each) for each in content_ids} - {HASH_BYTES}:
+        raise ArchiveArgumentError("a content id has 32 bytes", where="erase")
+    if (sizes != {20} and (sizes or not (orders or content_ids))) or len(senders) > SENDERS_MAX:
         raise ArchiveArgumentError(
             f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
         )
     began = time.monotonic()
     with running(session.spark, out, "erase", now_ms=now_ms) as run:
         drain(run)  # staged files are in no table, and have headers and rejected payloads
-        among_rows = partial(_Erasure, run, named, frozenset(senders), given)
+        among_rows = partial(
+            _Erasure, run, named, frozenset(senders), given, content_ids=content_ids
+        )
         erasure = among_rows(_current_rows)
+        if not whole_pack:
+            erasure.require_alone()
         found = erasure.count()
         if not allow_unmatched:
             _require_matches(erasure, among_rows)
@@ -346,6 +364,7 @@ def erase(
                 "namespace_id": None if namespace_id is None else namespace_id.hex(),
                 "senders": sorted(each.hex() for each in senders),
                 "orders": len(given),
+                "content_ids": sorted(each.hex() for each in content_ids),
             }
             # Old files serve running queries and followers, and most orders concern other archives.
             unfinished = _unfinished_erasures(run)
@@ -401,8 +420,11 @@ class _Erasure:
         senders: frozenset[bytes],
         orders: list[Order],
         rows: _Rows,
+        *,
+        content_ids: Collection[bytes],
     ) -> None:
-        self._run, self._senders, self._orders = run, senders, orders
+        self._run, self._senders = run, senders
+        self._ids = frozenset(content_ids)
         self._named = namespaces
         self._rows = partial(rows, run)
         self._theirs = among("sender_address", senders)
@@ -417,7 +439,14 @@ class _Erasure:
         )
         lasting = [Order(OrderScope.SENDER, each, MAX_U64) for each in senders]
         lasting += [Order(OrderScope.LANE, each, MAX_U64) for each in self._gone]
-        self._single = ErasedRows(self._rows, orders, lasting)
+        self._earlier = erasure_orders(run.folder)
+        given = orders + [Order(OrderScope.MESSAGE, x, run.now_ms) for x in content_ids]
+        self._records = ErasedRecords(self._rows, Erasures([*self._earlier, *given]), given)
+        emptied = (x.header for x in self._records.packs if x.goes_whole and x.records)
+        self._orders = given + [
+            Order(OrderScope.MESSAGE, x.content_id, max(1, x.timestamp)) for x in emptied
+        ]
+        self._single = ErasedRows(self._rows, self._orders, lasting)
         self._served = " OR ".join([*served, self._single.rejected])
         self._messages = f"{self._inside} OR {self._theirs} OR {self._single.messages}"
 
@@ -437,8 +466,19 @@ class _Erasure:
         found = (bytes(key) for each in valid for (key,) in each.toLocalIterator())
         return list({key for key in found if key_address(key) in self._senders})
 
+    def require_alone(self) -> None:
+        """Refuse to erase records that no order names; a signed order may name a whole pack."""
+        for pack in self._records.packs:
+            if pack.takes_others and (pack.records or pack.header.content_id in self._ids):
+                cause = "was signed only as a whole" if pack.records else "is named as a whole"
+                raise ArchiveArgumentError(
+                    f"a pack {cause}, so its other records would go too; nothing was erased",
+                    where=f"pack {pack.header.content_id.hex()}",
+                    hint="accept that with --whole-pack",
+                )
+
     def unmatched(self) -> set[bytes]:
-        """Return the namespaces and senders that have no row, no name and no earlier erasure."""
+        """Return the targets that have no row, no name and no earlier erasure."""
         folder, messages = self._run.folder, self._rows(MESSAGES)
         named = {*self._named}.difference(erased(folder))
         named -= {row["namespace_id"] for row in rows_of(folder, TOPICS, named)}
@@ -455,7 +495,8 @@ class _Erasure:
             senders -= {bytes(address) for (address,) in found}
         if senders:
             senders -= set(map(key_address, self._keys()))
-        return named | senders
+        ids = self._ids.difference(self._records.matched, (x.target for x in self._earlier))
+        return named | senders | ids
 
     def has_names(self) -> bool:
         """Return whether one of the namespaces or senders has a name."""
@@ -470,7 +511,12 @@ class _Erasure:
         others = sum(_count(self._rows(each), self._served)[1] for each in (SERVED, REJECTS))
         if (served := self._single.served()) is not None:
             others += served.where(f"({self._served}) IS NOT TRUE").count()
-        return {"messages": messages, "others": others, "namespaces": namespaces}
+        return {
+            "messages": messages,
+            "records": sum(x.records for x in self._records.packs if not x.goes_whole),
+            "others": others + len(self._records.rejected),
+            "namespaces": namespaces,
+        }
 
     def bar(self) -> None:
         """Note what is never taken up again, and which sequences are no gaps; before rows go."""
@@ -486,11 +532,14 @@ class _Erasure:
             for x in self._orders
         )
         # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
-        named = ({"scope": x.scope.value, "target": x.slot, "until_ms": 0} for x in self._orders)
-        change_rows(run, ERASURES, known, [*known, *rows, *(x for x in named if x["target"])])
+        # That of a record is the id of its pack, which as a target would erase the whole pack.
+        slotted = (x for x in self._orders if x.slot and not x.pack_id)
+        named = ({"scope": x.scope.value, "target": x.slot, "until_ms": 0} for x in slotted)
+        change_rows(run, ERASURES, known, [*known, *rows, *named])
         messages = read_table(run.spark, run.folder, MESSAGES)
         shared = messages.where(f"({self._messages}) AND NOT {self._inside}")
-        slots = shared.select("namespace_id", "seq").toLocalIterator()
+        cut = ((x.header.namespace_id, x.header.seq) for x in self._records.packs if x.as_ordered)
+        slots = chain(shared.select("namespace_id", "seq").toLocalIterator(), cut)
         if ranges := merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots):
             known = all_rows(run.folder, PASSED)
             change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
@@ -502,6 +551,7 @@ class _Erasure:
             keys = served.select(*SERVED.key).distinct()
             merge(keys, run.folder, SERVED, (), "WHEN MATCHED THEN DELETE")
         _delete_messages(run, self._messages)
+        self._records.cut(run)
         for table in (SERVED, REJECTS):
             _delete(run, table, self._served)
         for table in (GAPS, ACCOUNT, CONTENTION, PASSED, TOPICS):

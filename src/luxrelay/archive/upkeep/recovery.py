@@ -96,7 +96,7 @@ def restore(
         StoreError: the store cannot be written to.
     """
     counts = dict.fromkeys(PutOutcome, 0)
-    tree = MerkleTree()
+    tree, reader = MerkleTree(), reader._of_packs()  # noqa: SLF001
     rules = current_rules(rules, reader._folder)  # noqa: SLF001
     restarted = restarts_of(reader._folder)  # noqa: SLF001
     read = refused = 0
@@ -165,6 +165,7 @@ def _incoming(page: Sequence[ArchivedMessage], rules: ArchiveRules) -> list[Inco
             parent=parent,
             received_at=message.received_at,
             sidecar=message.sidecar,
+            excerpt=message.excerpt or b"",
         )
         for message, parent in valid_messages(page, rules)
     ]

@@ -26,7 +26,7 @@ from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MAX_I64, PASSED
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._relays.arrivals import ArrivalFinder
+from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals
 from luxrelay.archive.source._relays.contests import Contests, Offer
 from luxrelay.archive.source._relays.survey import Survey, Surveyor, survey_of
 from luxrelay.archive.source._tasks.reading import Window
@@ -52,7 +52,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.missing_reasons import PassedRow, rejected_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._contested import unarchived
-from luxrelay.archive.upkeep._ordered_gaps import ordered
+from luxrelay.archive.upkeep._ordered_gaps import excerpted, ordered
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
 
 SEQUENCES_MAX: Final = 100_000
@@ -182,7 +182,7 @@ def offered(
     """Return what of ``missing`` each relay that answers has whole, and has not served invalid."""
     held = _held(missing, survey)
     rejected = rejected_spans(folder, {span.namespace for span in held})
-    offers = {}
+    offers, cut = {}, excerpted(folder, held)
     for relay, heads in survey.heads.items():
         with suppress(SyncUnreachableError):
             wanted = beside(held, rejected.get(relay, ()))
@@ -190,10 +190,17 @@ def offered(
                 span
                 for part in _parts(_bridged(wanted))
                 for found in ArrivalFinder(options, {relay: heads}).arrivals(part)
-                for span in joined(Span(found.span.namespace, seq, seq) for seq in found.whole)
+                for span in _news(found, cut)
             ]
             offers[relay] = beside(wanted, beside(wanted, whole))
     return offers
+
+
+def _news(found: Arrivals, cut: Sequence[Span]) -> list[Span]:
+    """Return what has arrived, except excerpts where the archive has one already."""
+    name = found.span.namespace
+    excerpts = beside([Span(name, seq, seq) for seq in sorted(found.cut)], cut)
+    return joined([*(Span(name, seq, seq) for seq in found.whole - found.cut), *excerpts])
 
 
 def _bridged(spans: Sequence[Span]) -> list[Span]:

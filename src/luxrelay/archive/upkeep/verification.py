@@ -25,7 +25,7 @@ from luxrelay.archive.query.answers import ArchivedMessage, NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.rows.schema import EXCERPT, RAW
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import raw_options
 from luxrelay.archive.source.relays import connect
@@ -96,7 +96,7 @@ def verify(
         ArchiveArgumentError: an address is invalid.
 
     """
-    report = VerifyReport()
+    report, reader = VerifyReport(), reader._of_packs()  # noqa: SLF001
     rules = current_rules(rules, reader._folder)  # noqa: SLF001
     reaches = reader.reaches()
     for message in _sampled(reader, reaches, min(sample, SAMPLE_MAX), rng):
@@ -180,7 +180,9 @@ def valid_messages(
         }
         for message in page
     ]
-    checked = check_batch(pa.RecordBatch.from_pylist(rows, schema=RAW.arrow()), rules)
+    batch = pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
+    excerpts = pa.array([message.excerpt for message in page], pa.binary())
+    checked = check_batch(batch.append_column(EXCERPT, excerpts), rules)
     codes = checked.column("code").to_pylist()
     parents = checked.column("parent_id").to_pylist()
     return [

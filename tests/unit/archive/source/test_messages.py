@@ -12,7 +12,7 @@ from enveloped_blobs import blobs, columns, pack_blobs, record_rows
 from planned_stream import lanes_of
 from pyspark.sql.types import StructType
 
-from luxrelay.archive.source._tasks import records
+from luxrelay.archive.rows import records
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
@@ -64,7 +64,7 @@ def test_a_message_is_one_decoded_row() -> None:
     assert first["timestamp"] == datetime(2024, 1, 1, tzinfo=UTC) + timedelta(seconds=1)
 
 
-def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog) -> None:
+def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch) -> None:
     signer = LaneSigner(KEY, topic_namespace("/e"))
     relays.parents[bytes(signer.namespace_id)] = bytes(topic_namespace("/e"))
     for one in (signer.sign(blob, T0) for blob in pack_blobs()):
@@ -80,10 +80,8 @@ def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch, caplog
         (x["index"], x["payload"], x["attributes"] and dict(x["attributes"])) for x in found
     ] == record_rows(pack_blobs())
     assert len(batches) > 3
-    assert len(rows(subscribe="/e", rows="records")) == len(found)
-    assert "rows=records" not in caplog.text
-    assert len(rows(subscribe="/e")) == len(pack_blobs())
-    assert "give rows=records" in caplog.text
+    assert len({row["content_id"] for row in found}) == len(found)
+    assert [x["payload"] for x in rows(subscribe="/e")] == [x["payload"] for x in found]
 
 
 def test_the_payload_is_the_applications_and_attributes_come_on_request(relays: Any) -> None:

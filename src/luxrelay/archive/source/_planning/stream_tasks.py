@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from pyspark.sql.datasource import InputPartition
 
+from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._checkpoint.start import SavedStart
 from luxrelay.archive.source._ledger.facts import Facts, ReadKind
@@ -151,6 +152,10 @@ class TaskPlanner:
             more = Planned(dates=tuple(dates), unseen=tuple(unseen))
             tasks = with_plan(tasks, step, spans, facts.added, more)
         tasks += tasks_of(overlap(read, begin.owed), facts.added, late=True)
+        for task in tasks:
+            task.since_ms = {
+                x.namespace: _since_ms(x.namespace.hex(), end, facts) for x in task.spans
+            }
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
@@ -190,3 +195,11 @@ class TaskPlanner:
                 raise held_back(spans, survey.down)
             _LOG.warning("source luxrelay: contested messages have expired: %s", described(spans))
         return offers
+
+
+def _since_ms(lane: str, end: Position, facts: Facts) -> int:
+    """Return the date up to which a lane's packs may have lost records before the stream began."""
+    if lane in facts.added:
+        return MAX_I64
+    listed_ms = min(end.relays.values(), default=0)
+    return max(listed_ms, facts.since.get(facts.topics.get(lane, lane), 0))

@@ -31,7 +31,7 @@ from luxrelay.archive.source.relays import (
     CONTENTS_MAX,
     Copies,
     due_ms,
-    is_whole,
+    has_arrived,
     size_of,
     timestamp_of,
 )
@@ -83,6 +83,8 @@ class Arrivals:
     bare_due: dict[int, list[int]] = field(default_factory=dict)
     """For each header without a payload, the end of the wait by the sender's and relays' clocks."""
     measures: dict[int, Measures] = field(default_factory=dict)
+    cut: set[int] = field(default_factory=set)
+    """Those of `whole` that have come as an excerpt."""
     stripped: set[int] = field(default_factory=set)
     """In one relay's answer: the headers whose payloads it has had and deleted."""
     deleted: dict[str, list[Span]] = field(default_factory=dict)
@@ -96,16 +98,18 @@ class Arrivals:
             self.measures[seq] = Measures(
                 size_of(message), timestamp_of(message), message.received_at
             )
-            if not is_whole(message):
+            if not has_arrived(message):
                 self.bare_due.setdefault(seq, [timestamp_of(message) + patience_ms]).append(due)
                 if message.blob_deleted:
                     self.stripped.add(seq)
             elif seq <= self.span.last:
                 self.whole.add(seq)
+                self.cut.update([seq] if message.excerpt else ())
 
     def add(self, other: Arrivals) -> None:
         """Record what one more relay has."""
         self.whole |= other.whole
+        self.cut |= other.cut
         self.measures = other.measures | self.measures
         both = {x: min(self.due[x], other.due[x]) for x in self.due.keys() & other.due.keys()}
         self.due |= other.due | both
@@ -401,9 +405,9 @@ class _RelayProbe:
             self.client.address, question.head.parent_id, new, payloads=whole
         )
         if self.room > 0:
-            self.room -= sum(len(each.header) + len(each.blob) for each in messages)
+            self.room -= sum(len(x.header) + len(x.blob) + len(x.excerpt) for x in messages)
             name = question.head.namespace_id
-            self.copies += [(name, each) for each in valid if is_whole(each) and each.seq <= last]
+            self.copies += [(name, x) for x in valid if has_arrived(x) and x.seq <= last]
         return valid
 
     def _pages(self, questions: Sequence[_Question], *, whole: bool) -> Sequence[SyncPage]:

@@ -20,7 +20,7 @@ from luxrelay.archive.source._relays.asking import Faults, ask_each
 from luxrelay.archive.source._relays.verifier import Verifier, warn_of_bad_copy
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect, is_whole, sidecar_of
+from luxrelay.archive.source.relays import connect, has_arrived, is_whole, sidecar_of
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
@@ -184,7 +184,7 @@ class Contests:
                     header.sender_pub_key,
                 )
                 contest = self._contests.setdefault(key, Contest(*key, bytes(parent)))
-                contest.note(relay, header, message, whole=held or is_whole(message))
+                contest.note(relay, header, message, whole=held or has_arrived(message))
                 self._winners.setdefault(relay, {})[winner] = contest
         for name, parent, first, last, expires_at in page.lost:
             self._lost_until[name] = max(expires_at, self._lost_until.get(name, 0))
@@ -208,7 +208,7 @@ class Contests:
         """Return each winner without its payload, and whether the relay has that."""
         ids = list(self._winners[relay])
         return [
-            (header, replace(message, blob=b""), is_whole(message))
+            (header, replace(message, blob=b""), has_arrived(message))
             for first in range(0, len(ids), _WINNERS_AT_ONCE)
             for message in client.get_contents(ids[first : first + _WINNERS_AT_ONCE])[0]
             if (header := _decoded(message))
@@ -272,7 +272,7 @@ def fetched(
     """
     for offer in offers:
         relay, message = Outage(options.outage_ms).outlast(partial(_fetch, options, offer))
-        if not is_whole(message) and options.deliver == "rows":
+        if not has_arrived(message) and options.deliver == "rows":
             logging.getLogger("luxrelay.archive").warning(
                 "source luxrelay: no relay has the payload of the contested sequence %d of %s",
                 offer.content.seq,

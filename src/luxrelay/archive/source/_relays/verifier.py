@@ -14,8 +14,9 @@ from luxrelay.archive.source._relays.headers import message_near
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import MsgHeader, verify_headers
 from luxrelay.bus import constants as c
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus.header import check_wire_blob
-from luxrelay.errors import BusArgumentError, HeaderError
+from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 
@@ -71,8 +72,10 @@ def _has_unbound_signature(_relay: str, client: RelaySyncClient) -> bool:
 
 
 def _header(message: WireMessage, parent: bytes, *, payloads: bool) -> MsgHeader | None:
-    with suppress(HeaderError):
+    with suppress(HeaderError, ProofError):
         header = MsgHeader.decode(message.header)
+        if payloads and message.excerpt:
+            Excerpt.decode(header, message.excerpt)
         if is_of_lane(message, parent) and not (
             payloads and message.blob and not check_wire_blob(header, message.blob).accepted
         ):

@@ -9,10 +9,10 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
 from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rows.records import ENVELOPE_COLUMNS, INDEX, PACK_ID
 from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source._relays.owners import REFUSED
-from luxrelay.archive.source._tasks.messages import ENVELOPE_COLUMNS, MESSAGE_ROWS
-from luxrelay.archive.source._tasks.records import INDEX
+from luxrelay.archive.source._tasks.messages import MESSAGE_ROWS
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.errors import ArchiveArgumentError
 
@@ -34,6 +34,8 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
     topic = [MESSAGE_ROWS.field("topic")] if options.topic_column else []
     messages = [*MESSAGE_ROWS, *(ENVELOPE_COLUMNS if options.include_attributes else ())]
     messages += [INDEX] if options.rows == "records" else []
+    # Only on request: a further column would fail every stream that writes all of them to Delta.
+    messages += [PACK_ID] if options.pack_id else []
     messages += [REFUSED] if options.include_refused else []
     return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic]), *late])
 
@@ -65,6 +67,8 @@ def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | No
     name, asked = column.name.lower(), column.dataType.simpleString()
     if name not in types and name in ENVELOPE_COLUMNS.names:
         return "is not a column of the source", "give rows=messages and includeAttributes=true"
+    if name not in types and name == PACK_ID.name:
+        return "is not a column of the source", "give packIdColumn=true"
     if name not in types and name in RAW.names and "payload" in types:
         return "is a column of raw rows", "give rows=raw"
     if name not in types:

@@ -1,4 +1,4 @@
-"""Raw rows into messages for ``rows=messages``: verified, decoded, and each once.
+"""Raw rows into messages: verified, decoded, and each once.
 
 A sequence is read by one task of one micro-batch, so copies are removed inside the task, without a
 shuffle or state in Spark. A sequence that has only invalid copies is read again from other relays.
@@ -14,12 +14,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.rows.finished_rows import only
+from luxrelay.archive.rows.records import opened
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source._relays.owners import REFUSED, RowScreen
 from luxrelay.archive.source._relays.verifier import warn_of_bad_copy
+from luxrelay.archive.source._tasks.erased_records import ErasedRecords
 from luxrelay.archive.source.offsets import Span, joined
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap
 from luxrelay.errors import ArchiveError
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
@@ -38,15 +40,7 @@ MESSAGE_ROWS: Final = pa.schema(
     ]
 )
 """The columns; `messages` yields no topic, and the times as Unix milliseconds, like raw rows."""
-ENVELOPE_COLUMNS: Final = pa.schema(
-    [
-        ("attributes", pa.map_(pa.string(), pa.string())),
-        ("id", pa.string()),
-        ("delay_s", pa.float64()),
-    ]
-)
-"""Null where a message has none."""
-_DECODED: Final = [name for name in MESSAGE_ROWS.names if name != "topic"]
+_DECODED: Final = [name for name in MESSAGE_ROWS.names if name != "topic"] + ["omitted"]
 SEQUENCES_AT_ONCE: Final = 100_000
 """Sequences to give to one call of `messages`, which remembers an id for each."""
 _RENAMED: Final = {"payload": "blob", "namespace": "namespace_id", "parent": "parent_id"}
@@ -60,16 +54,17 @@ def messages(
     options: SourceOptions,
     raw: Iterable[pa.RecordBatch],
     reread: Reread,
+    erased: ErasedRecords,
     screen: RowScreen | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Yield the messages among raw rows: of each the first valid copy that has its payload.
 
     Raises:
         ArchiveError: ``archive.data_loss``: every listed relay has only invalid copies of a
-            sequence.
+            sequence; or see `ErasedRecords.report`.
 
     """
-    copies, asked = _Copies(options, screen), set[tuple[_Slot, frozenset[str]]]()
+    copies, asked = _Copies(options, erased, screen), set[tuple[_Slot, frozenset[str]]]()
     try:
         yield from copies.whole(raw)
         while again := copies.spoilt(len(options.relays)) - asked:
@@ -82,6 +77,7 @@ def messages(
         if screen:
             screen.report()
     yield from copies.bare()
+    erased.report()
     if lost := copies.invalid_everywhere():
         (name, seq), reason = min(lost.items())
         error = ArchiveError(
@@ -98,14 +94,15 @@ def messages(
 class _Copies:
     """The verdicts on the copies that one call of `messages` has read."""
 
-    def __init__(self, options: SourceOptions, screen: RowScreen | None) -> None:
-        self._screen = screen
+    def __init__(
+        self, options: SourceOptions, erased: ErasedRecords, screen: RowScreen | None
+    ) -> None:
+        self._erased, self._screen = erased, screen
         self._options, self._rules = options, ArchiveRules(network=options.bound_network or None)
         self._seen: set[bytes] = set()
         self._whole: set[_Slot] = set()
         self._bare: list[pa.RecordBatch] = []  # headers alone; another relay may have the payload
         self._invalid: dict[_Slot, dict[str, str]] = {}  # the reason, by relay
-        self._has_warned = False
 
     def whole(self, raw: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yield the new messages that have their payloads."""
@@ -120,15 +117,15 @@ class _Copies:
                     self._invalid.setdefault((name, seq), {})[relay] = reason
             good = checked.filter(pc.equal(checked["code"], 0))
             good = _decoded(self._screen(good) if self._screen else good)
-            good = _opened(good, with_columns=options.include_attributes)
-            if options.rows == "messages" and not self._has_warned and pc.any(good["pack"]).as_py():
-                self._has_warned = True
-                _LOG.warning("source luxrelay: a pack of records is one row: give rows=records")
+            good = opened(good, with_columns=options.include_attributes)
             whole = good["payload"].is_valid()
             self._bare.append(good.filter(pc.invert(whole)))
-            for rows in _new(good.filter(whole), self._seen):
+            good = only(good, whole)
+            for rows in _new(good, self._seen):
                 self._whole.update(_slots(rows))
+                self._erased.note(rows)
                 yield rows
+            yield from self._erased.found_in(good)
 
     def bare(self) -> Iterator[pa.RecordBatch]:
         """Yield the messages whose payloads no relay has served."""
@@ -163,6 +160,9 @@ def _slots(rows: pa.RecordBatch) -> Iterator[_Slot]:
 
 
 def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
+    if good["remainder"].null_count < len(good):
+        kept = pc.coalesce(good["blob"], good["remainder"])
+        good = good.set_column(good.schema.get_field_index("blob"), "blob", kept)
     made = {
         "sender": [address and address.hex() for address in good["sender_address"].to_pylist()],
     }
@@ -179,33 +179,6 @@ def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
     return pa.record_batch(arrays, names=names)
 
 
-def _opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
-    """Take the envelopes off the payloads; Python sees only the rows that begin like one."""
-    payloads = rows["payload"]
-    marked = pc.fill_null(pc.starts_with(payloads, MARKER), fill_value=False)
-    opened = [unwrap(blob) for blob in payloads.filter(marked).to_pylist()]
-    if opened:
-        bodies = pa.array([body for _, body in opened], payloads.type)
-        place = rows.schema.get_field_index("payload")
-        rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, marked, bodies))
-    envelopes = [envelope or MessageEnvelope() for envelope, _ in opened]
-    flags = pa.array([each.pack for each in envelopes], pa.bool_())
-    rows = rows.append_column("pack", pc.replace_with_mask(marked, marked, flags))
-    if not with_columns:
-        return rows
-    values = {
-        "attributes": [list(each.attributes.items()) or None for each in envelopes],
-        "id": [each.id for each in envelopes],
-        "delay_s": [each.delay_ms / 1000 or None for each in envelopes],
-    }
-    places = pc.replace_with_mask(
-        pa.nulls(len(marked), pa.int64()), marked, pa.array(range(len(opened)), pa.int64())
-    )
-    for column in ENVELOPE_COLUMNS:
-        rows = rows.append_column(column, pa.array(values[column.name], column.type).take(places))
-    return rows
-
-
 def _new(rows: pa.RecordBatch, seen: set[bytes]) -> Iterator[pa.RecordBatch]:
     """Yield the rows whose message is not in ``seen``, if any, and add them to it."""
     places = []
@@ -214,4 +187,4 @@ def _new(rows: pa.RecordBatch, seen: set[bytes]) -> Iterator[pa.RecordBatch]:
             seen.add(content_id)
             places.append(place)
     if places:
-        yield rows.take(places)
+        yield rows if len(places) == len(rows) else rows.take(places)

@@ -13,6 +13,7 @@ from pyspark.sql.datasource import (
 )
 
 from luxrelay.archive.jvm_errors import carried
+from luxrelay.archive.rows.records import records
 from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.source._checkpoint.position import Content, Position
 from luxrelay.archive.source._clock import Clock
@@ -23,6 +24,7 @@ from luxrelay.archive.source._relays.owners import (
     RowScreen,
     await_policies,
 )
+from luxrelay.archive.source._tasks.erased_records import ErasedRecords
 from luxrelay.archive.source._tasks.late_contents import (
     NewContests,
     without,
@@ -30,7 +32,6 @@ from luxrelay.archive.source._tasks.late_contents import (
 from luxrelay.archive.source._tasks.messages import SEQUENCES_AT_ONCE, messages
 from luxrelay.archive.source._tasks.raw_rows import raw_rows
 from luxrelay.archive.source._tasks.reading import Window, read_spans
-from luxrelay.archive.source._tasks.records import records
 from luxrelay.archive.source._tasks.shortfall import Holders
 from luxrelay.archive.source.offsets import (
     Span,
@@ -82,6 +83,8 @@ class RelayPartition(InputPartition):
     """The relays of other clusters, which may have other messages with these sequences."""
     from_ms: int = 0
     """Messages that were signed earlier are left out."""
+    since_ms: Mapping[bytes, int] = field(default_factory=dict)
+    """See `ErasedRecords.since_ms`."""
     planned_end: Position | None = None
     """In the last task of a batch read without an end: it also reads what has come after this."""
 
@@ -160,7 +163,7 @@ def read_partition(
     found = _messages_of(task) if options.rows != "raw" else task.rows()
     if partition.from_ms or options.ending_ms is not None:
         found = (_within(rows, partition.from_ms, options.ending_ms or MAX_I64) for rows in found)
-    if options.rows == "records":
+    if options.rows != "raw":
         found = (each for rows in found for each in records(rows))
     return (_shaped(rows, columns, partition) for rows in found)
 
@@ -181,11 +184,13 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
             policies, topics, confirm, NodeFetcher(options), marks=options.include_refused
         )
     lenient = task.partition.lenient
+    is_strict = task.partition.exact and options.fail_on_data_loss and not options.pass_erasures
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part, lenient=lenient)).rows()
         lenient = lenient.difference(span.namespace for span in part)
+        erased = ErasedRecords(is_strict, task.partition.since_ms, task.partition.names)
         with carried():
-            yield from messages(options, read_ahead(raw), reread, screen)
+            yield from messages(options, read_ahead(raw), reread, erased, screen)
 
 
 def _within(rows: pa.RecordBatch, since_ms: int, until_ms: int) -> pa.RecordBatch:

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import HASHED, MAX_I64, RAW, SKIPPED
+from luxrelay.archive.rows.schema import EXCERPT, HASHED, MAX_I64, RAW, SKIPPED
 from luxrelay.archive.source.offsets import (
     Span,
 )
@@ -45,7 +45,7 @@ class SkippedMessage(WireMessage):
 
 def size_of(message: WireMessage) -> int:
     """Return the bytes of a message's row."""
-    return len(message.header) + len(message.blob) + len(message.sidecar)
+    return len(message.header) + len(message.blob) + len(message.sidecar) + len(message.excerpt)
 
 
 def raw_rows(served: Iterable[tuple[str, bytes, WireMessage]]) -> Iterator[pa.RecordBatch]:
@@ -146,6 +146,8 @@ class RawRows:
         for name, kind in ((HASHED, HashedMessage), (SKIPPED, SkippedMessage)):
             if any(marks := [type(each) is kind for each in messages]):
                 batch = batch.append_column(name, pa.array(marks))
+        if any(excerpts := [each and (each.excerpt or None) for each in messages]):
+            batch = batch.append_column(EXCERPT, pa.array(excerpts, pa.binary()))
         return batch
 
 

@@ -54,6 +54,7 @@ from luxrelay.archive.source.relays import (
     Copies,
     Served,
     connect,
+    has_arrived,
     is_whole,
     sidecar_of,
     timestamp_of,
@@ -170,6 +171,8 @@ class _ChunkResult:
     """Sequences that some relay served."""
     bare: dict[int, tuple[str, WireMessage]] = field(default_factory=dict)
     """The messages that were served only without their payload, each with its relay."""
+    cut: set[int] = field(default_factory=set)
+    """Sequences that some relay served as an excerpt."""
     earliest: int = MAX_I64
     """Lowest sequence that any answering relay holds."""
     answered: bool = False
@@ -193,7 +196,8 @@ class _ChunkResult:
             messages, seqs = _only((messages, seqs), [*map(self.window.admits, messages, seqs)])
         if self.bare or not all(map(is_whole, messages)):
             for message, seq in zip(messages, seqs, strict=True):
-                if is_whole(message):
+                self.cut.update([seq] if message.excerpt else ())
+                if has_arrived(message):
                     self.bare.pop(seq, None)
                 elif seq not in self.seen:
                     self.bare[seq] = relay, message
@@ -385,13 +389,19 @@ class _Readers:
             for namespace, page in self._pages(relay, wanted):
                 served = answers[namespace].note(relay, page, wanted[namespace])
                 if options.read_mode == "any":  # the next relay may have the payloads
-                    served = _only(served, list(map(is_whole, served[0])))
+                    served = _only(served, list(map(has_arrived, served[0])))
                 yield relay, namespace, served
             if options.read_mode == "any":
-                holes = {namespace: answer.lacking() for namespace, answer in answers.items()}
+                holes = {name: self._still_wanted(answer) for name, answer in answers.items()}
                 wanted = {namespace: parts for namespace, parts in holes.items() if parts}
                 if not wanted:
                     return
+
+    def _still_wanted(self, answer: _ChunkResult) -> list[SeqRange]:
+        """Return what to ask the next relay for; it may have more records than an excerpt."""
+        if not answer.cut or self._options.gives_raw_rows:
+            return answer.lacking()
+        return holes_between(*answer.chunk[1:], answer.seen - answer.bare.keys() - answer.cut)
 
     def _fetch_once(
         self, answers: Mapping[bytes, _ChunkResult], wanted: Ranges, relays: Sequence[str]
