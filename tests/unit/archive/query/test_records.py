@@ -7,7 +7,7 @@ import pytest
 from archives import archive_of
 from bare_relay import SIGNED_MS, lane_of
 from deltalake import DeltaTable, write_deltalake
-from signed_packs import id_of, pack_of, served, without
+from lane_packs import id_of, pack_of, served, without
 
 from luxrelay.archive import ArchiveReader, records_of, restore
 from luxrelay.archive.query import _records

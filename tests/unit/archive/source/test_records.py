@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from bare_relay import lane_of
-from signed_packs import id_of, pack_of, served, without
+from lane_packs import id_of, pack_of, served, without
 
 from luxrelay.archive.source.data_source import LuxRelaySource
 from luxrelay.bus import topic_namespace
