@@ -28,7 +28,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     many = [(b"%d" % index, b"") for index in range(130)]
     signing = (("one record", few[:1]), ("attributes", few), ("three branches", many))
     yield "valid-signatures", [_signing(name, rows) for name, rows in signing]
-    valid = (
+    valid: tuple[tuple[str, list[Row], list[int]], ...] = (
         ("one of three", few, [2]),
         ("all but one", few, [0, 2]),
         ("all", few, [0, 1, 2]),
