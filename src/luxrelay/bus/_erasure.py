@@ -30,7 +30,7 @@ from luxrelay.bus._retry import Original, originals_of
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import topic_namespace
-from luxrelay.errors import BusArgumentError, HeaderError
+from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 ORDERS_MAX: Final = 250_000
 """Orders of one relay. None is ever dropped, so further ones are refused."""
@@ -81,6 +81,11 @@ class Order(NamedTuple):
     def pack_id(self) -> bytes:
         """The content id of the pack, if the order is known to name a record; otherwise empty."""
         return self.slot if self.slot and record_index(self.slot, self.target) is not None else b""
+
+    @property
+    def may_name_record(self) -> bool:
+        """Whether its target is the id of a record, or is not known to be a message's."""
+        return self.scope is OrderScope.MESSAGE and bool(self.pack_id or not self.slot)
 
     @property
     def digest(self) -> bytes:
@@ -136,7 +141,12 @@ class Erasures:
         self.until_ms: dict[OrderScope, dict[bytes, int]] = {scope: {} for scope in OrderScope}
         """The latest time of each target."""
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
-        self._slots: set[bytes] = set()
+        self.slots: set[bytes] = set()
+        """Each `Order.slot`."""
+        self.unplaced: set[bytes] = set()
+        """The ids that orders name without a slot; each may be a record's."""
+        self.has_records = False
+        """Whether an order is known to name a record."""
         self._related: dict[bytes, set[bytes]] = {}
         """The targets of scope MESSAGE by the bytes that a pack's id shares with its records'."""
         self._senders_until_ms = -1
@@ -160,14 +170,18 @@ class Erasures:
                 # A new set, because other threads read without a lock.
                 self._related[shared] = self._related.get(shared, set()) | {order.target}
             if order.slot:
-                self._slots.add(order.slot)
+                self.slots.add(order.slot)
+                self.has_records |= bool(order.pack_id)
+            elif order.scope is OrderScope.MESSAGE:
+                self.unplaced.add(order.target)
             self.count += 1
 
     def replace(self, orders: Iterable[Order]) -> None:
         """Cover only these orders; what they cover stays covered meanwhile."""
         other = Erasures(orders)
-        self.until_ms, self._slots = other.until_ms, other._slots
-        self._related = other._related
+        self.until_ms, self._related = other.until_ms, other._related
+        self.slots, self.unplaced = other.slots, other.unplaced
+        self.has_records = other.has_records
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
         self._senders_until_ms = other._senders_until_ms
         self.count += 1
@@ -216,14 +230,12 @@ class Erasures:
         rest = held.without(indexes)
         return rest.encode() if rest.rows else b""
 
-    def unordered(self, header: MsgHeader, excerpt: bytes) -> list[int]:
-        """Return the records that a peer's excerpt omits although no order names them.
-
-        Raises:
-            ProofError: the header's sender has not signed the excerpt.
-        """
-        indexes = self.records_of(header.content_id)
-        return [each for each in Excerpt.decode(header, excerpt).omitted if each not in indexes]
+    def justifies(self, header: MsgHeader, excerpt: bytes) -> bool:
+        """Return whether a peer's excerpt is genuine, and omits just records that orders name."""
+        if not (indexes := self.records_of(header.content_id)):
+            return False
+        omitted = omitted_by(header, excerpt)
+        return bool(omitted) and indexes.issuperset(omitted)
 
     def _holds_record(self, original: Subject, copied: list[tuple[Subject, bytes]]) -> bool:
         """Return whether a copy has a whole pack, of which an order names a record."""
@@ -248,7 +260,7 @@ class Erasures:
 
     def names_slot(self, message_id: bytes) -> bool:
         """Return whether an order was given for the message of a slot."""
-        return message_id in self._slots or message_id in self._ids
+        return message_id in self.slots or message_id in self._ids
 
     def _is_named(self, header: Subject, parent: bytes) -> bool:
         timestamp, ids = header.timestamp, self._ids
@@ -262,6 +274,14 @@ def separable(header: MsgHeader, blob: bytes) -> Excerpt | None:
     """Return the records of a verified blob, if some of them can be erased without the others."""
     has_attachment = header.flags & (c.FLAG_TFHE_SIDECAR | c.FLAG_KZG_COMMITMENT)
     return None if has_attachment else Excerpt.of_pack(header, blob)
+
+
+def omitted_by(header: MsgHeader, excerpt: bytes) -> list[int]:
+    """Return the indexes that an excerpt omits; none unless the header's sender has signed it."""
+    try:
+        return Excerpt.decode(header, excerpt).omitted
+    except ProofError:
+        return []
 
 
 def targets_of(header: Subject, parent: bytes) -> set[bytes]:

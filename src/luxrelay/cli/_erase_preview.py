@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -18,9 +18,11 @@ from luxrelay.bus._erasure import (
     OrderScope,
     Subject,
     originals,
+    separable,
     targets_of,
 )
-from luxrelay.bus._pack import rows_of
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import INDEX_BYTES, Row, record_index, rows_of
 from luxrelay.bus._retry import Original
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.cli.output import table
@@ -37,6 +39,7 @@ It does not confirm while messages are left over."""
 _PACK_BYTES_MAX: Final = 64 * 1024
 """The largest pack that our clients make."""
 _SHOWN_MAX: Final = 10
+_TEXT_BYTES: Final = 60
 
 
 @dataclass(slots=True)
@@ -51,6 +54,16 @@ class ErasePreview:
     """Those of the messages that go as copies which `group retry` has made."""
     records: int = 0
     """In those of the messages that are packs."""
+    single: dict[bytes, tuple[int, bytes]] = field(default_factory=dict)
+    """The index and the payload of each record that goes alone, by its id."""
+    staying: int = 0
+    """The other records of their packs."""
+    packs: dict[bytes, bytes] = field(default_factory=dict)
+    """The content id of the pack of each target that is a record."""
+    named_packs: list[bytes] = field(default_factory=list)
+    """The content ids of the packs that a target names whole."""
+    inseparable: list[bytes] = field(default_factory=list)
+    """The targets that are records of packs without a valid second signature."""
     ahead: int = 0
     """Messages that a wrong clock has dated later than a relay lets an order reach."""
     first: list[tuple[object, ...]] = field(default_factory=list)
@@ -65,10 +78,14 @@ class ErasePreview:
     def __str__(self) -> str:
         rows = self.first
         lines = [table(("topic", "sender", "sequence", "signed at", "bytes"), rows)] if rows else []
-        if more := self.messages + self.dead_letters - len(rows):
+        if more := self.messages + self.dead_letters + len(self.single) - len(rows):
             lines.append(f"and {more:,} more")
+        for name, (index, payload) in islice(self.single.items(), _SHOWN_MAX):
+            cut = "..." * (len(payload) > _TEXT_BYTES)
+            lines.append(f"record {index} ({name.hex()}): {payload[:_TEXT_BYTES]!r}{cut}")
+        single = f"records: {len(self.single):,}, " * bool(self.single)
         lines.append(
-            f"at this relay the order deletes messages: {self.messages:,}, "
+            f"at this relay the order deletes {single}messages: {self.messages:,}, "
             f"dead letters: {self.dead_letters:,}; it covers what was signed up to "
             f"{time_text(self.orders[0].until_ms)}, also at the peers"
         )
@@ -76,6 +93,7 @@ class ErasePreview:
             (self.retries, "retries go with their originals: {:,} of these messages"),
             (self.ahead, "what is dated in the future gets an order of its own: {:,} of them"),
             (self.records, "packs are deleted whole: {:,} records go with these messages"),
+            (self.staying, "the other records of their packs stay: {:,}"),
         )
         return "\n".join(lines + [text.format(count) for count, text in remarks if count])
 
@@ -94,14 +112,26 @@ def preview_of(
             header, topic = each.header, each.parent
             may_be_copy = each.named is not header or scope is OrderScope.MESSAGE
             is_read = header.blob_len <= _PACK_BYTES_MAX or may_be_copy
-            search.take(each, (is_read and store.get_blob(header.blob_commitment)) or b"")
-            if len(search.preview.first) < _SHOWN_MAX:
+            blob = (is_read and store.get_blob(header.blob_commitment)) or b""
+            rows = _records(header, blob, each.excerpt)
+            if each.rest is None:
+                search.take(each, blob, len(rows))
+                sizes = [header.blob_len]
+            else:
+                sizes = search.take_records(each, blob, rows)
+            if room := _SHOWN_MAX - len(search.preview.first):
                 name = names.get(topic) or configured.of(topic) or topic.hex()
                 about = header.sender_address.hex(), header.seq, time_text(header.timestamp)
-                search.preview.first.append((name, *about, header.blob_len))
+                search.preview.first += [(name, *about, size) for size in sizes[:room]]
         preview = search.finished()
         preview.lookalikes = search.lookalikes(store)
     return preview
+
+
+def _records(header: MsgHeader, blob: bytes, excerpt: bytes) -> dict[int, Row]:
+    if excerpt:
+        return Excerpt.decode(header, excerpt).rows
+    return dict(enumerate(rows_of(blob[: header.blob_len]) or ()))
 
 
 class _Search:
@@ -113,30 +143,60 @@ class _Search:
         self._slots: dict[bytes, bytes] = {}
         """Of the targets that have matched."""
         self._ahead: dict[bytes, Order] = {}
+        self._emptied: list[Order] = []
+        """For the packs that lose their last record, so that peers can close the holes."""
         self._jobs: dict[bytes, dict[bytes, int]] = {}
         """By topic and hash, the sizes of the payloads in dead letters."""
 
-    def take(self, found: ErasedMessage, blob: bytes) -> None:
+    def take(self, found: ErasedMessage, blob: bytes, records: int) -> None:
         """Count a message, and cover it."""
         preview, header = self.preview, found.header
         is_letter = found.named is not header and blob.startswith(LETTER_MARK)
         topic = next(originals(blob, found.parent))[1] if is_letter else found.parent
         preview.dead_letters += is_letter
         preview.messages += not is_letter
-        preview.records += len(rows_of(blob) or ())
+        preview.records += records
+        if records and self._scope is OrderScope.MESSAGE and found.named is header:
+            preview.named_packs.append(header.content_id)
         self._cover(found.named, found.named_parent)
         if self._scope is OrderScope.MESSAGE:
-            self._note_original(blob, found.parent)
+            self._note_original(found, blob)
+            self._place_records([each.content_id for each, _ in originals(blob, found.parent)])
         if isinstance(found.named, Original):
             preview.retries += not is_letter
         if is_letter and (payload := unwrap(blob.partition(b"\n")[2])[1]):
             self._jobs.setdefault(topic, {})[sha3_commitment(payload)] = len(payload)
 
-    def _note_original(self, blob: bytes, topic: bytes) -> None:
+    def take_records(self, found: ErasedMessage, blob: bytes, rows: dict[int, Row]) -> list[int]:
+        """Count and cover the named records of a pack; return their sizes."""
+        preview, header = self.preview, found.header
+        pack_id = header.content_id
+        indexes = {each: record_index(pack_id, each) for each in self._targets}
+        named = {x: (y, rows[y][0]) for x, y in indexes.items() if y is not None and y in rows}
+        preview.single |= named
+        preview.staying += len(rows) - len(named)
+        preview.packs |= dict.fromkeys(named, pack_id)
+        if not found.excerpt and separable(header, blob) is None:
+            preview.inseparable += named
+        elif not found.rest:
+            self._emptied.append(_order_for(header))
+        return [len(payload) for _, payload in named.values()]
+
+    def _place_records(self, copied: Sequence[bytes]) -> None:
+        """Note the packs of the targets that a copy has, for those packs may have expired here."""
+        for target in self._targets:
+            related = [each for each in copied if each[INDEX_BYTES:] == target[INDEX_BYTES:]]
+            # A copy names a pack before its record.
+            if related and related[0] != target:
+                self.preview.packs.setdefault(target, related[0])
+
+    def _note_original(self, found: ErasedMessage, blob: bytes) -> None:
         # Anybody can claim to have copied a message, so the operator decides whether that goes too.
-        named = [each for each, _ in originals(blob, topic)]
+        named = [each for each, _ in originals(blob, found.parent)]
+        reached = b"" if found.named is found.header else found.named.content_id[INDEX_BYTES:]
         for first in [each for each in named if isinstance(each, Original)][:1] or named[-1:]:
-            if first.content_id not in self._targets and first.message_id not in self._targets:
+            is_named = first.content_id in self._targets or first.message_id in self._targets
+            if not is_named and first.content_id[INDEX_BYTES:] != reached:
                 self.preview.originals[first.content_id] = None
 
     def _cover(self, named: Subject, topic: bytes) -> None:
@@ -157,11 +217,11 @@ class _Search:
 
     def finished(self) -> ErasePreview:
         """Return the preview with its orders."""
-        preview, slots = self.preview, self._slots
+        preview, slots = self.preview, self._slots | self.preview.packs
         preview.orders = [
             Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()
         ]
-        preview.orders += self._ahead.values()
+        preview.orders += [*self._ahead.values(), *self._emptied]
         preview.unmatched = [each for each in self._targets if each not in slots]
         return preview
 

@@ -47,6 +47,8 @@ class _Relay(NamedTuple):
     """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
     behind_ms: int = 0
     """How far its time is behind that of peers that are too few to correct it."""
+    older: Sequence[str] = ()
+    """The relays of the cluster that are not known to erase single records."""
 
     def now_ms(self) -> int:
         """Return its time."""
@@ -81,7 +83,7 @@ def register(actions: SubParsers) -> None:
     )
     what = parser.add_mutually_exclusive_group()
     for option, name, text in (
-        ("--message", "ID", "a content id or a message id, in hex"),
+        ("--message", "ID", "the id of a message or of a record, in hex"),
         ("--sender", "ADDRESS", "an address or a key field, in hex"),
         ("--topic", "TOPIC", "a content topic"),
     ):
@@ -117,6 +119,11 @@ def register(actions: SubParsers) -> None:
         action="store_true",
         help="accept that the job of a named dead letter or retry stays, or a message with the "
         "payload of an erased dead letter",
+    )
+    parser.add_argument(
+        "--whole-pack",
+        action="store_true",
+        help="with --message: erase all records of the pack that has the named one",
     )
     parser.add_argument("--dry-run", action="store_true", help="only show what would be deleted")
     parser.add_argument("--yes", action="store_true", help="do not ask before deleting")
@@ -189,7 +196,7 @@ def _relay_of(config: NodeConfig) -> _Relay:
     offset_ms = status["time_ms"] - min(max(asked_ms, status["time_ms"]), wall_ms())
     clock = status["network_health"]["clock"]
     behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
-    return _Relay(authority, offset_ms, behind_ms)
+    return _Relay(authority, offset_ms, behind_ms, view.get("wholePacks", ["this relay"]))
 
 
 def _erasing(
@@ -199,11 +206,15 @@ def _erasing(
     if not targets:
         return _Request()
     preview = preview_of(config, scope, targets, relay.now_ms)
+    if arguments.whole_pack and preview.packs:
+        targets = {preview.packs.get(each, each): text for each, text in targets.items()}
+        preview = preview_of(config, scope, targets, relay.now_ms)
     unmatched = [targets[each] for each in preview.unmatched]
     lookalikes = [each.hex() for each in preview.lookalikes]
     originals = [each.hex() for each in preview.originals]
     result = {
         "messages": preview.messages,
+        "records": len(preview.single),
         "deadLetters": preview.dead_letters,
         "retries": preview.retries,
         "packedRecords": preview.records,
@@ -213,6 +224,8 @@ def _erasing(
         "untilMs": preview.orders[0].until_ms,
     }
     refusal = _refusal(arguments, preview, _never_ordered(file, scope, preview.unmatched, targets))
+    if not arguments.whole_pack:
+        refusal = _pack_refusal(preview, relay.older) or refusal
     stays = ""
     if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
         stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
@@ -254,6 +267,24 @@ def _refusal(
             "--keep-copies",
         )
     return None
+
+
+def _pack_refusal(preview: ErasePreview, older: Sequence[str]) -> UsageError | None:
+    """Refuse to take the other records of a pack along, unless the operator has said so."""
+    hint = "add --whole-pack to erase all its records"
+    if preview.named_packs:
+        why = f"{preview.named_packs[0].hex()} is the id of a pack"
+        hint = f"give the id of a record, as `luxrelay sub --json` prints it, or {hint}"
+    elif preview.inseparable:
+        why = f"the pack of {preview.inseparable[0].hex()} has no valid second signature, so it "
+        why += "can only be erased whole"
+    elif preview.packs and older:
+        why = "a relay of 0.7.0 cannot erase a record of a pack, and these run it or have not been "
+        why += f"met since: {', '.join(older)}"
+        hint = f"upgrade or start them, or {hint}"
+    else:
+        return None
+    return UsageError(f"nothing was erased: {why}", hint=hint)
 
 
 def _message_options(ids: Iterable[bytes]) -> str:

@@ -382,6 +382,7 @@ def _message_json(message: StoredMessage, parent: NamespaceId) -> dict[str, Any]
         "expiresAt": message.expires_at,
         "header": "0x" + message.header_bytes.hex(),
         "blob": None if message.blob is None else "0x" + message.blob.hex(),
+        **({"excerpt": "0x" + message.excerpt.hex()} if message.excerpt else {}),
     }
 
 

@@ -38,6 +38,7 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import omitted_by
 from luxrelay.bus._files.statements import NUMBER_PREFIX
 from luxrelay.bus._validity import UNKNOWN_POLICY, PolicyHistory, judge, judge_fee
 from luxrelay.bus.bound import verify_header_bound
@@ -465,8 +466,21 @@ def _message(value: Any, now_ms: int, bound: str) -> IncomingMessage:
     # A relay with a wrong clock has acknowledged it; its time to live runs from now.
     received = now_ms if received > now_ms + c.LIVE_TOLERANCE_MS else received
     return IncomingMessage(
-        header=header, blob=blob, parent=parent, received_at=received, sidecar=sidecar
+        header=header,
+        blob=blob,
+        parent=parent,
+        received_at=received,
+        sidecar=sidecar,
+        excerpt=b"" if blob else _excerpt(value, header),
     )
+
+
+def _excerpt(value: dict[str, Any], header: MsgHeader) -> bytes:
+    if value.get("excerpt") is None:
+        return b""
+    if not omitted_by(header, excerpt := _bytes(value, "excerpt")):
+        raise InputError("the excerpt does not match the header")
+    return excerpt
 
 
 def _parent(value: dict[str, Any], header: MsgHeader) -> NamespaceId:

@@ -284,7 +284,7 @@ def assemble(
         rounds=rounds,
         repairer=repairer,
     )
-    eraser, erasure_streams = erasure_of(base, feed, refill)
+    eraser, erasure_streams = erasure_of(base, feed, refill, ingest, links.partners)
 
     parts = Parts(
         identity=identity,

@@ -123,8 +123,7 @@ class IncomingMessage:
     """Tells clients' requests in one put apart. Once a message has lost its slot, the later ones of
     its request and lane get LOST_SLOT too, or they would pass it. 0 decides each on its own."""
     excerpt: bytes = b""
-    """In place of the blob: some records of a pack. The store verifies that of a ``replicated``
-    message, and keeps it only if its own erasure orders name every omitted record."""
+    """In place of the blob: the verified remaining records of a partly erased pack."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""

@@ -176,6 +176,10 @@ class NamespaceState:
         if inside(self.erased, seq):
             self.erased = tuple(without(self.erased, seq))
 
+    def mark_restored(self, seq: int) -> None:
+        """Record that a pack is whole again, because its orders were dropped."""
+        self.partly_erased = tuple(minus(self.partly_erased, [(seq, seq)]))
+
     def stop_expecting(self, first: int, last: int) -> None:
         """Count a range without messages as held, because it was released or erased."""
         self.gone = None

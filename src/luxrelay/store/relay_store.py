@@ -20,6 +20,7 @@ from typing import Any, Self
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus._merkle import MerkleTree
 from luxrelay.bus._slots import Equivocation
 from luxrelay.bus.answers import DisplacedLoss
@@ -365,6 +366,11 @@ class RelayStore(StoreReading):
             new = self._writer.record_losses(losses)
             self._make_durable()
         return new
+
+    @property
+    def erasures(self) -> Erasures:
+        """The enforced erasure orders."""
+        return self._writer.erasures
 
     def is_erased(self, header: MsgHeader, parent: NamespaceId) -> bool:
         """Return whether an enforced erasure order covers a message; reads no disk."""

@@ -2,32 +2,53 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from luxrelay._relay.cluster.erasure.bare_packs import BarePacks
 from luxrelay._relay.cluster.erasure.book import OrderAuthority, OrderBook
 from luxrelay._relay.cluster.erasure.eraser import Eraser
 from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay._relay.cluster.erasure.streams import ErasureStreams
+from luxrelay._relay.cluster.link.partner_links import PartnerLinks
 from luxrelay._relay.cluster.refill import StartupRefill
+from luxrelay._relay.core.commit.pipeline import Ingest
 from luxrelay._relay.core.feed import CommitFeed
 from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import SignatureScheme
+from luxrelay.bus._erasure import Order
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.store.maintenance._in_place import damaged_copy
 
 
 def erasure_of(
-    base: BaseParts, feed: CommitFeed, refill: StartupRefill
+    base: BaseParts, feed: CommitFeed, refill: StartupRefill, ingest: Ingest, partners: PartnerLinks
 ) -> tuple[Eraser, ErasureStreams]:
     """Return what applies the orders, and what exchanges them."""
     config = base.config
     file = OrderFile(config.data_dir / ORDERS_FILE)
     book = OrderBook(file, OrderAuthority.of(config), base.clock.now_ms)
     damaged = damaged_copy((config.data_dir / STORE_FOLDER).resolve())
-    eraser = Eraser(base.store, book, damaged, feed.forget_previews)
+
+    def swept(orders: Sequence[Order]) -> None:
+        feed.forget_previews()
+        # An order may justify the rest of a pack that this relay has declined.
+        if any(each.may_name_record for each in orders):
+            partners.compare_again()
+
+    eraser = Eraser(base.store, book, damaged, swept)
     peers = listed_peers(config)
     # The id of a relay ends with its Ed25519 key.
     relays = (*peers, base.host.peer_id)
     base.store.eraser.name_relays(bytes([SignatureScheme.ED25519]) + x[-32:] for x in relays)
     return eraser, ErasureStreams(
-        base.host, peers, base.store, eraser, refilled=lambda: refill.done, rng=base.rng
+        base.host,
+        peers,
+        base.store,
+        eraser,
+        packs=BarePacks(base.store, ingest, base.rng),
+        erases_records=lambda peer: peer_text(peer) in base.known.reading_records,
+        refilled=lambda: refill.done,
+        rng=base.rng,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from luxrelay.bus import ContentId, MessageId, NamespaceId
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.store import layout
 from luxrelay.store.displaced import limits, rows
@@ -71,10 +72,14 @@ class DisplacedChanges:
             if (read := watermark(record.namespace_id)) is None or last <= read:
                 self._gone[key_of(record)] = record
 
-    def erase(self, content_ids: Iterable[ContentId]) -> None:
-        """Delete some messages, without a record of their loss."""
+    def erase(self, content_ids: Iterable[ContentId], erasures: Erasures) -> None:
+        """Delete some messages, or just their erased records, without a record of their loss."""
         for entry in filter(None, map(self._index.message, content_ids)):
-            self._remove(entry)
+            row = read_row(self._database, entry)
+            if row is not None and (rest := row.without_records(erasures)) is not None:
+                self._rows[entry.content_id], self._new[entry.content_id] = rest, rest.entry()
+            else:
+                self._remove(entry)
 
     def stage(self, batch: RowBatch, store_bytes_max: int) -> None:
         """Apply the limits and put the rows into a batch."""

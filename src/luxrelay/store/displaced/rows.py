@@ -6,7 +6,7 @@ all the same.
 ===================================  ===========================================================
 key                                  value
 ===================================  ===========================================================
-``displaced/`` ‖ header digest       `_FIELDS`, the header, the blob
+``displaced/`` ‖ header digest       `_FIELDS`, the header, the blob or excerpt
 ``displaced-sidecar/`` ‖ digest      the message's TFHE sidecar
 ``displaced-lost/`` ‖ lane           `_LOSS`: what the lane had beyond its limit
 ===================================  ===========================================================
@@ -14,10 +14,12 @@ key                                  value
 
 from __future__ import annotations
 
+from dataclasses import replace
 from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.errors import StoreError
 from luxrelay.store.messages import StoredMessage
@@ -26,9 +28,11 @@ MESSAGES: Final = b"displaced/"
 SIDECARS: Final = b"displaced-sidecar/"
 LOSSES: Final = b"displaced-lost/"
 
-_FIELDS: Final = Struct(">20sQ20s32sQQQI?")
+_FIELDS: Final = Struct(">20sQ20s32sQQQIB")
 """Lane, sequence, parent, winner, times of displacement, expiry and arrival, length of the header,
-whether the blob is here."""
+what follows that: nothing (0), `_BLOB` or `_EXCERPT`."""
+_BLOB: Final = 1
+_EXCERPT: Final = 2
 _LOSS: Final = Struct(">20sQQQ")
 """Parent, first and last sequence, expiry."""
 _OVERHEAD_BYTES: Final = 1024
@@ -78,7 +82,8 @@ class DisplacedRow(NamedTuple):
         payloads = [header.blob_commitment] if message.blob else []
         if self.sidecar and header.tfhe_sidecar is not None:
             payloads.append(header.tfhe_sidecar.commitment)
-        stored = (message.header_bytes, message.blob or b"", self.sidecar or b"")
+        stored = (message.header_bytes, message.blob or message.excerpt, self.sidecar or b"")
+        needed = bool(header.blob_len) + (header.tfhe_sidecar is not None)
         return Displacement(
             digest=header.digest,
             namespace_id=header.namespace_id,
@@ -93,7 +98,7 @@ class DisplacedRow(NamedTuple):
             timestamp=header.timestamp,
             received_at=message.received_at,
             payloads=tuple(payloads),
-            whole=len(payloads) == bool(header.blob_len) + (header.tfhe_sidecar is not None),
+            whole=len(payloads) + bool(message.excerpt) == needed,
         )
 
     def completed_by(self, other: DisplacedRow) -> DisplacedRow:
@@ -106,7 +111,16 @@ class DisplacedRow(NamedTuple):
         blob = theirs.blob if ours.blob is None else ours.blob
         message = StoredMessage(ours.header_bytes, blob, ours.received_at, ours.expires_at)
         message.sidecar_len = len(sidecar or b"")
+        message.excerpt = b"" if blob else ours.excerpt or theirs.excerpt
         return self._replace(message=message, sidecar=sidecar)
+
+    def without_records(self, erasures: Erasures) -> DisplacedRow | None:
+        """Return what stays of a message that some orders reach; None if nothing does."""
+        message = self.message
+        if erasures.covers(message.header, self.parent, message.blob):
+            return None
+        rest = erasures.rest_of(message.header, message.blob, message.excerpt)
+        return self._replace(message=replace(message, blob=None, excerpt=rest)) if rest else None
 
     def encode(self) -> bytes:
         """Return the value of its row; the sidecar has its own."""
@@ -114,9 +128,9 @@ class DisplacedRow(NamedTuple):
         fields = _FIELDS.pack(
             message.namespace_id, message.seq, self.parent, self.winner, self.displaced_at,
             message.expires_at, message.received_at, len(message.header_bytes),
-            message.blob is not None,
+            _EXCERPT if message.excerpt else message.blob is not None,
         )  # fmt: skip
-        return fields + message.header_bytes + (message.blob or b"")
+        return fields + message.header_bytes + (message.blob or message.excerpt)
 
     @classmethod
     def decode(cls, value: bytes, sidecar: bytes | None) -> DisplacedRow:
@@ -128,13 +142,14 @@ class DisplacedRow(NamedTuple):
         """
         if len(value) < _FIELDS.size:
             raise _cut_off(value)
-        parent, winner, displaced_at, expires_at, received_at, header_len, has_blob = (
+        parent, winner, displaced_at, expires_at, received_at, header_len, kind = (
             _FIELDS.unpack_from(value)[2:]
         )
         end = _FIELDS.size + header_len
-        blob = value[end:] if has_blob else None
+        blob = value[end:] if kind == _BLOB else None
         message = StoredMessage(value[_FIELDS.size : end], blob, received_at, expires_at)
         message.sidecar_len = len(sidecar or b"")
+        message.excerpt = value[end:] if kind == _EXCERPT else b""
         return cls(message, sidecar, parent, winner, displaced_at)
 
 

@@ -20,6 +20,7 @@ from luxrelay.store._locks import CallBarrier
 from luxrelay.store.erasure import files
 from luxrelay.store.erasure.search import ErasedMessage, ErasedSearch
 from luxrelay.store.ledger import Ledger
+from luxrelay.store.slices import Slice
 from luxrelay.store.writing.writer import StoreWriter
 
 
@@ -72,7 +73,8 @@ class StoreEraser:
         search, count = ErasedSearch(ledger, self._gate, erasures), 0
         for page in filter(None, search.in_slots()):
             with self._gate.passage():
-                self._require(writer).erase([each.key for each in page])
+                self._require(writer).erase([x.key for x in page if x.rest is None])
+                writer.erase_records([x.key for x in page if x.rest is not None])
             count += len(page)
         # Last, because a message may lose its slot meanwhile.
         losers = [each.header.content_id for each in search.displaced()]
@@ -96,13 +98,14 @@ class StoreEraser:
             database.flush()
         files.wait_until_deleted(logs, self._live_files)
         with self._gate.passage():  # it has the payloads of displaced messages
-            files.rewrite(database, database.table(layout.META))
+            meta = database.table(layout.META)
+            files.rewrite(database, meta, overwritten=ledger.displaced.count > 0)
             if layout.FORGOTTEN_LIST in database.names:
                 files.rewrite(database, database.table(layout.FORGOTTEN_LIST))
         for each in ledger.slices.live:
             with self._gate.passage(), self._deleting:
                 if each in ledger.slices.live:
-                    files.rewrite(database, each.table)
+                    files.rewrite(database, each.table, overwritten=_has_excerpts(ledger, each))
         files.wait_until_deleted(files.written_files(database, ".sst"), self._live_files)
         with self._gate.passage():
             with self._require(writer).lock:
@@ -140,3 +143,11 @@ class StoreEraser:
         if self._parts()[1] is not writer:
             raise StoreError("the store was opened again", where="erasure", code="store.io")
         return writer
+
+
+def _has_excerpts(ledger: Ledger, where: Slice) -> bool:
+    """Return whether a slice may have one; a lane lists only its latest."""
+    shares = ((ledger.states.get(lane), share) for lane, share in where.shares.copy().items())
+    return any(
+        x and x.partly_erased and share.first <= x.partly_erased[-1][1] for x, share in shares
+    )

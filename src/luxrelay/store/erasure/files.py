@@ -3,7 +3,8 @@
 A deletion only adds a row. The value stays in the write-ahead log until *every* table is flushed,
 and in a table file until a compaction meets both. So all tables are flushed, and those that have
 deletions are compacted. That needs no record of what was erased, survives a crash, and also reaches
-a message that had expired or was evicted before its order came.
+a message that had expired or was evicted before its order came. An excerpt overwrites its pack's
+row and leaves no such marker, so the tables that have excerpts are compacted too.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ _LOOK_S: Final = 0.02
 _SPARE_BYTES: Final = 16 * MIB
 
 
-def rewrite(database: Database, table: RocksTable) -> None:
-    """Compact a table if it has deletions.
+def rewrite(database: Database, table: RocksTable, *, overwritten: bool = False) -> None:
+    """Compact a table if it has deletions, or may have ``overwritten`` payloads.
 
     Raises:
         StoreError: ``store.io``, also if the disk has no room for it, or the compaction fails.
 
     """
-    if not table.has_deletions():
+    if not (overwritten or table.has_deletions()):
         return
     # A compaction that meets a full disk stops all writes.
     needed = table.file_bytes() + _SPARE_BYTES

@@ -24,6 +24,7 @@ from luxrelay.bus._erasure import (
     original_targets,
     originals,
 )
+from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.store import blobs, layout
 from luxrelay.store.displaced.index import read_row
 from luxrelay.store.layout import BlobLocation, MessageRow
@@ -55,6 +56,13 @@ class LetterIndex:
             return []
         keys = self._database.table(names[0]).keys(target, layout.after(target), _ROWS)
         return [key[-layout.MESSAGE_KEY_BYTES :] for key in keys]
+
+    def named_ids(self) -> Iterator[bytes]:
+        """Yield the ids among the targets of all letters."""
+        if layout.LETTERS in self._database.names:
+            for key in self._database.table(layout.LETTERS).keys(b"", b"", _ROWS):
+                if len(key) == HASH_BYTES + layout.MESSAGE_KEY_BYTES:
+                    yield key[:HASH_BYTES]
 
     def note(self, messages: Iterable[IncomingMessage]) -> None:
         """Index the letters among some messages that are about to be stored."""
@@ -93,7 +101,7 @@ class LetterIndex:
         """Return the payload of a stored message, if it is here."""
         if row.place is BlobLocation.APART:
             return blobs.read_blob(self._slices, row.commitment, 0)
-        return row.inline_blob
+        return None if row.excerpt else row.inline_blob
 
     def _create(self) -> None:
         if layout.LETTERS not in self._database.names:

@@ -1,16 +1,19 @@
 """`ErasedSearch`: finds the stored messages that some orders cover, by the store's indexes.
 
-It takes no lock and reads a page at a time, so it delays no write.
+It takes no lock and reads a page at a time, so it delays no write. An order for a record
+names its pack. One that was given where the pack is unknown does not, and costs a search.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator
+from functools import cached_property
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId, lane, message_id, sender_address
 from luxrelay.bus._erasure import Erasures, OrderScope, Subject
+from luxrelay.bus._pack import INDEX_BYTES, RECORDS_MAX, record_id
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import layout
@@ -26,13 +29,17 @@ _HOLES_MAX: Final = 128
 
 
 class ErasedMessage(NamedTuple):
-    """A stored message that an order covers."""
+    """A stored message that an order covers, or of which it names records."""
 
     header: MsgHeader
     parent: NamespaceId
     named: Subject
     """What the order applies to: this header, or the original of a dead letter or a retry."""
     named_parent: bytes
+    rest: bytes | None = None
+    """If orders name only its records: see `Erasures.rest_of`."""
+    excerpt: bytes = b""
+    """What it has now in place of its blob."""
 
     @property
     def key(self) -> bytes:
@@ -69,16 +76,47 @@ class ErasedSearch:
             entries = set(index.messages())
         else:
             letters = (key[layout.SLOT_BYTES :] for key in self._letter_keys())
-            entries = {
-                x for name in (*targets[OrderScope.MESSAGE], *letters) for x in index.named(name)
-            }
+            entries = {x for name in (*self._ids, *letters) for x in index.named(name)}
         for entry in sorted(entries):
             with self._gate.passage():
                 row = read_row(self._slices.database, entry)
             if row is not None:
-                header = row.message.header
-                if named := self._erasures.covered(header, row.parent, row.message.blob):
-                    yield ErasedMessage(header, row.parent, *named)
+                message = row.message
+                yield from self._reached(message.header, row.parent, message.blob, message.excerpt)
+
+    def _reached(
+        self, header: MsgHeader, parent: NamespaceId, blob: bytes | None, excerpt: bytes
+    ) -> Iterator[ErasedMessage]:
+        if named := self._erasures.covered(header, parent, blob):
+            yield ErasedMessage(header, parent, *named, excerpt=excerpt)
+        elif (rest := self._erasures.rest_of(header, blob, excerpt)) is not None:
+            yield ErasedMessage(header, parent, header, parent, rest, excerpt)
+
+    @cached_property
+    def _ids(self) -> set[bytes]:
+        """The ids under which the indexes have what the orders of scope MESSAGE may reach."""
+        erasures = self._erasures
+        with self._gate.passage():
+            indexes = layout.CONTENTS, layout.SLOTS
+            unknown = [
+                each
+                for each in erasures.unplaced
+                if all(self._slices.get(index, each) is None for index in indexes)
+            ]
+            packs = self._packs_of(unknown) if unknown else ()
+        return {*erasures.until_ms[OrderScope.MESSAGE], *erasures.slots, *packs}
+
+    def _packs_of(self, ids: Collection[bytes]) -> set[bytes]:
+        """Return the ids of the stored or copied messages of which these may be records."""
+        slices, ends = self._slices, {each[INDEX_BYTES:] for each in ids}
+        if self._ledger.messages <= RECORDS_MAX * len(ids):
+            stored = slices.keys(layout.CONTENTS, b"", b"")
+        else:  # the step from a pack's id to a record's also leads back
+            tried = (record_id(each, index) for each in ids for index in range(RECORDS_MAX))
+            stored = (each for each in tried if slices.get(layout.CONTENTS, each) is not None)
+        displaced = (each.content_id for each in self._ledger.displaced.messages())
+        known = chain(stored, displaced, self._letters.named_ids())
+        return {each for each in known if each[INDEX_BYTES:] in ends}
 
     def lanes_of(self, keys: Collection[bytes]) -> set[NamespaceId]:
         """Return the lanes that have messages of some key fields."""
@@ -139,7 +177,7 @@ class ErasedSearch:
         return union(found, of_seqs(named))
 
     def _letter_keys(self) -> Iterator[bytes]:
-        for target in chain.from_iterable(self._erasures.until_ms.values()):
+        for target in self._ids.union(*self._erasures.until_ms.values()):
             with self._gate.passage():
                 keys = self._letters.letters_of(target)
             yield from keys
@@ -156,7 +194,7 @@ class ErasedSearch:
             yield from (key[len(target) :] for key in keys)
 
     def _slots(self) -> Iterator[bytes]:
-        for target in self._erasures.until_ms[OrderScope.MESSAGE]:
+        for target in self._ids:
             with self._gate.passage():
                 found = [self._slices.get(x, target) for x in (layout.CONTENTS, layout.SLOTS)]
             yield from (each[: layout.SLOT_BYTES] for each in found if each)
@@ -164,14 +202,14 @@ class ErasedSearch:
     def _page(
         self, start: bytes, stop: bytes, letters: Container[bytes]
     ) -> tuple[list[ErasedMessage], bytes]:
-        found = []
+        found = list[ErasedMessage]()
         with self._gate.passage():
             rows = list(islice(self._slices.scan(layout.HEADERS, start, stop), PAGE_ROWS))
             parent = self._ledger.head(NamespaceId(start[:NAMESPACE_BYTES])).parent
             for key, value in rows:
                 header = MsgHeader.decode((row := layout.decode_row(value)).header)
                 is_letter = key[: layout.SLOT_BYTES] in letters
-                payload = self._letters.payload(row) if is_letter else None
-                if named := self._erasures.covered(header, parent, payload):
-                    found.append(ErasedMessage(header, parent, *named))
+                is_read = is_letter or self._erasures.records_of(header.content_id)
+                payload = self._letters.payload(row) if is_read else None
+                found += self._reached(header, parent, payload, row.excerpt)
         return found, rows[-1][0] + b"\x00" if len(rows) == PAGE_ROWS else b""

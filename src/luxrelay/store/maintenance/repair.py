@@ -32,6 +32,7 @@ from typing import Final
 
 from luxrelay.bus import MsgHeader, NamespaceId, VerdictKind, check_sidecar, sha3_commitment
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import omitted_by
 from luxrelay.bus._kzg_blob import wire_len
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, StoreArgumentError, StoreError
@@ -250,7 +251,8 @@ def _proven(
             result.refused += 1
             return None
         blob = _blob(table, row, header)
-        result.blobs_lost += blob is None and row.place is not BlobLocation.ABSENT
+        excerpt = row.excerpt if row.excerpt and omitted_by(header, row.excerpt) else b""
+        result.blobs_lost += not (blob or excerpt) and row.place is not BlobLocation.ABSENT
         sidecar = _sidecar(table, key, header) if row.sidecar_len else None
         result.blobs_lost += sidecar is None and row.sidecar_len > 0
         return IncomingMessage(
@@ -261,6 +263,7 @@ def _proven(
             source=row.source,
             sidecar=sidecar,
             expires_at=row.expires_at,
+            excerpt=excerpt,
         )
     except (StoreError, StoreArgumentError, HeaderError):
         result.refused += 1

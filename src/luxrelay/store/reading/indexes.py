@@ -194,7 +194,7 @@ def read_contents(
         if message is None:
             missing.append(wanted)
             continue
-        charge = len(message.header_bytes) + len(message.blob or b"")
+        charge = len(message.header_bytes) + len(message.blob or message.excerpt)
         if found and size + charge > config.page_bytes_max:
             break
         size += charge

@@ -292,7 +292,7 @@ class StoreReading:
         return None if row is None else row.header
 
     def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
-        """Return True if this message is stored with its blob, or with its ``sidecar``.
+        """Return True if this message is stored with its blob or excerpt, or its ``sidecar``.
 
         Another message's equal blob does not count, because it is deleted with that message.
         """
@@ -310,6 +310,8 @@ class StoreReading:
         row = self._read_row(content_id)
         if row is None or row.expires_at <= now_ms:
             return False
+        if row.excerpt:  # nothing more is to come
+            return True
         has_sidecar = row.sidecar_len > 0 or not row.header[c.OFFSET_FLAGS] & c.FLAG_TFHE_SIDECAR
         return has_sidecar and row.blob_len >= layout.blob_len_of(row.header)  # KZG adds proofs
 

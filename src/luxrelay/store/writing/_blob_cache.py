@@ -66,8 +66,8 @@ class BlobCapacity:
         admitted = []
         for message in messages:
             late = message.header.timestamp <= cutoff_ms
-            if message.blob and (late or message.header.blob_len > largest):
-                message = replace(message, blob=None)  # noqa: PLW2901
+            if (message.blob or message.excerpt) and (late or message.header.blob_len > largest):
+                message = replace(message, blob=None, excerpt=b"")  # noqa: PLW2901
             if message.sidecar and (late or len(message.sidecar) > largest):
                 message = replace(message, sidecar=None)  # noqa: PLW2901
             admitted.append(message)

@@ -2,18 +2,22 @@
 
 An erased sequence becomes a released run (`luxrelay.store._released`), so that nobody waits for it
 and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
+
+A pack of which only some records are erased keeps its rows, with an excerpt in place of its blob.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus.seq_ranges import SeqRanges, minus
-from luxrelay.store import layout
+from luxrelay.store import blobs, layout
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.messages import IncomingMessage
 from luxrelay.store.writing._releasing import ReleaseGroup
+from luxrelay.store.writing.batch import with_excerpt
 
 
 class EraseGroup(ReleaseGroup):
@@ -35,6 +39,34 @@ class EraseGroup(ReleaseGroup):
                     emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
         for lane, runs in emptied.items():
             self._record_erased(lane, runs)
+
+    def erase_records(self, keys: Sequence[bytes], erasures: Erasures) -> None:
+        """Take the records that orders name out of some packs, and delete the emptied ones."""
+        self.prefetch(keys)
+        self.erase([key for key in keys if not self._keep_rest(key, erasures)])
+
+    def _keep_rest(self, key: bytes, erasures: Erasures) -> bool:
+        """Replace a pack with its excerpt; return False if the whole message must go."""
+        slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
+        if content not in (rows := self._touched.rows[slot]):
+            return True
+        held = layout.decode_row(rows[content])
+        header = MsgHeader.decode(held.header)
+        rest = erasures.rest_of(header, blobs.blob_of(self._slices, held), held.excerpt)
+        if not rest:
+            return rest is None
+        # An excerpt may be larger than its pack, and no quota may stop an erasure.
+        row, where = with_excerpt(held, rest), self._slices.of(held.expires_at)
+        growth = layout.charge_bytes(row) - layout.charge_bytes(held)
+        rows[content] = layout.encode_row(row)
+        attached = row.attached_bytes - held.attached_bytes
+        self._rows.replace(where, key, row, rows[content], growth, attached=attached)
+        self._rows.drop_blob(where, key, held)
+        state = self._known(header.namespace_id)
+        state.mark_partly_erased(header.seq)
+        self._change(state)
+        self._count(state, 0, growth)
+        return True
 
     def pass_over(self, messages: Sequence[IncomingMessage]) -> None:
         """Record erased messages that another relay has accepted, as if they had been stored.

@@ -19,6 +19,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._erasure import omitted_by
 from luxrelay.bus._slots import Equivocation, SlotCandidate, settle
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.seq_ranges import inside
@@ -120,6 +121,21 @@ def set_head_content(state: NamespaceState, rows: SlotRows, header: MsgHeader) -
 def is_final(rows: SlotRows) -> bool:
     """Return True when consensus has decided for a content of the slot."""
     return any(layout.finality_of(value) == FinalityState.FINALIZED for value in rows.values())
+
+
+def with_excerpt(row: MessageRow, excerpt: bytes) -> MessageRow:
+    """Return a header row with an excerpt in place of what it has of the blob."""
+    return row._replace(place=BlobLocation.EXCERPT, blob_len=len(excerpt), inline_blob=excerpt)
+
+
+def _has_more_records(message: IncomingMessage, held: MessageRow) -> bool:
+    """Return whether a message has something of a blob that its stored copy lacks."""
+    if held.place is BlobLocation.ABSENT or (message.blob and held.excerpt):
+        return bool(message.blob or message.excerpt)
+    if not (message.excerpt and held.excerpt):
+        return False
+    offered, stored = (omitted_by(message.header, x) for x in (message.excerpt, held.excerpt))
+    return set(offered) < set(stored)
 
 
 def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) -> MessageRow:
@@ -249,8 +265,8 @@ class PendingWrite:
         return PutOutcome.STORED
 
     def _record(self, state: NamespaceState, message: IncomingMessage, *, rival: bool) -> None:
-        """Add a message that is stored to a run, if it is whole."""
-        if message.blob or not message.header.blob_len:
+        """Add a message that is stored to a run, if it is whole or partly erased."""
+        if message.blob or message.excerpt or not message.header.blob_len:
             self._runs.add(
                 message.header, state.parent, message.blob, message.received_at, rival=rival
             )
@@ -267,6 +283,7 @@ class PendingWrite:
         if row.sidecar_len:
             sidecar = self._payload(layout.sidecar_commitment_of(row.header))
         message = StoredMessage(row.header, blob, row.received_at, row.expires_at)
+        message.excerpt = row.excerpt
         self._keep_loser(DisplacedRow(message, sidecar, state.parent, winner, now_ms))
 
     def _keep_loser(self, row: DisplacedRow) -> bool:
@@ -715,7 +732,7 @@ class PendingWrite:
             room = self._quota_free[account] = quotas.quota(account) - quotas.counted_bytes(account)
         return room
 
-    def _complete(
+    def _complete(  # noqa: C901  a case for each payload
         self, state: NamespaceState, key: bytes, rows: SlotRows, message: IncomingMessage
     ) -> None:
         """Add a missing blob and sidecar, if the message has them and they fit.
@@ -724,7 +741,8 @@ class PendingWrite:
         """
         content = message.header.content_id
         row = held = layout.decode_row(rows[content])
-        blob = message.blob if held.place is BlobLocation.ABSENT else None
+        has_more = _has_more_records(message, held)
+        blob = message.blob if has_more else None
         sidecar = message.sidecar
         if held.sidecar_len or held.header != message.header.encode():
             sidecar = None
@@ -735,6 +753,8 @@ class PendingWrite:
                 blob_len=len(blob),
                 inline_blob=blob if place is BlobLocation.INLINE else b"",
             )
+        elif has_more:
+            row = with_excerpt(row, message.excerpt)
         if sidecar:
             row = row._replace(sidecar_len=len(sidecar))
         if row is held:
@@ -753,9 +773,13 @@ class PendingWrite:
         if sidecar:
             self._rows.add_sidecar(where, key, sidecar)
         self._note_unwritten(row, blob, sidecar)
-        if blob:
+        if has_more and held.place is BlobLocation.ABSENT:
             is_rival = len(rows) > 1 or self.displaced.has_loser(message.header.message_id)
             self._record(state, message, rival=is_rival)
+        if row.excerpt:
+            state.mark_partly_erased(message.header.seq)
+        elif held.excerpt:
+            state.mark_restored(message.header.seq)
         self.displaced.winner_completed(state.namespace_id, content)
         self._first_time = min(self._first_time, message.header.timestamp)
         self._change(state)

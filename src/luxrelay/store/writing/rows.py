@@ -232,6 +232,12 @@ class Rows:
         name = layout.slot_name(slot)
         self._touched[slot] = (name, name in self._fresh)
 
+    def drop_blob(self, where: Slice, key: bytes, row: MessageRow) -> None:
+        """Delete what a message has of its blob outside its ``row``."""
+        self._batch.delete_rows(where.table, [layout.REFERENCES + row.commitment + key])
+        if row.place is BlobLocation.APART:
+            self._reference(where).remove(key, row.commitment)
+
     def remove(
         self, where: Slice, slot: bytes, content: ContentId, row: MessageRow, charge: int
     ) -> int:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, compress, islice
 from typing import Final, NamedTuple
@@ -223,10 +223,21 @@ class StoreWriter:
                 return True
         return self.erasures.covers(header, parent, blob)
 
+    def _apply_orders(
+        self, messages: Sequence[IncomingMessage]
+    ) -> tuple[list[IncomingMessage], list[bool]]:
+        """Return the messages without their erased records, and whether each is erased whole."""
+        kept, erased = [], []
+        for each in messages:
+            rest = self.erasures.rest_of(each.header, each.blob, each.excerpt)
+            kept.append(replace(each, blob=None, excerpt=rest) if rest else each)
+            erased.append(rest == b"" or self.is_erased(each.header, each.parent, each.blob))
+        return kept, erased
+
     def _put_unless_erased(
         self, now_ms: int, stopped: _Stopped, part: Sequence[IncomingMessage]
     ) -> list[PutOutcome]:
-        erased = [self.is_erased(each.header, each.parent, each.blob) for each in part]
+        part, erased = self._apply_orders(part)
         if not any(erased):
             return self._put(now_ms, stopped, part)
         # A refused client signs its next message with the same sequence, so that stays free.
@@ -344,10 +355,9 @@ class StoreWriter:
             self._require_changeable()
             self.letters.note(messages)
             group = LoserGroup(self._database, self._ledger, self._config)
-            covers = self.erasures.covers
-            kept = [
-                not covers(x.header, x.parent, x.blob) and group.keep(x, now_ms) for x in messages
-            ]
+            messages, erased = self._apply_orders(messages)
+            pairs = zip(messages, erased, strict=True)
+            kept = [not gone and group.keep(each, now_ms) for each, gone in pairs]
             self._commit(group)
         return kept
 
@@ -485,11 +495,18 @@ class StoreWriter:
             group.erase(keys)
             self._commit(group)
 
+    def erase_records(self, keys: Sequence[bytes]) -> None:
+        """Take the erased records out of up to PIECE_MAX packs; not yet durable."""
+        with self.lock:
+            group = self._begin_erase()
+            group.erase_records(keys, self.erasures)
+            self._commit(group)
+
     def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:
-        """Delete erased messages that have lost their slots; not yet durable."""
+        """Delete what is erased of messages that have lost their slots; not yet durable."""
         with self.lock:
             group = self._begin()
-            group.displaced.erase(content_ids)
+            group.displaced.erase(content_ids, self.erasures)
             self._commit(group)
 
     def close_erased_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
@@ -702,7 +719,7 @@ def split_groups(
     start = size = 0
     for at, message in enumerate(messages):
         charge = len(message.header.encode()) + len(message.blob or b"")
-        charge += len(message.sidecar or b"")
+        charge += len(message.sidecar or message.excerpt)
         if at > start and (at - start == messages_max or size + charge > bytes_max):
             yield messages[start:at]
             start, size = at, 0

@@ -368,7 +368,7 @@ class SyncServicer(RelaySyncServicer):
             told = set(missing)
             answer.missing.extend(missing)
             for row in rows:
-                row_bytes = len(row.header_bytes) + len(row.blob or b"")
+                row_bytes = len(row.header_bytes) + len(row.blob or row.excerpt)
                 slot = message_id(row.namespace_id, row.seq)
                 # A slot of several candidates too large for one answer is sent in part.
                 if size + row_bytes > FRAME_BYTES_MAX - 64 * 1024 or size >= ANSWER_BYTES:
@@ -393,7 +393,7 @@ class SyncServicer(RelaySyncServicer):
         rows, missing = beyond.slots(wanted)
         told, size, count = set(missing), answer.ByteSize(), len(answer.found)
         for row in rows:
-            size += len(row.header_bytes) + len(row.blob or b"")
+            size += len(row.header_bytes) + len(row.blob or row.excerpt)
             if size > FRAME_BYTES_MAX - 64 * 1024:
                 break
             told.add(message_id(row.namespace_id, row.seq))

@@ -106,7 +106,8 @@ class SetAnswers:
             answer.missing.extend(each for each in asked if each in answered)
             for row in filterfalse(hidden.__contains__, rows):
                 blob_bytes = len(row.blob or b"")
-                row_bytes = len(row.header_bytes) + (blob_bytes if blob_bytes <= blob_max else 0)
+                row_bytes = len(row.header_bytes) + len(row.excerpt)
+                row_bytes += blob_bytes if blob_bytes <= blob_max else 0
                 if answer.found and size + row_bytes > ceiling:
                     break
                 answered.add(row.header.content_id)

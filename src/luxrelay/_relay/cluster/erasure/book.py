@@ -43,6 +43,7 @@ LOGGED_MAX: Final = 100
 """Lines that are logged one by one when many come at once, as they do after a lost disk."""
 _BEGINNING_BYTES: Final = 8 + HASH_BYTES
 """The part of a mark that names a beginning of the file."""
+MARK_BYTES: Final = _BEGINNING_BYTES + HASH_BYTES
 
 
 class OrderAuthority(NamedTuple):

@@ -6,14 +6,21 @@ Deleting and rewriting files are two tasks, so that a long compaction delays no 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from luxrelay._relay.cluster.erasure.book import EARLY, LOGGED_MAX, BookState, OrderBook, log
+from luxrelay._relay.cluster.erasure.book import (
+    EARLY,
+    LOGGED_MAX,
+    MARK_BYTES,
+    BookState,
+    OrderBook,
+    log,
+)
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay._relay.core.wakeup import LoopWakeup
@@ -30,6 +37,8 @@ _RETRY_S: Final = 5.0
 _RECENT_MS: Final = 86_400_000
 """An older order says nothing about the messages that a wrong clock has dated since."""
 _AHEAD_MAX: Final = 10_000
+_WITH_RECORDS: Final = b"r"
+"""Follows a stored mark. A relay of 0.7.0 marks an order for a record without erasing anything."""
 _AHEAD: Final = (
     "messages of an erased sender or topic stay, because they are dated in the future",
     "if this relay's clock is right, give the order again at this relay",
@@ -54,12 +63,16 @@ class Eraser:
         store: The relay's.
         book: Its orders.
         damaged: Where a repair leaves the old store.
-        swept: Called in a thread when messages were deleted.
+        swept: Called in a thread with the orders whose messages were just deleted.
 
     """
 
     def __init__(
-        self, store: RelayStore, book: OrderBook, damaged: Path, swept: Callable[[], None]
+        self,
+        store: RelayStore,
+        book: OrderBook,
+        damaged: Path,
+        swept: Callable[[Sequence[Order]], None],
     ) -> None:
         self._store, self.book, self._on_swept = store, book, swept
         self._damaged = damaged
@@ -107,12 +120,15 @@ class Eraser:
 
         def load() -> None:
             try:
-                mark = self._store.eraser.mark()
+                stored = self._store.eraser.mark()
             except StoreError:  # the check for damage reports it
-                mark = b""
-            self._store.eraser.enforce(self.book.load(mark))
+                stored = b""
+            mark = stored[:MARK_BYTES]
+            self._store.eraser.enforce(marked := self.book.load(mark))
+            if stored[MARK_BYTES:] != _WITH_RECORDS:
+                self._pending = [each for each in marked if each.may_name_record]
             self._swept = BookState(mark=mark)
-            if self.book.state.mark == mark and not self.book.state.ignored:
+            if self.book.state.mark == mark and not (self.book.state.ignored or self._pending):
                 self._purged = self.book.state
 
         await trio.to_thread.run_sync(load)
@@ -174,7 +190,7 @@ class Eraser:
         if self._pending:
             self._store.eraser.enforce(self._pending)
             count = self._store.eraser.sweep(self._pending)
-            self._on_swept()
+            self._on_swept(self._pending)
             log(logging.INFO, "erased", orders=len(self._pending), messages=count)
             self._ahead = (self._dated_ahead(self._pending) + self._ahead)[:_AHEAD_MAX]
             self._pending = []
@@ -200,6 +216,6 @@ class Eraser:
 
     def _purge(self) -> None:
         state = self._swept
-        self._store.eraser.purge(state.mark)
+        self._store.eraser.purge(state.mark and state.mark + _WITH_RECORDS)
         self._purged = state
         log(logging.INFO, "the store's files have no erased payloads", orders=state.length)

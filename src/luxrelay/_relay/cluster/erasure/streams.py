@@ -11,6 +11,7 @@ length that it had after taking an order, it has *confirmed* that order.
 A relay that never had an erased message cannot see that a hole is one, so it asks. It believes a
 peer only for holes that its refill and its links have left and that a signed order accounts for,
 and still stores what arrives for them. A dead letter's header without its payload counts as a hole.
+It also asks for the excerpts that its stored headers lack (`bare_packs`).
 
 Source: docs/reference/wire-formats.md.
 """
@@ -20,6 +21,7 @@ from __future__ import annotations
 import json
 import logging
 import random
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -30,6 +32,7 @@ import trio
 
 from luxrelay._base.parsing.text import clean, parse_json
 from luxrelay._base.parsing.wire import from_hex
+from luxrelay._relay.cluster.erasure.bare_packs import PACKS_MAX, BarePacks
 from luxrelay._relay.cluster.erasure.book import OrderBook, log
 from luxrelay._relay.cluster.erasure.eraser import Eraser
 from luxrelay._relay.core.fitness.assessment import Problem
@@ -37,8 +40,8 @@ from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.host import RelayHost
 from luxrelay._relay.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
-from luxrelay.bus import NamespaceId
-from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.errors import FrameError, NodeError, StoreError
 from luxrelay.gossip import PeerId
@@ -48,7 +51,8 @@ ERASURES: Final = "/lux/relay/erasures/1.0.0"
 FRAME_ORDERS_MAX: Final = 64
 FRAME_LANES_MAX: Final = 256
 _FRAME_RANGES_MAX: Final = 16_384
-_FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
+_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Enough for the largest excerpt."""
 _REFUSED: Final = b'"refused"'
 CONNECT_WAIT_S: Final = 3.0
 """How long a start waits for a first peer."""
@@ -67,6 +71,7 @@ _OBSTACLES: Final = {
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
     None: "it is not connected",
 }
+_NO_RECORDS: Final = "it has run 0.7.0, which cannot erase a record of a pack; upgrade it"
 _CHECKS: Final = {"checks": True}
 """States that a relay looks at the result before it confirms; 0.7.0 reads it."""
 _MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError)
@@ -88,6 +93,14 @@ class _Answer(NamedTuple):
     done: int
     refused: str
     erased: Mapping[NamespaceId, SeqRanges]
+    excerpts: Mapping[ContentId, bytes]
+
+
+class _Request(NamedTuple):
+    orders: Sequence[bytes]
+    lanes: Sequence[NamespaceId]
+    packs: Sequence[ContentId]
+    complete: bool
 
 
 class _Offer(NamedTuple):
@@ -105,6 +118,8 @@ class ErasureStreams:
         listed: The configured peers.
         store: The relay's.
         eraser: Has the orders.
+        packs: Completes partly erased packs.
+        erases_records: Whether a peer's release, when it was last met, erases single records.
         refilled: Whether the relay has fetched what its peers have.
         rng: Chooses among the lanes with holes.
 
@@ -117,10 +132,13 @@ class ErasureStreams:
         store: RelayStore,
         eraser: Eraser,
         *,
+        packs: BarePacks,
+        erases_records: Callable[[PeerId], bool],
         refilled: Callable[[], bool],
         rng: random.Random,
     ) -> None:
         self._host, self._store, self._eraser, self._book = host, store, eraser, eraser.book
+        self._packs, self._erases_records = packs, erases_records
         self._refilled, self._rng = refilled, rng
         obstacle = _OBSTACLES[None] if self._book.authority.keys else "node.erase_keys is not set"
         others = (PeerId(each) for each in listed if each != host.peer_id)
@@ -171,11 +189,15 @@ class ErasureStreams:
         state = self._book.state  # first, so that the rest is no older
         own = Confirmation(self._eraser.done, self._eraser.fault)
         relays = {self._host.peer_id: own, **self._peers}
+        older = [peer for peer in self._peers if not self._erases_records(peer)]
+        for peer in older if self._store.erasures.has_records else ():
+            relays[peer] = Confirmation(obstacle=relays[peer].obstacle or _NO_RECORDS)
         return {
             "keys": [key.hex() for key in self._book.authority.keys],
             "network": self._book.authority.network,
             "orders": state.length,
             "file": state.stamp,
+            "wholePacks": [*map(peer_text, older)],
             "refused": [each.text for each in self.problems()],
             "relays": {peer_text(peer): asdict(each) | _CHECKS for peer, each in relays.items()},
         }
@@ -210,6 +232,7 @@ class ErasureStreams:
                 if lasting := sorted(before & holes):
                     lanes = self._rng.sample(lasting, min(len(lasting), FRAME_LANES_MAX))
                     await self._close_holes(sending, lanes)
+                await self._complete_packs(sending)
             pause_s = _LOOK_S if standing.confirmed < book.state.length else _IDLE_S
             with trio.move_on_after(pause_s):  # raises when the stream ends
                 await read_frame(stream, _FRAME_BYTES_MAX)
@@ -227,6 +250,13 @@ class ErasureStreams:
             with suppress(StoreError):  # it is asked again
                 await trio.to_thread.run_sync(self._store.eraser.close_holes, erased)
 
+    async def _complete_packs(self, sending: _Sending) -> None:
+        if packs := self._packs.wanted():
+            answer = await sending.ask(packs=[each.hex() for each in packs])
+            if found := {x: answer.excerpts[x] for x in packs if x in answer.excerpts}:
+                with suppress(StoreError):  # it is asked again
+                    await trio.to_thread.run_sync(self._packs.take, found)
+
     # Answering.
 
     async def _serve(self, stream: RelayStream) -> None:
@@ -235,12 +265,12 @@ class ErasureStreams:
             return
         with self._inbound.serving(stream):
             while True:
-                orders, lanes, complete = _request_of(await read_frame(stream, _FRAME_BYTES_MAX))
-                answer = await trio.to_thread.run_sync(self._answer, orders, lanes)
-                if orders:
+                request = _request_of(await read_frame(stream, _FRAME_BYTES_MAX))
+                answer = await trio.to_thread.run_sync(self._answer, request)
+                if request.orders:
                     self._eraser.due.tell()
                     self._note_refusal(stream.peer, str(answer["refused"]))
-                if complete:
+                if request.complete:
                     self._unheard.discard(stream.peer)
                 with trio.fail_after(_ANSWER_S):
                     await stream.send_all(encode_frame(json.dumps(answer).encode()))
@@ -252,11 +282,13 @@ class ErasureStreams:
                 log(logging.ERROR, words, peer=peer_text(peer), why=why)
             self._refusals[peer] = why, trio.current_time()
 
-    def _answer(self, orders: Sequence[bytes], lanes: Sequence[NamespaceId]) -> dict[str, object]:
-        erased, room = {}, _FRAME_RANGES_MAX
+    def _answer(self, request: _Request) -> dict[str, object]:
+        erased, room, excerpts = {}, _FRAME_RANGES_MAX, {}
         try:
-            refused = self._book.merge(orders)
-            for lane in lanes:
+            refused = self._book.merge(request.orders)
+            if request.packs:
+                excerpts = self._packs.excerpts(request.packs)
+            for lane in request.lanes:
                 if ranges := self._store.head(lane).erased[:room]:
                     erased[lane.hex()], room = ranges, room - len(ranges)
         except (NodeError, StoreError) as error:
@@ -269,6 +301,7 @@ class ErasureStreams:
             "refused": refused,
             "fault": self._eraser.fault,
             "erased": erased,
+            "excerpts": {x.hex(): b64encode(y).decode() for x, y in excerpts.items()},
             **_CHECKS,
         }
 
@@ -278,7 +311,7 @@ class _Sending:
 
     def __init__(self, stream: RelayStream, standing: Confirmation, book: OrderBook) -> None:
         self._stream, self._standing, self._book = stream, standing, book
-        self.answer = _Answer(0, 0, 0, "", {})
+        self.answer = _Answer(0, 0, 0, "", {}, {})
         """The peer's last."""
         self._sent: int | None = None
         self._refused: list[_Offer] = []
@@ -345,7 +378,8 @@ class _Sending:
             value = parse_json(frame)
             erased = {_lane(x): union(map(_range, y)) for x, y in value["erased"].items()}
             numbers = int(value["digest"], 16), int(value["orders"]), int(value["done"])
-            self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased)
+            excerpts = {_pack(x): b64decode(y) for x, y in value.get("excerpts", {}).items()}
+            self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased, excerpts)
             obstacle = self._refusal if self._refused else clean(value["fault"], _TEXT_CHARS)
             if self.answer.done < 0:
                 self._standing.confirmed = -1
@@ -354,21 +388,26 @@ class _Sending:
             raise _malformed() from None
 
 
-def _request_of(frame: bytes) -> tuple[list[bytes], list[NamespaceId], bool]:
+def _request_of(frame: bytes) -> _Request:
     try:
         value = parse_json(frame)
         lines = value.get("retirements", []) + value.get("orders", [])
-        lanes = value.get("lanes", [])
-        if len(lines) > FRAME_ORDERS_MAX or len(lanes) > FRAME_LANES_MAX:
+        lanes, packs = value.get("lanes", []), value.get("packs", [])
+        if len(lines) > FRAME_ORDERS_MAX or len(lanes) > FRAME_LANES_MAX or len(packs) > PACKS_MAX:
             raise _malformed()
         orders = [line.encode(errors="replace") for line in lines]
-        return orders, list(map(_lane, lanes)), value.get("complete") is True
+        is_complete = value.get("complete") is True
+        return _Request(orders, [*map(_lane, lanes)], [*map(_pack, packs)], is_complete)
     except _MALFORMED:
         raise _malformed() from None
 
 
 def _lane(text: str) -> NamespaceId:
     return NamespaceId(from_hex(text, NAMESPACE_BYTES))
+
+
+def _pack(text: str) -> ContentId:
+    return ContentId(from_hex(text, HASH_BYTES))
 
 
 def _range(pair: object) -> tuple[int, int]:

@@ -264,7 +264,7 @@ class PeerCalls:
         terms = self._backlog.terms({each.parent for each in entries}, time.monotonic())
         packed = []
         for entry, (message, sidecar, unlimited) in zip(entries, found, strict=True):
-            lacks = (message.header.blob_len and not message.blob) or (
+            lacks = (message.header.blob_len and not (message.blob or message.excerpt)) or (
                 message.header.tfhe_sidecar and not sidecar
             )
             stays = self._backlog.is_partner and (lacks or is_private_retry(message.blob))
@@ -272,7 +272,8 @@ class PeerCalls:
             if own is not None:
                 if unlimited and own.payload_max:
                     own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
-                packed.append((entry, own.packed(message.header_bytes, message.blob, sidecar)))
+                payloads = message.blob, sidecar, message.excerpt
+                packed.append((entry, own.packed(message.header_bytes, *payloads)))
             elif lacks and entry.parent in terms:
                 self._pass_over(entry, now_ms)
             else:

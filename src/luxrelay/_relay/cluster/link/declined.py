@@ -34,6 +34,7 @@ class RefusalCause(StrEnum):
     TOO_OLD = "too-old"
     CLOCK = "clock"
     PAYLOAD = "payload"
+    ERASED = "erased"
     FULL = "full"
     DISK = "disk"
     OTHER = "other"
@@ -83,6 +84,13 @@ ADVICE: Final = {
     RefusalCause.PAYLOAD: (
         "their payloads are too large or too old for the receiver, which keeps only the headers",
         "raise store.blob_bytes_max, blob_cache_bytes or blob_ttl_ms at the receiver",
+    ),
+    RefusalCause.ERASED: (
+        "they are the rest of a pack, in which only the sending firm has erased records",
+        (
+            "agree on the erasure; the rest comes once the receiver has erased the same records, "
+            "with `luxrelay node erase --allow-unmatched --message ID`"
+        ),
     ),
     RefusalCause.FULL: (
         "the receiver has no room for them in its quota or store",

@@ -1,7 +1,8 @@
 """`PartnerReceiver`: answers the frames of another firm's relay, which may lie.
 
-It takes whole messages of the shared topics, if today's policies and fees admit them. No answer
-depends on what the relay has of any other topic, so a partner cannot probe for one.
+It takes whole messages of the shared topics, if today's policies and fees admit them, and the rest
+of a pack if its own erasure orders name the other records. No answer depends on what the relay has
+of any other topic, so a partner cannot probe for one.
 
 Source: docs/development/link.md.
 """
@@ -10,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Final
 
-from luxrelay._base.limits.cost import Price
+from luxrelay._base.limits.cost import Price, price_of_bytes
 from luxrelay._relay.cluster.link import wire
 from luxrelay._relay.cluster.link.declined import LinkRefusal, RefusalCause
 from luxrelay._relay.cluster.link.parts import StreamParts
@@ -23,10 +25,15 @@ from luxrelay._relay.cluster.link.wire import Entry, Kind
 from luxrelay._relay.core.commit.batch import Batch, Commit
 from luxrelay._relay.core.resolved.outlook import marked_ms
 from luxrelay._relay.core.resolved.values import MarkSource, TopicCover
-from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
+from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus._erasure import omitted_by
+from luxrelay.bus._pack import record_id
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
 from luxrelay.errors import PolicyError
+
+_NAMED_MAX: Final = 3
+"""Records in one warning."""
 
 
 class PartnerReceiver(Receiver):
@@ -65,7 +72,7 @@ class PartnerReceiver(Receiver):
     def _left_out(self, batch: Batch) -> dict[int, LinkRefusal]:
         beyond_share = self._parts.store._lanes_beyond_share  # noqa: SLF001  no user needs it
         refused = beyond_share(*batch.provenance) if batch.provenance else set()
-        left_out = dict[int, LinkRefusal]()
+        left_out, erasures = dict[int, LinkRefusal](), self._parts.store.erasures
         for row, (header, topic) in enumerate(zip(batch.headers, batch.parents, strict=True)):
             # A header alone could withhold its payload for good, or name a private message's.
             if not is_whole(batch, row):
@@ -73,12 +80,25 @@ class PartnerReceiver(Receiver):
                 left_out[row] = LinkRefusal(
                     topic, header.timestamp, RefusalCause.OTHER, detail=detail
                 )
+            elif (excerpt := batch.excerpt(row)) and not erasures.justifies(header, excerpt):
+                detail = self._erased_there(header, excerpt)
+                left_out[row] = LinkRefusal(
+                    topic, header.timestamp, RefusalCause.ERASED, detail=detail
+                )
             elif header.namespace_id in refused:
                 detail = "that member has used up its part of store.lanes_max"
                 left_out[row] = LinkRefusal(
                     topic, header.timestamp, RefusalCause.FULL, True, detail
                 )
         return left_out
+
+    def _erased_there(self, header: MsgHeader, excerpt: bytes) -> str:
+        """Return which records the partner has left out of a pack, and no order here names."""
+        self._peer.charge(Price.SIGNATURE + price_of_bytes(len(excerpt)))
+        ordered = self._parts.store.erasures.records_of(header.content_id)
+        others = [each for each in omitted_by(header, excerpt) if each not in ordered]
+        ids = ", ".join(record_id(header.content_id, x).hex() for x in others[:_NAMED_MAX])
+        return ids and f"they are the rest of a pack, in which it has erased {ids}"
 
     def _commit(self, batch: Batch) -> Commit:
         commit = super()._commit(batch)

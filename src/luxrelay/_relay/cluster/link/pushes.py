@@ -25,8 +25,12 @@ class TopicFraming(NamedTuple):
     payload_max: int
     """Larger payloads are left out."""
 
-    def packed(self, header: bytes, blob: bytes | None, sidecar: bytes | None) -> bytes:
+    def packed(
+        self, header: bytes, blob: bytes | None, sidecar: bytes | None, excerpt: bytes = b""
+    ) -> bytes:
         """Return the fields of a message."""
+        if excerpt and self.payload_max:  # the peer could not fetch it
+            return wire.packed_message(self.field, header, b"", excerpt)
         blob, sidecar, most = blob or b"", sidecar or b"", self.payload_max
         return wire.packed_message(
             self.field,
@@ -103,7 +107,9 @@ def _pushes(
 ) -> list[Push]:
     headers, parents = batch.headers, batch.parents
     packed = [
-        terms[parents[row]].packed(headers[row].encode(), batch.blobs[row], batch.sidecars[row])
+        terms[parents[row]].packed(
+            headers[row].encode(), batch.blobs[row], batch.sidecars[row], batch.excerpt(row)
+        )
         for row in rows
     ]
     sizes = list(map(len, packed))
@@ -126,9 +132,9 @@ def _pushes(
 
 
 def is_whole(batch: Batch, row: int) -> bool:
-    """Return whether a row has its blob and its sidecar."""
+    """Return whether a row has its blob or an excerpt, and its sidecar."""
     lacks_sidecar = batch.headers[row].tfhe_sidecar is not None and batch.sidecars[row] is None
-    return batch.blobs[row] is not None and not lacks_sidecar
+    return (batch.blobs[row] is not None or bool(batch.excerpt(row))) and not lacks_sidecar
 
 
 def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:

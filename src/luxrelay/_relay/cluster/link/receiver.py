@@ -15,6 +15,7 @@ from luxrelay._relay.cluster.link.declined import CAUSES, LinkRefusal, RefusalCa
 from luxrelay._relay.cluster.link.parts import StreamParts
 from luxrelay._relay.cluster.link.peer import LinkPeer
 from luxrelay._relay.cluster.link.pieces import UnfinishedPayload
+from luxrelay._relay.cluster.link.pushes import is_whole
 from luxrelay._relay.cluster.link.routes import StatedRoutes
 from luxrelay._relay.cluster.link.selection import Selection, Share
 from luxrelay._relay.cluster.link.wire import Disposition, Entry, Kind
@@ -295,7 +296,7 @@ class Receiver:
                 if self._may_come_again(header, parent, verdict)
                 else Disposition.SETTLED
             )
-        lacks = batch.blobs[row] is None or (header.tfhe_sidecar and batch.sidecars[row] is None)
+        lacks = not is_whole(batch, row)
         wanted = self._selection().share(parent, self._parts.names.name_of(parent)) is Share.WHOLE
         return Disposition.WHOLE if crowded and lacks and wanted else Disposition.SETTLED
 

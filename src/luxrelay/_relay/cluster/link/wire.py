@@ -60,7 +60,7 @@ class Kind(IntEnum):
     """A name, then the signed policy documents that the sender's operator gave for it."""
     LIVE = 5
     """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all
-    are settled."""
+    are settled. A partly erased pack has no blob, and its excerpt in the sidecar's field."""
     HISTORY = 6
     """The same, for messages that a comparison has found."""
     COMPARE = 7
@@ -229,9 +229,15 @@ def messages_of(fields: Sequence[bytes]) -> list[tuple[bytes, WireMessage]]:
     if len(fields) % 4:
         raise malformed()
     return [
-        (topic, WireMessage(header=header, blob=blob, sidecar=sidecar))
+        (topic, _message(header, blob, sidecar))
         for topic, header, blob, sidecar in zip(*[iter(fields)] * 4, strict=True)
     ]
+
+
+def _message(header: bytes, blob: bytes, last: bytes) -> WireMessage:
+    if last and not (blob or int.from_bytes(header[c.OFFSET_FLAGS :][:1]) & c.FLAG_TFHE_SIDECAR):
+        return WireMessage(header, blob, excerpt=last)
+    return WireMessage(header, blob, sidecar=last)
 
 
 def claims_field(seed: bytes, claims: Iterable[tuple[Claimed, Sequence[int]]]) -> bytes:

@@ -48,7 +48,7 @@ class BlobArrivals:
     ) -> bool:
         """Return whether the row brought the payload of a header that was stored earlier."""
         header = batch.headers[row]
-        if (batch.sidecars if sidecar else batch.blobs)[row] is None:
+        if (batch.sidecars if sidecar else batch.blobs)[row] is None and not batch.excerpt(row):
             if verdict.accepted:
                 parent, source = batch.parents[row], batch.sources[row]
                 self._wanted.add(

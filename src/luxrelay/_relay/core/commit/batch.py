@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Final, Protocol
 
 from luxrelay._relay.core.commit.claims import Claim
-from luxrelay.bus import Code, Digest, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus import Code, ContentId, Digest, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus._model.publishing import PublishItem
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.structure import structure_verdict
@@ -36,6 +36,7 @@ class Served(Protocol):
     header: bytes
     blob: bytes
     sidecar: bytes
+    excerpt: bytes
 
 
 class Announcement(Protocol):
@@ -91,6 +92,9 @@ class Batch:
     """The requests among its inputs that want replicas."""
     user: str = ""
     """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
+    excerpts: dict[ContentId, bytes] = field(default_factory=dict)
+    """What partly erased packs have in place of their blobs. A peer's are unverified until the
+    commit, which leaves only those that the relay's erasure orders justify."""
 
     def __len__(self) -> int:
         return len(self.headers)
@@ -118,6 +122,7 @@ class Batch:
             whole.sidecars += each.sidecars
             whole.sources += each.sources
             whole.announcements += each.announcements
+            whole.excerpts |= each.excerpts
         return whole
 
     @classmethod
@@ -157,6 +162,8 @@ class Batch:
             # A relay that lacks the blob sends an empty one.
             blob = None if not message.blob and header.blob_len else message.blob
             self.add(header, parent, blob, sidecar=message.sidecar or None, source=source)
+            if blob is None and message.excerpt:
+                self.excerpts[header.content_id] = message.excerpt
 
     def _decode(self, data: bytes) -> MsgHeader | None:
         try:
@@ -182,6 +189,10 @@ class Batch:
         self.sidecars.append(sidecar)
         self.sources.append(source)
         self.announcements.append(announcement)
+
+    def excerpt(self, row: int) -> bytes:
+        """Return what a row has in place of its blob; empty if nothing."""
+        return self.excerpts.get(self.headers[row].content_id, b"") if self.excerpts else b""
 
     def refuse(self, verdict: Verdict) -> None:
         """Record the verdict on the next input, which gets no row."""
@@ -219,6 +230,7 @@ class Batch:
             fresh=self.fresh,
             claims=self.claims,
             user=self.user,
+            excerpts=self.excerpts.copy(),
         )
 
     def without(self, refused: Mapping[int, Verdict]) -> Batch:

@@ -29,6 +29,7 @@ from luxrelay._relay.core.fitness.monitor import FitnessMonitor
 from luxrelay._relay.core.fitness.rules import DISK_FULL
 from luxrelay._relay.core.log import field_log
 from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, Verdict
+from luxrelay.bus._erasure import Erasures
 from luxrelay.bus._model.publishing import QuotaUse
 from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import StoreError
@@ -52,6 +53,10 @@ _FAULT_LOG_INTERVAL_MS: Final = 60_000
 
 class IngestStore(Protocol):
     """What ingest needs of a store."""
+
+    @property
+    def erasures(self) -> Erasures:
+        """The orders that it obeys."""
 
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Store a group; durable when it returns."""
@@ -97,6 +102,22 @@ def _provenance(batch: Batch, is_shared: Callable[[NamespaceId], bool]) -> Prove
     rows = zip(batch.headers, batch.parents, strict=True)
     unknown = {header.namespace_id: UNKNOWN for header, parent in rows if parent in shared}
     return Provenance({**unknown, **stated}, firms)
+
+
+def _leave_out_erased(batch: Batch, verdicts: Sequence[Verdict], erasures: Erasures) -> None:
+    """Put excerpts in place of partly erased packs, before peers and readers see the batch.
+
+    A peer's excerpt that the orders do not justify is dropped, so the blob is still wanted.
+    """
+    offered, batch.excerpts = batch.excerpts, {}
+    for row, header in enumerate(batch.headers if erasures.count else ()):
+        if not verdicts[row].accepted:
+            continue
+        excerpt = offered.get(header.content_id, b"")
+        if batch.blobs[row] or not (excerpt and erasures.justifies(header, excerpt)):
+            excerpt = b""
+        if rest := erasures.rest_of(header, batch.blobs[row], excerpt) or excerpt:
+            batch.blobs[row], batch.excerpts[header.content_id] = None, rest
 
 
 class Ingest:
@@ -223,6 +244,7 @@ class Ingest:
     def _write(self, checked: Checked) -> Commit:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
+        _leave_out_erased(batch, verdicts, self._store.erasures)
         if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
             displaced = self._put(checked, verdicts, now_ms)
         else:
@@ -252,6 +274,7 @@ class Ingest:
                     received_at=now_ms,
                     source=batch.sources[row],
                     sidecar=batch.sidecars[row],
+                    excerpt=b"" if batch.blobs[row] else batch.excerpt(row),
                     replicated=replicated,
                     # In a namespace that senders share, each slot is a contest of its own.
                     request=requests[row] if header.namespace_id != batch.parents[row] else 0,

@@ -499,7 +499,8 @@ class Validator:
     def _completes(self, batch: Batch, row: int) -> bool:
         """Return True when the row brings the blob or sidecar that a stored header still lacks."""
         header = batch.headers[row]
-        if batch.blobs[row] and not self._known.has_payload(header.content_id):
+        brings_blob = batch.blobs[row] or batch.excerpt(row)
+        if brings_blob and not self._known.has_payload(header.content_id):
             return True
         return (
             batch.sidecars[row] is not None

@@ -27,7 +27,7 @@ from luxrelay._relay.core.history.erased_filter import ErasedFilter
 from luxrelay._relay.core.log import field_log
 from luxrelay.bus import MsgHeader, kzg_available, sender_address, sha3_commitment, verify_headers
 from luxrelay.bus import constants as c
-from luxrelay.bus._erasure import Erasures
+from luxrelay.bus._erasure import Erasures, omitted_by
 from luxrelay.bus._kzg_blob import claims, proves, unverifiable
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import (
@@ -364,6 +364,8 @@ class OlderMessages:
         return verified
 
     def _stored(self, message: WireMessage, header: MsgHeader) -> StoredMessage:
+        if message.excerpt and not omitted_by(header, message.excerpt):
+            raise self._bad(f"the excerpt of sequence {header.seq} does not match its header")
         return StoredMessage(
             header_bytes=message.header,
             blob=self._payload(header, message.blob),
@@ -371,6 +373,7 @@ class OlderMessages:
             expires_at=message.expires_at,
             finality=message.finality,
             sidecar_len=message.sidecar_len,
+            excerpt=message.excerpt,
         )
 
     def _payload(self, header: MsgHeader, blob: bytes) -> bytes | None:
@@ -440,7 +443,7 @@ def merged(query: TimeQuery | SenderQuery, stored: IndexPage, archived: IndexPag
         if end and _follows(query, place, end):
             break
         message = rows[place]
-        size += len(message.header_bytes) + len(message.blob or b"")
+        size += len(message.header_bytes) + len(message.blob or message.excerpt)
         full = len(messages) >= query.limit > 0 or size > query.max_bytes > 0
         if messages and full:
             return IndexPage(messages=messages, has_more=True, next_cursor=last)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
@@ -29,22 +30,33 @@ class ErasedFilter:
         self._lock = threading.Lock()
 
     def without_erased(self, messages: list[StoredMessage]) -> list[StoredMessage]:
-        """Return the messages that no order covers."""
+        """Return the messages that no order covers, without their erased records."""
         if not (count := self._erasures.count):
             return messages
         # Asking for a lane's topic costs a call, and only an order for a topic needs it.
         topic = self._topic if self._erasures.until_ms[OrderScope.TOPIC] else lambda _: b""
         kept = [x for x in messages if not self._erasures.covers(x.header, topic(x), x.blob)]
+        kept = [*filter(None, map(self._without_records, kept))]
         with self._lock:
             if self._served_at != count:
                 self._served, self._served_at = OrderedDict(), count
-            for header in (each.header for each in kept):
+            for header in (
+                each.header
+                for each in kept
+                if not self._erasures.records_of(each.header.content_id)
+            ):
                 self._served[header.blob_commitment] = None
                 if header.tfhe_sidecar is not None:
                     self._served[header.tfhe_sidecar.commitment] = None
             while len(self._served) > _REMEMBERED_MAX:
                 self._served.popitem(last=False)
         return kept
+
+    def _without_records(self, message: StoredMessage) -> StoredMessage | None:
+        rest = self._erasures.rest_of(message.header, message.blob, message.excerpt)
+        if rest is None:
+            return message
+        return replace(message, blob=None, excerpt=rest) if rest else None
 
     def lane_until_ms(self, message: StoredMessage) -> int:
         """Return up to when all of a message's lane is erased, so that a read can begin after."""

@@ -89,7 +89,7 @@ class LackingPayloads:
         return [
             row
             for row, (header, blob) in enumerate(zip(batch.headers, batch.blobs, strict=True))
-            if header.blob_len > (0 if blob is None else largest)
+            if header.blob_len > (0 if blob is None and not batch.excerpt(row) else largest)
             or (header.tfhe_sidecar is not None and batch.sidecars[row] is None)
         ]
 

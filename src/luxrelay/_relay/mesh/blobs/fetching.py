@@ -243,7 +243,10 @@ class MissingBlobs:
             wanted = self._wanted.due(commitment, now_ms)
         if wanted is None and self._wanted.coming(commitment):
             wanted = self._wanted.find(commitment)  # join the running fetch
-        if wanted is None or not self._callers.acquire(blocking=False):
+        # A peer that obeys no orders may still have the whole of a partly erased pack.
+        if wanted is None or self._store.erasures.records_of(wanted.header.content_id):
+            return None
+        if not self._callers.acquire(blocking=False):
             return None
         try:
             fetch = self._begin(wanted)
