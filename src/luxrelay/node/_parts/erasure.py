@@ -33,9 +33,8 @@ def erasure_of(
 
     def swept(orders: Sequence[Order]) -> None:
         feed.forget_previews()
-        # An order may justify the rest of a pack that this relay has declined.
         if any(each.may_name_record for each in orders):
-            partners.compare_again()
+            partners.records_erased()
 
     eraser = Eraser(base.store, book, damaged, swept)
     peers = listed_peers(config)

@@ -151,6 +151,11 @@ class Declined:
             self._topics.pop(member, None)
             self._refusals = {k: v for k, v in self._refusals.items() if k[0] != member}
 
+    def forget_cause(self, cause: RefusalCause) -> None:
+        """Drop the refusals of one cause, before all members send those messages again."""
+        with self._lock:
+            self._refusals = {k: v for k, v in self._refusals.items() if k[1] is not cause}
+
     def causes(self, member: str) -> dict[RefusalCause, str]:
         """Return why a member's messages are refused, each cause with the last topic."""
         return {cause: name for (of, cause), (name, _) in self._current().items() if of == member}

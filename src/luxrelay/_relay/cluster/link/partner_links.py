@@ -15,6 +15,7 @@ import trio
 
 from luxrelay._base.observers import Observers
 from luxrelay._relay.cluster.link import wire
+from luxrelay._relay.cluster.link.declined import RefusalCause
 from luxrelay._relay.cluster.link.inbound import LinkReader, SharedWork
 from luxrelay._relay.cluster.link.outbound import LinkServer
 from luxrelay._relay.cluster.link.parts import StreamParts
@@ -131,6 +132,11 @@ class PartnerLinks:
         """Have each partner compare all its messages with this relay's."""
         for reader in self.readers.values():
             reader.store_reopened()
+
+    def records_erased(self) -> None:
+        """Have the declined rests of packs sent again, for new orders may justify them."""
+        self._parts.declined.forget_cause(RefusalCause.ERASED)
+        self.compare_again()
 
     def _enter(self, link: InboundLink, state: State) -> None:
         link.state = state

@@ -1,0 +1,163 @@
+"""One record of a pack is erased at every relay, and each goes on serving the others."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from itertools import islice
+
+import pytest
+from clusters import Cluster
+from forked import run_command
+from packed import id_of, payloads_of, signed_pack
+from releases import source_of
+
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.client import LaneSigner, Query
+from luxrelay.sync import RelaySyncClient
+from luxrelay.sync.following import Followed, SubscribeWanted
+
+from .test_erasure_spreads import SECRET, confirmed, data, erase, files_with_secret, relays
+from .test_patterns_carried import ROOM, WAIT_S
+
+__all__ = ["relays"]
+pytestmark = pytest.mark.slow
+
+OLD_READER = """
+import sys
+from luxrelay import Client, connect
+events = []
+with Client(connect(sys.argv[3:], sys.argv[2])) as client:
+    with client.subscribe(sys.argv[1], on_event=events.append) as reader:
+        payloads = [reader.receive(60).payload for _ in range(2)]
+    page = client.history(sys.argv[1])
+gaps = [x for x in events if type(x).__name__ == "Gap"]
+for messages, found in ((payloads, gaps), ([x.payload for x in page], page.gaps)):
+    print(messages, [(x.first, x.last, x.final, x.erased) for x in found])
+"""
+
+
+@pytest.fixture
+def signer():
+    return LaneSigner(SigningKey.generate(), topic_namespace(ROOM))
+
+
+def publish(relays, number, *messages):
+    with relays.relay(number).client() as raw:
+        assert all(each.stored for each in raw.publish(messages))
+
+
+def plain(signer, payload):
+    return signer.sign(payload, time.time_ns() // 1_000_000)
+
+
+def served(relays, number, signer):
+    """Return the payloads of a lane, which must be the same over HTTP and gRPC."""
+    lane = signer.namespace_id
+    with relays.relay(number).client() as raw, RelaySyncClient(relays.at(number).sync) as sync:
+        page = raw.messages(Query(namespace_id=lane))
+        over_http = [y for x in page for y in payloads_of(x.header, x.blob, x.excerpt)]
+        wire = [
+            (MsgHeader.decode(x.header), x.blob, x.excerpt) for x in sync.sync_page(lane).messages
+        ]
+    return over_http if over_http == [y for x in wire for y in payloads_of(*x)] else None
+
+
+@pytest.mark.long
+def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, signer):
+    relays.start(1, 2, 3)
+    first, records = plain(signer, b"first"), signed_pack(signer, b"a", SECRET, b"c")
+    publish(relays, 1, first, records, plain(signer, b"last"))
+    relays.wait_until_all_hold(3)
+
+    assert "is the id of a pack" in erase(relays, "--message", id_of(records), "--yes").stderr
+    preview = erase(relays, "--message", id_of(records, 0), "--dry-run")
+    assert f"record 0 ({id_of(records, 0)}): b'a'" in preview.stderr
+    done = confirmed(relays, "--message", id_of(records, 1))
+    assert (done["records"], done["messages"], files_with_secret(relays)) == (1, 0, [])
+
+    publish(relays, 2, records)
+    for number in relays.numbers:
+        assert served(relays, number, signer) == [b"first", b"a", b"c", b"last"]
+    assert files_with_secret(relays) == []
+    with RelaySyncClient(relays.at(2).sync) as sync:
+        events = sync.subscribe(SubscribeWanted(namespaces=[signer.parent], after=0))
+        followed = list(islice((x.message for x in events if isinstance(x, Followed)), 3))
+    assert [bool(each.excerpt) for each in followed] == [False, True, False]
+
+    gateways = [relays.at(each).gateway for each in relays.numbers]
+    line = [sys.executable, "-c", OLD_READER, ROOM, relays.token, *gateways]
+    old = subprocess.check_output(line, env=os.environ | {"PYTHONPATH": str(source_of())})
+    assert old.decode().splitlines() == ["[b'first', b'last'] [(2, 2, True, True)]"] * 2
+
+    unsigned = signed_pack(signer, SECRET, b"along", twice=False)
+    publish(relays, 1, unsigned)
+    which = "--message", id_of(unsigned, 0)
+    assert "no valid second signature" in erase(relays, *which, "--yes").stderr
+    assert confirmed(relays, *which, "--whole-pack")["packedRecords"] == 2
+    assert served(relays, 3, signer) == [b"first", b"a", b"c", b"last"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("padding", [0, 100_000])
+def test_the_rest_reaches_a_relay_that_was_away_is_wiped_or_is_restored(
+    relays, signer, eventually, tmp_path, padding
+):
+    relays.start(1, 2, 3)
+    relays.kill(3)
+    kept = b"kept" + bytes(padding)
+    publish(relays, 1, records := signed_pack(signer, SECRET, kept, b"second"))
+    eventually(lambda: served(relays, 2, signer) == [SECRET, kept, b"second"], WAIT_S)
+    assert run_command("store", "export", data(relays, 2), "--out", tmp_path / "whole").stderr
+
+    assert erase(relays, "--message", id_of(records, 0), "--yes", "--wait-s", 0).returncode == 1
+    eventually(lambda: served(relays, 2, signer) == [kept, b"second"], WAIT_S)
+    relays.start(3)
+    eventually(lambda: served(relays, 3, signer) == [kept, b"second"], WAIT_S)
+    confirmed(relays, "--message", id_of(records, 2))
+    run_command("store", "export", data(relays, 1), "--out", tmp_path / "rest")
+
+    relays.destroy(2)
+    relays.start(2)
+    eventually(lambda: served(relays, 2, signer) == [kept], WAIT_S)
+    assert "refill" not in str(relays.status(2)["problems"])
+
+    # A header that came without its blob, and a backup from before and from after.
+    header_only = json.loads((tmp_path / "whole").read_text().splitlines()[-1]) | {"blob": None}
+    (tmp_path / "bare").write_text(json.dumps(header_only))
+    for number, backup in enumerate(["bare", "whole", "rest"], 1):
+        relays.stop(number)
+        shutil.rmtree(data(relays, number) / "store")
+        done = run_command("store", "import", data(relays, number), tmp_path / backup)
+        assert "1 messages stored" in done.stdout, done.stderr
+        assert files_with_secret(relays) == []
+        Cluster.start(relays, number)
+        eventually(lambda x=number: served(relays, x, signer) == [kept], WAIT_S)
+
+
+@pytest.mark.long
+def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
+    relays, signer, eventually
+):
+    relays.edit(r"\n(packs|default_replicas) = .*", "", 3)
+    relays.start(1, 2)
+    Cluster.start(relays, 3, variables={"PYTHONPATH": str(source_of())})
+    publish(relays, 1, records := signed_pack(signer, SECRET, b"kept"))
+    relays.wait_until_all_hold(1)
+    which = "--message", id_of(records, 0), "--yes"
+    assert "a relay of 0.7.0 cannot" in erase(relays, *which).stderr
+
+    # A stopped relay cannot say what its peers run.
+    relays.stop(1)
+    erase(relays, *which)
+    relays.start(1)
+    eventually(lambda: relays.status(3)["erasure"]["orders"] == 1, WAIT_S)
+    eventually(lambda: "no erased payloads" in (data(relays, 3).parent / "log").read_text(), WAIT_S)
+    eventually(lambda: "upgrade it" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
+
+    relays.stop(3)
+    relays.start(3)
+    confirmed(relays)
+    assert (files_with_secret(relays), served(relays, 3, signer)) == ([], [b"kept"])
