@@ -26,6 +26,7 @@ from luxrelay.archive.jvm_errors import recover
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
+from luxrelay.bus._excerpt import signature_overhead
 from luxrelay.bus._pack import PACK_BYTES_MAX, packs, rows_of
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
@@ -194,7 +195,10 @@ def test_records_take_no_python_objects_and_fill_their_packs(relay, topic, monke
     Task().run(batch(relay, topic=topic, pack="true"), given)
 
     (blobs,) = relay.lanes(topic).values()
-    assert blobs == [blob for blob, _ in packs([(x, b"") for x in payloads], PACK_BYTES_MAX)]
+    room = PACK_BYTES_MAX - signature_overhead(relay.key.scheme)
+    expected = [rows_of(blob) for blob, _ in packs([(x, b"") for x in payloads], room)]
+    assert [rows_of(blob) for blob in blobs] == expected
+    assert max(map(len, blobs)) <= PACK_BYTES_MAX
 
 
 def test_refused_packs_are_cut_again_or_counted_by_their_records(new_node, monkeypatch):
