@@ -169,6 +169,8 @@ class Gap:
     """No deleted message of the lane is dated later, Unix milliseconds; 0 if it is not known."""
     erased: bool = field(default=False, compare=False)
     """Beside the reason ``evicted``: an operator has erased them."""
+    records: tuple[int, ...] = ()
+    """If only some records of a pack are missing, their indexes; the others were delivered."""
 
     __repr__ = hex_repr
 
@@ -195,6 +197,7 @@ class Gap:
             "parentId": self.parent_id and _hex(self.parent_id),
             "topic": self.topic,
             "newestMs": self.newest_ms,
+            "records": list(self.records),
         }
         return {
             "namespaceId": _hex(self.namespace_id),

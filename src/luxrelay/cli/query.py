@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
+from luxrelay.bus._model.stored_records import plain_blob, rows_by_index
+from luxrelay.bus._pack import record_id
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -29,6 +32,15 @@ _U64 = 2**64 - 1
 _GAPS_NAMED = 10
 _DISPLACED_PAGES_MAX = 4_096
 """More than a store can fill; it ends a list that a faulty relay never ends."""
+
+
+class _Listed(NamedTuple):
+    """A plain message, or a record with the blob that it would have alone."""
+
+    header: MsgHeader
+    message: WireMessage
+    place: int | None = None
+    """In its pack."""
 
 
 def register(commands: SubParsers) -> None:
@@ -102,13 +114,13 @@ def _add_bounds(query: argparse.ArgumentParser) -> None:
         type=whole_number(1, 10_000),
         default=100,
         metavar="N",
-        help="messages per namespace (default %(default)s)",
+        help="messages per namespace, and the rest of the last one's pack (default %(default)s)",
     )
 
 
 def _query(arguments: argparse.Namespace) -> int:
     namespace = chosen_namespace(arguments)
-    shown: list[tuple[MsgHeader, WireMessage]] = []
+    shown: list[_Listed] = []
     statuses: dict[NamespaceId, SyncStatus] = {}
     with open_relay(arguments) as relay:
         heads = list(relay.list_heads(namespace)) if arguments.lanes else []
@@ -123,17 +135,21 @@ def _query(arguments: argparse.Namespace) -> int:
                 to_time=arguments.to_ms,
                 descending=arguments.descending,
             )
-            statuses[each] = page.status
-            shown += [(_decode(message, relay.address), message) for message in page.messages]
-        rivals = _displaced(relay, namespace, {(h.namespace_id, h.seq) for h, _ in shown})
+            listed, is_cut = _limited(page.messages, arguments.limit, relay.address)
+            statuses[each] = replace(page.status, has_more=True) if is_cut else page.status
+            shown += listed
+        slots = {(x.header.namespace_id, x.header.seq) for x in shown}
+        rivals = [x for each in _displaced(relay, namespace, slots) for x in _listed(*each)]
         if arguments.sidecars:
-            shown = [(h, replace(m, sidecar=_sidecar(relay, h, m))) for h, m in shown]
+            shown = [
+                _Listed(h, replace(m, sidecar=_sidecar(relay, h, m)), at) for h, m, at in shown
+            ]
     more = any(status.has_more for status in statuses.values())
     if arguments.json:
         print_json(
             {
-                "messages": [_as_json(h, m) for h, m in shown],
-                "displaced": [_as_json(h, m) for h, m in rivals],
+                "messages": [_as_json(*each) for each in shown],
+                "displaced": [_as_json(*each) for each in rivals],
                 "hasMore": more,
                 "complete": bool(statuses) and all(x.complete for x in statuses.values()),
                 "gaps": [
@@ -149,10 +165,10 @@ def _query(arguments: argparse.Namespace) -> int:
             h.namespace_id.hex()[:12],
             h.seq,
             time_text(h.timestamp, "%F %T.%f"),
-            h.blob_len,
-            _payload(h, m),
+            h.blob_len if index is None else len(m.blob),
+            _payload(h, m, index),
         )
-        for h, m in shown + rivals
+        for h, m, index in shown + rivals
     ]
     print(table(("namespace", "seq", "timestamp", "bytes", "payload"), rows))
     if rivals:
@@ -170,6 +186,25 @@ def _query(arguments: argparse.Namespace) -> int:
         if words := _missing(status):
             print(f"luxrelay: {name.hex()[:12]} is not complete: {words}", file=sys.stderr)
     return 0
+
+
+def _limited(
+    messages: Sequence[WireMessage], limit: int, address: str
+) -> tuple[list[_Listed], bool]:
+    """Return whole sequences up to a limit of records, and whether any are left."""
+    found: list[_Listed] = []
+    for message in messages:
+        header = _decode(message, address)
+        if len(found) >= limit and header.seq != found[-1].header.seq:
+            return found, True
+        found += _listed(header, message)
+    return found, False
+
+
+def _listed(header: MsgHeader, message: WireMessage) -> list[_Listed]:
+    if not (rows := rows_by_index(header, message.blob, message.excerpt)):
+        return [_Listed(header, message)]
+    return [_Listed(header, replace(message, blob=plain_blob(x)), at) for at, x in rows.items()]
 
 
 def _displaced(
@@ -265,8 +300,8 @@ def _sidecar(relay: RelaySyncClient, header: MsgHeader, message: WireMessage) ->
     return found
 
 
-def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
-    held = bool(message.blob) or not header.blob_len
+def _as_json(header: MsgHeader, message: WireMessage, index: int | None) -> dict[str, Any]:
+    held = bool(message.blob) or not header.blob_len or index is not None
     shown = {
         "header": header.to_json(),
         "headerHash": "0x" + header.header_hash.hex(),
@@ -275,6 +310,8 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
         "expiresAt": message.expires_at,
         **envelope_json(message.blob[: header.blob_len]),
     }
+    if index is not None:
+        shown |= {"contentId": "0x" + record_id(header.content_id, index).hex(), "index": index}
     if header.tfhe_sidecar is not None:
         shown["sidecarHeld"] = message.sidecar_len > 0
         if message.sidecar:
@@ -282,8 +319,8 @@ def _as_json(header: MsgHeader, message: WireMessage) -> dict[str, Any]:
     return shown
 
 
-def _payload(header: MsgHeader, message: WireMessage) -> str:
-    if header.blob_len and not message.blob:
+def _payload(header: MsgHeader, message: WireMessage, index: int | None) -> str:
+    if header.blob_len and not message.blob and index is None:
         return "(the relay has only the header)"
     payload, label = labelled(message.blob[: header.blob_len])
     return _preview(payload) + label

@@ -86,7 +86,7 @@ def register(commands: SubParsers) -> None:
         "--count",
         type=whole_number(1, MAX_U64),
         metavar="N",
-        help="exit after N messages; a pack is one",
+        help="exit after N messages",
     )
     parser.add_argument(
         "--sender",
@@ -217,6 +217,8 @@ def _run(arguments: argparse.Namespace) -> int:
 def _print_messages(subscriber: Subscriber, arguments: argparse.Namespace) -> None:
     count = 0
     due = -math.inf
+    # Asking for the next message saves this one as handled, so it has to be written by then.
+    may_buffer = not (arguments.position or arguments.group or arguments.max_rate)
     while count != arguments.count:
         if (message := subscriber.receive(READER_CHECK_S)) is None:
             if reader_gone():
@@ -226,33 +228,35 @@ def _print_messages(subscriber: Subscriber, arguments: argparse.Namespace) -> No
             now = time.monotonic()
             due = max(due, now - _BURST_S) + 1 / arguments.max_rate
             time.sleep(max(0, due - now))
-        _write(message, arguments)
+        if arguments.raw:
+            sys.stdout.buffer.write(message.payload)
+        else:
+            sys.stdout.write(_line(message, arguments) + "\n")
         count += 1
+        is_last = message.index == message._source.indexes[-1]  # noqa: SLF001  of its pack
+        if is_last or not may_buffer or count == arguments.count:
+            sys.stdout.flush()
 
 
-def _write(message: TopicMessage, arguments: argparse.Namespace) -> None:
-    if arguments.raw:
-        sys.stdout.buffer.write(b"".join(record.payload for record in message.records))
-        sys.stdout.buffer.flush()
-    else:
-        print("\n".join(_line(message, each, arguments) for each in message.records), flush=True)
-
-
-def _line(message: TopicMessage, record: TopicMessage, arguments: argparse.Namespace) -> str:
-    envelope = {"id": message.id, "attributes": record.attributes}
+def _line(message: TopicMessage, arguments: argparse.Namespace) -> str:
     if arguments.json:
         header = message.header.to_json()
-        has_blob = message.packed or record.payload or message._source.envelope  # noqa: SLF001
+        has_blob = message.packed or message.payload or message._source.envelope  # noqa: SLF001
         is_lacking = message.header.blob_len and not has_blob  # as at a validator's node
-        blob = None if is_lacking else b64encode(record.payload).decode()
+        blob = None if is_lacking else b64encode(message.payload).decode()
         line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
         line["contentId"] = f"0x{message.header.content_id.hex()}"
         line["headerHash"] = f"0x{message.header.header_hash.hex()}"
-        return json.dumps(line | envelope | ({"index": record.index} if message.packed else {}))
+        index = {"index": message.index} if message.packed else {}
+        return json.dumps(line | _envelope(message) | index)
     several = arguments.pattern or len(arguments.topic or ()) > 1
     topic = f"{payload_line(message.topic.encode())}\t" if several else ""
-    label = f"{json_text(envelope)}\t" if arguments.attributes else ""
-    return topic + label + payload_line(record.payload)
+    label = f"{json_text(_envelope(message))}\t" if arguments.attributes else ""
+    return topic + label + payload_line(message.payload)
+
+
+def _envelope(message: TopicMessage) -> dict[str, Any]:
+    return {"id": message.id, "attributes": message.attributes}
 
 
 def _event_json(event: Event) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.senders import KnownSenders, addresses
 from luxrelay.client._core.subscriptions.acks import PendingAcks
+from luxrelay.client._core.subscriptions.open_pack import RETURNED, OpenPack
 from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored_start
 from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
@@ -344,6 +345,9 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         super().__init__(inner, thread)
         reader, self._explicit = inner._reader, inner._explicit  # noqa: SLF001
         self._last = threading.local()
+        self._subscription = reader if isinstance(reader, ClientSubscription) else None
+        self._taker = 0
+        """The system's id of the thread that has last received; in a forked child none has it."""
         if settler := _settler(reader):
             settler.block_on = alias(self)._call  # noqa: SLF001
 
@@ -361,20 +365,30 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         return self
 
     def __next__(self) -> TopicMessage:
-        inner = self._inner
-        take, take_here = inner._take_batch, inner._reader.take_here  # noqa: SLF001
-        if self._explicit:
-            return self._noted(self._receive(take, None, stop_iteration, take_here))
+        pack = self._own_pack()
         # No `*arguments`: CPython handles signals after such a call, when the message is taken.
-        return self._receive(take, None, stop_iteration, take_here)
+        return (pack and pack.take(RETURNED)) or self._next(None, stop_iteration)
 
     def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
         """Return the next message, or None; see `AsyncSubscriber.receive`."""
+        pack = self._own_pack()
+        return (pack and pack.take(RETURNED)) or self._next(timeout_s, lambda: None)
+
+    def _own_pack(self) -> OpenPack | None:
+        """Return the open pack, if this thread has passed the checks of `_next` last."""
+        subscription = self._subscription
+        pack = None if subscription is None else subscription.open_pack
+        return pack if pack and self._taker == threading.get_native_id() else None
+
+    def _next(
+        self, timeout_s: float | None, otherwise: Callable[[], _Taken]
+    ) -> TopicMessage | _Taken:
         inner = self._inner
+        self._taker = threading.get_native_id()
         take, take_here = inner._take_batch, inner._reader.take_here  # noqa: SLF001
         if self._explicit:
-            return self._noted(self._receive(take, timeout_s, lambda: None, take_here))
-        return self._receive(take, timeout_s, lambda: None, take_here)
+            return self._noted(self._receive(take, timeout_s, otherwise, take_here))
+        return self._receive(take, timeout_s, otherwise, take_here)
 
     async def _dropped(self) -> None:
         self._last = threading.local()

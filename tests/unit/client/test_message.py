@@ -3,11 +3,15 @@
 import copy
 import dataclasses
 import pickle
+from types import SimpleNamespace
 
 import pytest
+from tests.support.signed_packs import signed_pack
 
-from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.bus._excerpt import Excerpt, sign_pack
+from luxrelay._relay.api.http.dashboard.state import previews_json
+from luxrelay._relay.core.feed import RECENT_MAX, Preview
+from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import cursor_of
 from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.client import LaneSigner, TopicMessage
@@ -20,10 +24,8 @@ ROWS = [(b"first", b""), (b"second", encode_attributes({"a": "1"})), (b"third", 
 def signed(rows=ROWS):
     key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
     signer = LaneSigner(key, topic_namespace(TOPIC))
-    lane = signer.namespace_id
-    blob = sign_pack(pack(rows), key, namespace=lane, seq=1, timestamp=7, seed=bytes(32))
-    header = MsgHeader.decode(signer.sign(blob, 7).header)
-    return header, blob
+    made, header = signed_pack(signer, key, rows, 7)
+    return header, made.blob
 
 
 def test_each_record_has_its_own_id_cursor_and_attributes():
@@ -52,6 +54,21 @@ def test_an_excerpt_gives_the_same_messages_as_its_pack():
     left = MessageSource(header, excerpt, TOPIC, "").messages()
     assert left == [first, third]
     assert [x.header.content_id for x in left] == [x.header.content_id for x in (first, third)]
+
+
+def test_a_malformed_pack_is_a_plain_payload():
+    (message,) = MessageSource(None, pack([(b"a", b"")]) + b"?", TOPIC, "").messages()
+    assert (message.packed, message.payload.endswith(b"a?")) == (False, True)
+
+
+def test_the_dashboards_live_view_shows_the_newest_records():
+    header, blob = signed([b"old"] * RECENT_MAX + ROWS)
+    preview = Preview(header, topic_namespace(TOPIC), 1, blob, SimpleNamespace(value=""))
+    shown = previews_json([preview, preview], str)
+    assert [each["text"] for each in shown[-3:]] == ["first", "second", "third"]
+    assert [each["index"] for each in shown] == list(range(3, RECENT_MAX + 3))
+    assert (shown[-2]["bytes"], shown[-2]["envelope"]["attributes"]) == (6, [["a", "1"]])
+    assert "envelope" not in shown[-1]
 
 
 def test_a_copy_of_a_record_keeps_its_id_and_has_no_other_record():

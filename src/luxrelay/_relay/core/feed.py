@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.core.commit.batch import Batch, Commit, Origin
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX
+from luxrelay.bus._pack import PACK_BYTES_MAX
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
 
@@ -31,7 +31,8 @@ RECENT_MAX: Final = 64
 """Messages remembered for the dashboard."""
 PREVIEW_BYTES: Final = 160
 """Bytes of a payload that the dashboard shows."""
-_KEPT_BYTES: Final = ENVELOPE_BYTES_MAX + PREVIEW_BYTES
+_KEPT_BYTES: Final = PACK_BYTES_MAX
+"""A whole pack, or any envelope with the start of its payload."""
 
 
 @dataclass(slots=True, kw_only=True)

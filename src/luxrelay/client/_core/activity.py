@@ -22,6 +22,11 @@ class Receiving:
 
     raised: bool = False
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether its message has reached the application, as far as is known."""
+        return not self.raised
+
 
 class Disconnection(NamedTuple):
     """Since when something does not work, in Unix milliseconds, and why."""

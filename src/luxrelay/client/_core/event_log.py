@@ -39,10 +39,10 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
         case Gap(lane, seq, _, "unverifiable"):
             words = f"skipped message {seq} of lane {_short(lane)}: its KZG commitment needs"
             words += " luxrelay[kzg]"
-        case Gap(lane, first, last, reason):
+        case Gap(lane, _, _, reason):
             why = _EVICTED if reason == "evicted" else _escaped(reason)
             why = "erased by an operator" if event.erased else why
-            words = f"gap in lane {_short(lane)}: {first} to {last}, {why}"
+            words = f"gap in lane {_short(lane)}: {_extent(event)}, {why}"
         case Missed():
             words = _missed(event)
         case Waiting(lane, first, last):
@@ -65,6 +65,12 @@ def describe(event: Event, topic: str = "") -> str:  # noqa: C901  one case for 
     if isinstance(event, Gap | Withheld | Refused) and event.topic:
         topic = _escaped(event.topic)
     return f"{words} ({topic})" if words and topic else words
+
+
+def _extent(gap: Gap) -> str:
+    if not gap.records:
+        return f"{gap.first} to {gap.last}"
+    return f"{len(gap.records):,} of the records in {gap.first}"
 
 
 def _missed(event: Missed) -> str:

@@ -4,25 +4,28 @@ A relay ends its page at a size in bytes, so one page here may be several there.
 at every relay, so each request may go to another. A relay that may lack messages says so in
 its page, which is used only if no other relay can do better. `PageHoles` checks its sequences.
 If a sequence was signed twice, both messages are in the history, each at its own timestamp.
+Relays send whole packs, and know no cursor of a record, so a page is cut to its records here.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._model.events import Refused
 from luxrelay.bus._model.fitness import Service
 from luxrelay.bus._model.history import CURSOR_BYTES, cursor_of
 from luxrelay.bus._model.requests import LAST_MAX
+from luxrelay.bus._model.stored_records import pack_indexes
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.message import TopicMessage
+from luxrelay.client._core.message import MessageSource, TopicMessage, content_of
 from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.page import PageFilter
 from luxrelay.client._core.page_holes import PageHoles
@@ -38,6 +41,7 @@ from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 
 _CURSOR: Final = re.compile(f"[0-9a-f]{{{2 * CURSOR_BYTES}}}")
+_RECORD_CURSOR: Final = re.compile(f"({_CURSOR.pattern})([0-9a-f]{{4}})?")
 _EMPTY_PAGES_MAX: Final = 8
 """Most empty pages in one call; a relay returns them while it skips expired messages."""
 _UNCONFIRMED: Final = "one relay has no messages here, and no other has answered"
@@ -50,7 +54,7 @@ class HistoryPage:
     """Consecutive messages of a topic; iterating over it yields them."""
 
     messages: list[TopicMessage]
-    """The oldest first, by timestamp, lane, sequence and content id."""
+    """The oldest first, by timestamp, lane, sequence, content id and the place in a pack."""
     cursor: str | None
     """The ``before`` of the next older page, at any relay; None if there is nothing older."""
     unavailable: list[MsgHeader]
@@ -62,8 +66,9 @@ class HistoryPage:
     otherwise."""
     gaps: list[Gap] = field(default_factory=list)
     """The sequences between two messages of a sender that no relay has given. The reason is
-    ``missing`` unless the relays agree that they are deleted. With the reason ``displaced``,
-    sequences were signed twice and the relay has not kept all their messages."""
+    ``missing`` unless the relays agree that they are deleted. A pack of which some records were
+    erased has one too. With the reason ``displaced``, sequences were signed twice and the relay has
+    not kept all their messages."""
     refused: list[Refused] = field(default_factory=list)
     """What is left out because the topic's owner does not admit its sender."""
     contested: list[MsgHeader] = field(default_factory=list)
@@ -77,6 +82,76 @@ class HistoryPage:
         return len(self.messages)
 
 
+class _Bound(NamedTuple):
+    """A page has what lies below this record."""
+
+    cursor: str = ""
+    """Of its signed message; empty for no bound."""
+    place: int = 0
+
+    @classmethod
+    def of(cls, before: object) -> _Bound:
+        if before is None:
+            return cls()
+        if not (found := _RECORD_CURSOR.fullmatch(before) if type(before) is str else None):
+            what = "the cursor of a page or a message is expected"
+            raise ClientArgumentError(what, where="before")
+        return cls(found[1], int(found[2] or "0", 16))
+
+    @property
+    def for_relay(self) -> str | None:
+        """The cursor below which a relay also sends the pack that it lies in."""
+        if not self.place:
+            return self.cursor or None
+        digits = len(self.cursor)
+        return f"{min(int(self.cursor, 16) + 1, 16**digits - 1):0{digits}x}"
+
+    def below(self, header: MsgHeader, indexes: Sequence[int]) -> Sequence[int]:
+        """Return those of a message's ascending indexes that lie below it."""
+        if self.place and cursor_of(header) == self.cursor:
+            return indexes[: bisect_left(indexes, self.place)]
+        return indexes
+
+    def count(self, message: Message) -> int:
+        """Return how many records of a message lie below it."""
+        return len(self.below(message.header, pack_indexes(message) or (0,)))
+
+
+class _Records:
+    """The newest records of some messages, up to a limit."""
+
+    def __init__(self, topic: str, bound_network: str, bound: _Bound, limit: int) -> None:
+        self._topic, self._bound_network, self._bound = topic, bound_network, bound
+        self.room = limit
+        self.messages: list[TopicMessage] = []
+        self.unavailable: list[MsgHeader] = []
+        """Both have the newest first."""
+        self.cursor = ""
+        """Of the oldest."""
+        self.is_cut = False
+        """The oldest message has further records."""
+
+    def add(self, versions: Sequence[Message]) -> None:
+        """Take the next older message, or several excerpts of it."""
+        header = versions[0].header
+        self.cursor = cursor_of(header)
+        if versions[0].payload is None and not versions[0].excerpt:
+            self.unavailable.append(header)
+            self.room -= 1
+            return
+        sources = (
+            MessageSource(header, content_of(each), self._topic, self._bound_network)
+            for each in versions
+        )
+        by_index = {index: each for each in sources for index in each.indexes}
+        indexes = self._bound.below(header, sorted(by_index))
+        if len(indexes) > self.room:
+            indexes, self.is_cut = indexes[-self.room :], True
+            self.cursor = cursor_of(header, indexes[0])
+        self.messages += [by_index[index].message(index) for index in reversed(indexes)]
+        self.room -= len(indexes)
+
+
 async def read_history(
     core: ClientCore[ReadRelay],
     topic: str | bytes,
@@ -88,21 +163,27 @@ async def read_history(
     if type(limit) is not int or not 1 <= limit <= LAST_MAX:
         what = f"a whole number from 1 to {LAST_MAX:,} is expected"
         raise ClientArgumentError(what, where="limit")
-    if before is not None and not (type(before) is str and _CURSOR.fullmatch(before)):
-        raise ClientArgumentError("the cursor of a page or a message is expected", where="before")
+    bound = _Bound.of(before)
     topic = name_or_id(topic)
     topics = Topics(topic)
     relays = core.relays_for([topic], Service.HISTORY)
     await core.open([topic])
     wanted = PageFilter(core, topics, senders)
     found, before, incomplete, dropped = await _pages(
-        core, relays, topics, limit, before, wanted=wanted
+        core, relays, topics, limit, bound, wanted=wanted
     )
     holes = PageHoles(core.runtime, relays, topics, found)
-    found = await wanted.of(await holes.filled(limit))
-    if len(found) > limit:
-        found = found[-limit:]
-        before = cursor_of(found[0].header)
+    older, found = await wanted.of(await holes.filled(limit)), []
+    records = _Records(topic, core.bound_network, bound, limit)
+    while older and records.room:
+        found.append(message := older.pop())
+        if message.excerpt:
+            records.add(await holes.versions(message))
+        else:
+            records.add([await with_payload(core.runtime, relays, message)])
+    found.reverse()
+    if older or records.is_cut:
+        before = records.cursor
     gaps = holes.gaps(found)
     if incomplete:
         core.report_incomplete(
@@ -114,18 +195,13 @@ async def read_history(
         core.report_incomplete(incomplete)
     elif incomplete := wanted.doubt:
         core.report_incomplete(incomplete)
-    whole = [await with_payload(core.runtime, relays, each) for each in found]
-    if not incomplete and any(each.payload is None for each in whole):
+    if not incomplete and records.unavailable:
         core.report_incomplete("no relay gives the payloads of those in the page's `unavailable`")
     (parent,), lanes = topics.names, {each.header.namespace_id for each in found}
     return HistoryPage(
-        [
-            TopicMessage._of(x.payload, x.header, topic, core.bound_network)  # noqa: SLF001
-            for x in whole
-            if x.payload is not None
-        ],
+        records.messages[::-1],
         before,
-        [each.header for each in whole if each.payload is None],
+        records.unavailable[::-1],
         incomplete,
         gaps
         + [replace(x, topic=topic, parent_id=parent) for x in dropped if x.namespace_id in lanes],
@@ -139,28 +215,32 @@ async def _pages(
     relays: RelayChoice[ReadRelay],
     topics: Topics,
     limit: int,
-    before: str | None,
+    bound: _Bound,
     *,
     wanted: PageFilter,
 ) -> tuple[list[Message], str | None, str, list[Gap]]:
     """Return the messages, the oldest first, the next cursor, any doubt, and `Page.dropped`."""
     dropped: dict[Gap, None] = {}
     found: list[Message] = []
-    empty, read, impaired = 0, 0, ""
-    while len(found) < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
-        count = max(limit - len(found), _FILTERED_PAGE if wanted.is_selective else 0)
+    empty, read, records, impaired, before = 0, 0, 0, "", bound.for_relay
+    while records < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
+        count = max(limit - records, _FILTERED_PAGE if wanted.is_selective else 0)
         try:
             page = await _best_page(core, relays, partial(_page, relays, topics, count, before))
         except NotCarriedError:
             raise await core.not_carried(topics.named[0]) from None
-        found += await wanted.of(page.messages[::-1])
-        empty, read = empty + (not page.messages), read + len(page.messages)
+        is_cut = False
+        for message in await wanted.of(page.messages[::-1]):
+            if is_cut := records >= limit:
+                break
+            found.append(message)
+            records += bound.count(message)
+        empty, read = empty + (not page.messages), read + sum(map(bound.count, page.messages))
         impaired = impaired or page.impaired
         dropped |= dict.fromkeys(page.dropped)
         if (before := page.next_cursor if page.has_more else None) is None:
             break
-    if found and (len(found) > limit or (impaired and before is None)):  # older ones may yet come
-        del found[limit:]
+    if found and (is_cut or (impaired and before is None)):  # older ones may yet come
         before = cursor_of(found[-1].header)
     return found[::-1], before, impaired, list(dropped)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus._envelope import unwrap
@@ -20,6 +20,7 @@ from luxrelay.bus._pack import Row, decode_attributes, record_id, unpack
 from luxrelay.bus.header import header_with_id
 from luxrelay.client._core.proof_file import ProofParts
 from luxrelay.client._core.unnamed_topic import UnnamedTopic
+from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError
 
 
@@ -117,16 +118,29 @@ class TopicMessage(_Sourced):
         pack_id = record_id(self.header.content_id, self.index)  # the XOR undoes itself
         return cursor_of(header_with_id(self.header, pack_id), self.index)
 
-    def proof(self) -> bytes:
+    def proof(self, *, whole_pack: bool = False) -> bytes:
         """Return a file for ``luxrelay verify``: the signed message, with payload and topic.
 
+        That of a message in a pack discloses no other.
+
+        Args:
+            whole_pack: Prove all of its pack instead, unless some of that was erased.
+
         Raises:
-            ProofError: this is a copy that lacks some of what was signed.
+            ProofError: this is a copy that lacks some of what was signed, or its sender has signed
+                its pack only as a whole.
         """
         source: MessageSource | None = getattr(self, "_source", None)
-        network, envelope = (source.bound_network, source.envelope) if source else ("", b"")
         topic = "" if isinstance(self.topic, UnnamedTopic) else self.topic
-        return ProofParts(self.header, topic, network, envelope).file(self.payload)
+        if source is None:
+            return ProofParts(self.header, topic, "", b"").file(self.payload)
+        if source.pack is None:
+            parts = ProofParts(source.header, topic, source.bound_network, source.envelope)
+            return parts.file(self.payload)
+        parts = ProofParts(source.header, topic, source.bound_network, b"")
+        if whole_pack and isinstance(source.pack, bytes):
+            return parts.file(source.pack)
+        return parts.record_file(source.pack, self.index)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """Finish a job of a group, or this one message of a subscriber with ``ack="explicit"``.
@@ -236,9 +250,23 @@ class MessageSource:
         whole = self.header.content_id
         return ContentId(record_id(whole, index)) if self.is_pack else whole
 
-    def message(self, index: int, kind: type[_Kind], late: bool = False, attempt: int = 1) -> _Kind:
+    @overload
+    def message(self, index: int) -> TopicMessage: ...
+
+    @overload
+    def message(
+        self, index: int, kind: type[_Kind], late: bool = False, attempt: int = 1
+    ) -> _Kind: ...
+
+    def message(
+        self,
+        index: int,
+        kind: type[TopicMessage] = TopicMessage,
+        late: bool = False,
+        attempt: int = 1,
+    ) -> TopicMessage:
         """Return the message with one of `indexes`."""
-        made = _draft_of(kind)()
+        made = _draft_of(kind)()  # type: ignore[arg-type]
         made.payload, attributes = self.rows[index]
         made.late = late
         made.attempt = attempt
@@ -252,16 +280,25 @@ class MessageSource:
         if not self.is_pack:
             made.header = self.header
         made.__class__ = kind
-        message: _Kind = made
+        message: TopicMessage = made
         return message
 
     def messages(self) -> list[TopicMessage]:
         """Return all its messages."""
-        return [self.message(index, TopicMessage) for index in self.indexes]
+        return [*map(self.message, self.indexes)]
+
+
+def content_of(message: Message) -> bytes | Excerpt:
+    """Return what `MessageSource` takes of a message that has its payload or an excerpt."""
+    if message.excerpt:
+        return Excerpt.decode(message.header, message.excerpt)
+    payload = message.payload
+    assert payload is not None
+    return payload
 
 
 @cache
-def _draft_of(kind: type[TopicMessage]) -> Any:
+def _draft_of(kind: type) -> Any:
     """Return a class with the same slots that is not frozen, and so is quick to fill."""
     writable = {name: getattr(object, name) for name in ("__init__", "__setattr__", "__delattr__")}
     return type("Draft", (kind,), {"__slots__": (), **writable})

@@ -1,7 +1,8 @@
 """`PageHoles`: the sequences that a page of history skips between two messages of one sender.
 
 Each relay is asked in turn for what is still missing, with one range for each lane. A page cannot
-be checked at its ends, nor for a sender of which it has no message.
+be checked at its ends, nor for a sender of which it has no message. An excerpt is a hole too: the
+other relays are asked for more of its pack.
 """
 
 from __future__ import annotations
@@ -68,6 +69,8 @@ class PageHoles:
         """The sequences that were found; the timestamps of some put them on another page."""
         self._answers: defaultdict[NamespaceId, list[RangeAnswer]] = defaultdict(list)
         """Those of the relays that have answered for a lane's holes."""
+        self._erased: list[Gap] = []
+        """What `versions` has found no relay to give."""
 
     async def filled(self, limit: int) -> list[Message]:
         """Return the messages with those that any relay has between them."""
@@ -81,10 +84,28 @@ class PageHoles:
             self._messages.sort(key=lambda each: cursor_of(each.header))
         return self._messages
 
+    async def versions(self, message: Message) -> list[Message]:
+        """Return for an excerpt its whole pack if any relay has it, or else all their excerpts."""
+        header, relays = message.header, self._relays
+        fetch = FetchRanges(0, header.namespace_id, [(header.seq, header.seq)])
+        answers: list[RangeAnswer | None] = [RangeAnswer.of_excerpt(message)]
+        for relay in relays.responsive_others(relays.current):
+            with suppress(*FAULTS):
+                answer = await self._fetcher.fetch(relay, fetch)
+                same = [x for x in answer.messages if x.header.content_id == header.content_id]
+                if same and not same[0].excerpt:
+                    return same[:1]
+                answers.append(RangeAnswer.of_excerpt(same[0]) if same else answer)
+        answers += [None] * (len(relays.clients) - len(answers))
+        ((topic, name),) = self._topics.names.items()
+        gap = Gap(header.namespace_id, header.seq, header.seq, "evicted", name, topic)
+        self._erased += [each.gap for each in judge(gap, answers) if not each.is_void]
+        return [each.part for each in answers if each and each.part]
+
     def gaps(self, messages: Sequence[Message]) -> list[Gap]:
         """Return what some of the messages still lack between them."""
         ((topic, topic_name),) = self._topics.names.items()
-        found = []
+        found = self._erased[::-1]
         for name, ranges in _holes(messages, self._known).items():
             answers = self._answers[name]
             silent = [None] * (len(self._relays.clients) - len(answers))

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import envelope_of
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._storage_receipt import BatchReceipts
 from luxrelay.bus.inclusion import MessageProof
 from luxrelay.bus.verdict import Receipt
@@ -25,15 +26,25 @@ class ProofParts:
 
     def file(self, payload: bytes | None) -> bytes:
         """Return the file; raise `ProofError` rather than return one that does not verify."""
-        proof = MessageProof(
+        return _checked(self._proof(payload))
+
+    def record_file(self, pack: bytes | Excerpt, index: int) -> bytes:
+        """Return the file of one record, from its pack's blob or an excerpt; raises likewise."""
+        return _checked(self._proof(None).of_record(pack, index))
+
+    def _proof(self, payload: bytes | None) -> MessageProof:
+        return MessageProof(
             header=self.header,
             blob=None if payload is None else self.envelope + payload,
             topic=self.topic or None,
             bound_network=self.bound_network or None,
             _storage=self.storage and self.storage.by(self.signers),
         )
-        proof.check()
-        return proof.encode()
+
+
+def _checked(proof: MessageProof) -> bytes:
+    proof.check()
+    return proof.encode()
 
 
 def provable(receipt: Receipt, header: MsgHeader, blob: bytes, topic: str, network: str) -> Receipt:

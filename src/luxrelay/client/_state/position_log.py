@@ -4,11 +4,13 @@ The first line is the snapshot, which is written whole and synced. Each further 
 hexadecimal, a space and a record. An append is not synced: it survives the process, and `sync`
 makes it survive a power cut. Reading stops at the first line that fails its checksum, so a torn
 tail leaves an earlier position and never a later one. The checksum starts from the snapshot's, so
-that lines of an older file, which a power cut can expose, fail it too.
+that lines of an older file, which a power cut can expose, fail it too. Once a pack is read, one
+line is a `PositionCell`.
 
 The file is replaced by a new snapshot on opening, on closing, after a failed write or sync, and
 when the log outgrows the snapshot; that keeps the cost of a record independent of the number of
-lanes. Version 1 is a snapshot alone, on any number of lines. Version 2 has no ids of messages.
+lanes. Version 1 is a snapshot alone, on any number of lines. Version 2 has no ids of messages,
+and version 3 no records of packs.
 
 The snapshot names the first topic as ``namespace``, and any others as ``otherNamespaces``. A file
 is taken by a subscriber that has at least one of them.
@@ -31,9 +33,10 @@ from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
+from luxrelay.client._state.position_cell import PositionCell, cell_line, cell_record
 from luxrelay.client._state.state_file import StateFile, in_thread
 
-VERSION: Final = 3
+VERSION: Final = 4
 POSITIONS_BYTES_MAX: Final = 8 * 1024**3
 """Room for as many lanes as the largest store lists."""
 _SYNC_S: Final = 1.0
@@ -55,7 +58,11 @@ def parse_log(data: bytes) -> tuple[Any, list[Any]]:
         snapshot = parse_json(first)
     except ValueError:
         return parse_json(data), []
-    return snapshot, [parse_json(each) for each in log_records(lines, log_seed(first))]
+    seed = log_seed(first)
+    for number, line in enumerate(lines):
+        if record := cell_record(line, seed):
+            lines[number] = log_lines([record], seed).rstrip(b"\n")
+    return snapshot, [parse_json(each) for each in log_records(lines, seed)]
 
 
 class _Descriptor(io.FileIO):
@@ -75,10 +82,13 @@ class LogAppender:
     """
 
     def __init__(self, path: Path, snapshot: bytes) -> None:
-        self._handle = open_file(path, os.O_WRONLY | os.O_APPEND)
+        self._handle = open_file(path, os.O_RDWR | os.O_APPEND)
         self._owner = _Descriptor(self._handle, "w")
         self._seed = log_seed(snapshot.rstrip(b"\n"))
-        self._synced_bytes = len(snapshot)
+        self._cell: PositionCell | None = None
+        self._may_map = True
+        self._synced = len(snapshot), b""
+        """The file's size and the cell's content at the last sync."""
         self.free_bytes = max(_LOG_BYTES_MIN, len(snapshot))
         """What may still be appended before a compaction is due."""
         self.failed = False
@@ -86,8 +96,10 @@ class LogAppender:
 
     def append(self, records: Sequence[bytes]) -> bool:
         """Append in one write; return False if the file needs a new snapshot instead."""
+        return self._write(log_lines(records, self._seed))
+
+    def _write(self, data: bytes) -> bool:
         if not self.failed:
-            data = log_lines(records, self._seed)
             self.free_bytes -= len(data)
             try:
                 if DISK.write(self._handle, data) == len(data):
@@ -97,15 +109,27 @@ class LogAppender:
             self.failed = True
         return False
 
+    def cell(self) -> PositionCell | None:
+        """Return the log's cell, which the first call appends; None if there can be none."""
+        if self._cell is None and self._may_map and not self.failed:
+            try:
+                line = cell_line(self._seed, os.fstat(self._handle).st_size)
+                if self._write(line):
+                    self._cell = PositionCell(self._handle, line)
+            except (OSError, ValueError):
+                self._may_map = False
+        return self._cell
+
     async def sync(self) -> None:
         """Make the records durable, or set `failed`."""
         try:
             found = os.fstat(self._handle)
+            written = found.st_size, b"" if self._cell is None else bytes(self._cell)
             if not found.st_nlink:  # somebody has deleted the file
                 self.failed = True
-            elif found.st_size != self._synced_bytes:
+            elif written != self._synced:
                 await in_thread(lambda: DISK.sync(self._handle))
-                self._synced_bytes = found.st_size
+                self._synced = written
         except OSError:  # a second fsync would succeed without having written anything
             self.failed = True
 

@@ -53,6 +53,8 @@ class Began:
     positions_max: int = 0
     """How many positions the relay takes."""
     losses: Sequence[EarlierLoss] = ()
+    skips: Mapping[bytes, int] = field(default_factory=dict)
+    """After a start at the last messages, the packs that it lies in, with their first index."""
 
     @property
     def gone_ms(self) -> int:
@@ -187,7 +189,9 @@ class EventDecoder:
                 EarlierLoss(clean(str(x["source"]), 80), max(0, int(x["sinceMs"])), int(x["atMs"]))
                 for x in value.get("losses", ())
             )
-            self._began = Began({}, {}, since, now, horizon, expired, forgotten, most, losses)
+            skips = {from_hex(x, c.HASH_BYTES): int(y) for x, y in value.get("skip", {}).items()}
+            times = since, now, horizon, expired, forgotten
+            self._began = Began({}, {}, *times, most, losses, skips)
         if self._began is None:
             return None
         self._positions |= _by_lane(value["positions"])

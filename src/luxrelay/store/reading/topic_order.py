@@ -38,6 +38,8 @@ class TopicQuery:
     """Messages in the page; 0 for the default, more than the cap means the cap."""
     max_bytes: int = 0
     """Header and blob bytes in the page; 0 or more than the cap means the cap."""
+    max_blob_bytes: int = 0
+    """A larger blob that is stored apart is not read; 0 for no limit."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""
@@ -52,6 +54,7 @@ def read_topic(
 ) -> IndexPage:
     """Return one page of ``query``, the newest message first."""
     bounds, scan = PageBounds.of(config, query.limit, query.max_bytes), PageScan()
+    bounds.blob_bytes = query.max_blob_bytes
     for key, expires_at, where in _descending(slices, query.topic, query.before, now_ms):
         live = expires_at > now_ms
         scan.more = scan.rows == bounds.rows or (live and len(scan.messages) == bounds.messages)

@@ -62,6 +62,16 @@ class MemoryLog:
     def add(self, record, **_):
         self.file.append(record)
 
+    @property
+    def appender(self):
+        return self
+
+    def cell(self):
+        return None
+
+    def append(self, records):
+        self.file += records
+
     async def compact(self):
         self.file[:] = [json.dumps(self._snapshot())]
 
@@ -165,7 +175,7 @@ class History:
 
     async def _publish(self, number, is_hidden):
         lane = self.signers[number]
-        message = signed(lane, true_ms() + 3000 * (number == 2))  # that sender's clock is fast
+        message = self._signed(number, true_ms() + 3000 * (number == 2))  # its clock is fast
         era = self.eras[lane.namespace_id]
         self.published[message.header] = entry = Published(message, trio.current_time(), era)
         self.tell("publish", entry, "hidden" * is_hidden)
@@ -185,6 +195,9 @@ class History:
             if era == self.eras[lane.namespace_id]:
                 relay.store(message)
                 entry.kept[relay] = [trio.current_time(), entry.at + relay.ttl_ms / 1000]
+
+    def _signed(self, number, time_ms):
+        return signed(self.signers[number], time_ms)
 
     def _remove(self, entry):
         for times in entry.kept.values():

@@ -1,4 +1,4 @@
-"""Runs the reader's model: for each seed a plain history, and one with a consumer's load.
+"""Runs the reader's model: for each seed a plain history, one under load, and one of packs.
 
 Usage: ``make nightly PART=model-reader``, or ``python -m tests.unit.client.reader.run --seed 7
 --count 1``
@@ -12,8 +12,9 @@ from itertools import product
 
 from .histories import History, play
 from .loads import LoadedHistory
+from .packs import PackedHistory
 
-KINDS = {"plain": History, "loaded": LoadedHistory}
+KINDS = {"plain": History, "loaded": LoadedHistory, "packed": PackedHistory}
 
 
 def broken(case):

@@ -5,6 +5,7 @@ import pytest
 from . import traces
 from .histories import History, play
 from .loads import LoadedHistory
+from .packs import PackedHistory
 
 SAMPLE = (
     *range(40),
@@ -27,6 +28,12 @@ def test_history(seed):
 )
 def test_history_under_load(seed):
     history = play(LoadedHistory(seed))
+    assert not history.broken(), str(history)
+
+
+@pytest.mark.parametrize("seed", [*range(20), 122])
+def test_history_of_packs(seed):
+    history = play(PackedHistory(seed))
     assert not history.broken(), str(history)
 
 

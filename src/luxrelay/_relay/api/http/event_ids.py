@@ -9,6 +9,9 @@ stream that began with ``last`` or ``since`` starts with the time from which tho
 That of a stream by pattern may end with a `JournalMark`, by which the same relay knows their
 positions.
 
+A lane moves with the last record of a pack. Until then the id names the pack and the next index.
+After a resume other lanes may come first, so it names up to `PACKS_MAX`.
+
 Source: WHATWG HTML §9.2.
 """
 
@@ -22,13 +25,17 @@ from typing import Final, NamedTuple
 
 from luxrelay._relay.api.http.parameters import ParameterForm
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.requests import HANDLED_BYTES
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import NAMED_MAX
 
 _ENTRY: Final = r"[A-Za-z0-9_-]{27}\.[0-9]{1,20}"
 """One lane of an id: its 20 bytes in base64url, and its position."""
 _MARK: Final = r"~m[0-9a-f]{32}-[0-9]{1,19}"
-_ID: Final = rf"((0|(t[0-9]{{1,19}}|{_ENTRY})(~{_ENTRY})*)({_MARK})?)?"
+_PACK: Final = rf"~r([0-9a-f]{{{2 * HANDLED_BYTES}}})-([0-9]{{1,4}})"
+PACKS_MAX: Final = 4
+_LANES: Final = rf"(0|(t[0-9]{{1,19}}|{_ENTRY})(~{_ENTRY})*)"
+_ID: Final = rf"({_LANES}({_PACK}){{0,{PACKS_MAX}}}({_MARK})?)?"
 Positions = Mapping[NamespaceId, int]
 
 
@@ -43,6 +50,7 @@ class _Resume(dict[NamespaceId, int]):
     """The positions of an id."""
 
     timestamps: dict[NamespaceId, int]
+    packs: dict[bytes, int]
     since_ms = 0
     mark: JournalMark | None = None
 
@@ -58,6 +66,8 @@ class Move(NamedTuple):
     since_ms: int = 0
     """The time from which a resumed stream reads the lanes that the id does not name."""
     mark: JournalMark | None = None
+    packs: Mapping[bytes, int] = MappingProxyType({})
+    """The next index in packs, by the start of their ids; 0 once a pack is sent."""
 
 
 def _positions_of(text: str) -> _Resume | None:
@@ -73,6 +83,7 @@ def _positions_of(text: str) -> _Resume | None:
             key, moves = last[1:].split("-")
             found.mark = JournalMark(key, int(moves))
         found.timestamps = {}
+        found.packs = {bytes.fromhex(x): int(index) for x, index in re.findall(_PACK, text)}
         for name, number in entries:
             lane = NamespaceId(urlsafe_b64decode(name + "="))
             if lane in found:
@@ -102,7 +113,8 @@ class EventIds:
         self._positions: dict[NamespaceId, int] = {}
         self._entries: dict[NamespaceId, str] = {}
         self._since: tuple[str, ...] = ()
-        self.text = "0"
+        self._packs: Mapping[bytes, int] = {}
+        self._lanes_text = self.text = "0"
         """The id after the last event, without its mark."""
 
     def __len__(self) -> int:
@@ -119,6 +131,7 @@ class EventIds:
         other = EventIds(self.lanes_max, self._chars_max)
         other._timestamps, other._entries = self._timestamps.copy(), self._entries.copy()
         other._count, other._since, other.text = self._count, self._since, self.text
+        other._packs, other._lanes_text = self._packs, self._lanes_text
         if named_only and len(self._positions) > len(self._entries):
             other._positions = {lane: self._positions[lane] for lane in self._entries}
         else:
@@ -127,10 +140,18 @@ class EventIds:
 
     def moved(self, move: Move) -> str:
         """Return the id after an event."""
-        text, mark = self._moved(move), move.mark
-        return text if mark is None else f"{text}~m{mark.key}-{mark.moves}"
+        if move.positions or move.since_ms:
+            self._lanes_text = self._lanes_moved(move)
+        if move.packs:
+            packs = [(x, index) for x, index in {**self._packs, **move.packs}.items() if index]
+            self._packs = dict(packs[-PACKS_MAX:])
+        self.text = self._lanes_text
+        for name, index in self._packs.items():
+            self.text += f"~r{name.hex()}-{index}"
+        mark = move.mark
+        return self.text if mark is None else f"{self.text}~m{mark.key}-{mark.moves}"
 
-    def _moved(self, move: Move) -> str:
+    def _lanes_moved(self, move: Move) -> str:
         if move.since_ms:
             self._since = (f"t{move.since_ms}",)
         for lane, seq in move.positions.items():
@@ -142,16 +163,15 @@ class EventIds:
                 self._set(lane, position, newest_ms)
         if len(self._positions) > self.lanes_max + NAMED_MAX:  # lanes come and go without end
             self._positions = {lane: self._positions[lane] for lane in self._entries}
-        self.text = "~".join([*self._since, *self._entries.values()]) or "0"
-        excess = len(self.text) - self._chars_max
+        text = "~".join([*self._since, *self._entries.values()]) or "0"
+        excess = len(text) - self._chars_max
         if excess <= 0 or not self._timestamps:
-            return self.text
+            return text
         while excess > 0 and self._timestamps:  # positions come first
             del self._timestamps[lane := next(iter(self._timestamps))]
             stamp, _, self._entries[lane] = self._entries[lane].partition("~")
             excess -= len(stamp) + 1
-        self.text = "~".join([*self._since, *self._entries.values()])
-        return self.text
+        return "~".join([*self._since, *self._entries.values()])
 
     def _set(self, lane: NamespaceId, seq: int, newest_ms: int) -> None:
         self._count += lane not in self._positions

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay._relay.core.subscriptions.horizon import StartTimes
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._model.events import (
     Beyond,
     Displaced,
@@ -69,6 +69,14 @@ def with_times(subscribed: str, times: StartTimes) -> str:
         # ``forgottenMs`` covers the losses too, so that a client that reads only it misses none.
         value["ownForgottenMs"] = times.forgotten_ms
         value["forgottenMs"] = max(times.forgotten_ms, *(each.at_ms for each in losses))
+    return f"{subscribed[:-1]},{json_text(value)[1:]}"
+
+
+def with_skips(subscribed: str, skips: Mapping[ContentId, int]) -> str:
+    """Add to a confirmation the packs that the start lies in."""
+    if not skips:
+        return subscribed
+    value = {"skip": {to_hex(x): index for x, index in islice(skips.items(), NAMED_MAX)}}
     return f"{subscribed[:-1]},{json_text(value)[1:]}"
 
 

@@ -29,6 +29,7 @@ from luxrelay._relay.api.http.subscribe_request import (
     SubscribeMessage,
     decode_subscribe,
     event_mark,
+    event_packs,
     message_of_query,
 )
 from luxrelay._relay.api.http.websocket import CROWDED, REFUSED, SocketOverError, WebSocket
@@ -258,6 +259,7 @@ class EventSession:
             self._relay.rates.account(caller),
             on_subscribed,
             request=self._subscription,
+            packs=event_packs(self._request.values),
             journal=journal,
             follow=self._request.values["follow"],
         )

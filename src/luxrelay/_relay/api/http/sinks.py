@@ -15,10 +15,12 @@ from luxrelay._relay.api.http.event_json import (
     progress_json,
     start_parts,
     subscribed_json,
+    with_skips,
     with_times,
 )
 from luxrelay._relay.api.http.event_stream import Events, EventStream
 from luxrelay._relay.api.http.messages import excerpt_gap_json, message_bytes, message_json
+from luxrelay._relay.api.http.record_events import record_events
 from luxrelay._relay.api.http.stream_counters import StreamCounters
 from luxrelay._relay.api.http.stream_journal import StreamJournal
 from luxrelay._relay.api.http.websocket import (
@@ -36,7 +38,8 @@ from luxrelay._relay.core.subscriptions.sink import Sink
 from luxrelay._relay.core.subscriptions.values import Event, MessageEvent, singly
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.events import Beyond, Live, Progress
-from luxrelay.bus._model.requests import SubscribeRequest
+from luxrelay.bus._model.requests import HANDLED_BYTES, SubscribeRequest
+from luxrelay.bus._model.stored_records import pack_indexes, rows_by_index
 from luxrelay.bus.answers import Gap
 
 
@@ -127,7 +130,7 @@ class _HttpSink(Sink):
                         return
                 texts.append(text)
             self._account.settle(price_of_bytes(len(texts[number])))
-            yield texts[number] if number else with_times(texts[0], times)
+            yield texts[number] if number else with_skips(with_times(texts[0], times), self.skips)
 
     def _charge(self, events: int, encoded: Sequence[bytes]) -> None:
         self._account.settle(events * Price.ROW + price_of_bytes(sum(map(len, encoded))))
@@ -168,7 +171,8 @@ class WebSocketSink(_HttpSink):
                 await self._socket.send_framed([framed(text)])
             return
         if WebSocket not in (shared := _encodings(positions)):
-            shared[WebSocket] = framed(json_text(subscribed_json(positions, timestamps, since_ms)))
+            text = json_text(subscribed_json(positions, timestamps, since_ms))
+            shared[WebSocket] = framed(with_skips(text, self.skips))
         await self._socket.send_framed([shared[WebSocket]])
 
     async def send(
@@ -227,6 +231,7 @@ class EventStreamSink(_HttpSink):
         account: Pays for them.
         on_subscribed: Called before the confirmation is sent.
         request: Its positions stay in the ids even if their lanes are not active.
+        packs: Those that its id lies in, as in `Move`.
         journal: Of a stream by pattern.
         follow: False ends the stream after the stored messages.
 
@@ -242,12 +247,14 @@ class EventStreamSink(_HttpSink):
         on_subscribed: Callable[[], None],
         *,
         request: SubscribeRequest,
+        packs: Mapping[bytes, int],
         journal: StreamJournal | None,
         follow: bool,
     ) -> None:
         super().__init__(counters, account, on_subscribed, binary=False)
         self._stream = stream
         self._request = request
+        self._packs = dict(packs)
         self._journal = journal
         self._follow = follow
         self._live = False
@@ -264,6 +271,7 @@ class EventStreamSink(_HttpSink):
         """Send ``subscribed``, and the positions that it has no room for."""
         self._on_subscribed()
         given = self._request.positions
+        self._packs |= {x[:HANDLED_BYTES]: index for x, index in self.skips.items()}
         # A position that a client has chosen may be older than the time, which would skip it.
         self._since_ms = id_ms = since_ms if self._request.resumed or not given else 0
 
@@ -275,10 +283,10 @@ class EventStreamSink(_HttpSink):
             # The id's time stands for the lanes that have been quiet since before it.
             named = {x: seq for x, seq in positions.items() if timestamps.get(x, 0) >= id_ms}
             mark = self._mark(Move(positions, timestamps))
-            move = Move({**given, **named}, timestamps, since_ms=id_ms, mark=mark)
+            move = Move({**given, **named}, timestamps, False, id_ms, mark, self._packs)
             return [(text.encode(), move) for text in texts]
 
-        if times is None and isinstance(positions, SharedPositions):
+        if times is None and isinstance(positions, SharedPositions) and not self._packs:
             await self._stream.send_first(confirmation, positions.encoded)
         else:
             await self._stream.send(confirmation(), live=False)
@@ -291,9 +299,12 @@ class EventStreamSink(_HttpSink):
     def write(self, batch: LiveBatch) -> bool | None:
         """Write a batch without waiting; see `DirectSocket`."""
         if (events := batch.encoded.get(EventStreamSink)) is None:
-            messages = (each for each in singly(batch.events) if isinstance(each, MessageEvent))
-            events = [(self._encode_message(each), _move_of(each)) for each in messages]
+            messages = [each for each in singly(batch.events) if isinstance(each, MessageEvent)]
+            plain = [] if any(map(_is_pack, messages)) else messages
+            events = [(self._encode_message(each), _move_of(each)) for each in plain]
             batch.encoded[EventStreamSink] = events
+        if not events:  # the events of a pack are too many to write at once
+            return None
         if (whole := self._stream.offer(events, batch.encoded)) is not None:
             self._count_direct(batch)
         return whole
@@ -307,15 +318,38 @@ class EventStreamSink(_HttpSink):
     ) -> None:
         """Send the events, and end the stream after `Live` unless it follows."""
         single = list(singly(events))
-        encoded = [self._encode(event, cache) for event in single]
+        encoded = [b"" if _is_pack(each) else self._encode(each, cache) for each in single]
         del cache, last  # a stalled subscriber would keep all that the others were sent
         self._charge(len(single), encoded)
         self._live = self._live or any(isinstance(event, Live) for event in single)
-        moves = map(self._move, single)
-        await self._stream.send(zip(encoded, moves, strict=True), live=self._live)
+        await self._stream.send(self._with_moves(single, encoded), live=self._live)
         if self._live and not self._follow:
             await self._stream.close(NORMAL, "all stored messages were sent")
             raise SocketOverError(NORMAL)
+
+    def _with_moves(
+        self, events: Sequence[Event], encoded: Sequence[bytes]
+    ) -> Iterator[tuple[bytes, Move]]:
+        for event, data in zip(events, encoded, strict=True):
+            if isinstance(event, MessageEvent) and not data:
+                yield from self._records(event)
+            else:
+                yield data, self._move(event)
+
+    def _records(self, event: MessageEvent) -> Iterator[tuple[bytes, Move]]:
+        message, prefix = event.message, self._request.payload_prefix
+        name = message.header.content_id[:HANDLED_BYTES]
+        first = self._packs.pop(name, 0)
+        with self._account.measured():
+            rows = rows_by_index(message.header, message.blob, message.excerpt)
+            rows = {x: row for x, row in rows.items() if x >= first and row[0].startswith(prefix)}
+        self._counters.messages += 1
+        self._counters.late += event.late
+        topic = None if self.topic_of is None else self.topic_of(event.parent)
+        for data, following in record_events(event, rows, topic):
+            self._charge(1, [data])
+            move = self._move(event) if following is None else Move({}, mark=self._mark(Move({})))
+            yield data, move._replace(packs={name: following or 0})
 
     def _move(self, event: Event) -> Move:
         # `Live` would push the lanes that have moved out of an id with a time.
@@ -324,6 +358,10 @@ class EventStreamSink(_HttpSink):
 
     def _mark(self, move: Move) -> JournalMark | None:
         return None if self._journal is None else self._journal.moved(move)
+
+
+def _is_pack(event: Event) -> bool:
+    return isinstance(event, MessageEvent) and bool(pack_indexes(event.message))
 
 
 def _named(value: dict[str, Any], topic: str) -> str:

@@ -207,6 +207,11 @@ def event_mark(values: Mapping[str, Any]) -> JournalMark | None:
     return None if (resumed := _event_id(values)) is None else resumed.mark
 
 
+def event_packs(values: Mapping[str, Any]) -> Mapping[bytes, int]:
+    """Return the packs that this id lies in, each with its next index."""
+    return {} if (resumed := _event_id(values)) is None else resumed.packs
+
+
 def _event_id(values: Mapping[str, Any]) -> Any:
     # A browser reconnects with the first URL and a newer header.
     return values["resume"] if values["last-event-id"] is None else values["last-event-id"]

@@ -1,23 +1,29 @@
 """A page of a topic's history, with the sequences that were signed twice.
 
 The store's index has one message of such a sequence; the others are displaced. A page always says
-whether it touches one, and has the displaced messages only on request.
+whether it touches one, and has the displaced messages only on request. Its limit counts records,
+and it ends with the whole message that reaches the limit.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.history import cursor_of
+from luxrelay.bus._model.stored_records import pack_indexes
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.store import IndexPage, RelayStore, StoredMessage, TopicQuery
 from luxrelay.store.displaced.rows import Displacement
 
 _LOSSES_MAX: Final = 16
 """They travel in a response header."""
+_SAMPLE_BYTES: Final = 256 * 1024
+"""What is read first: it is enough for most pages, and shows how many messages a larger needs."""
 
 
 class HistoryAnswer(NamedTuple):
@@ -35,7 +41,7 @@ def read_page(
 ) -> HistoryAnswer:
     """Return a page; the query must state its ``limit`` and ``max_bytes``. Blocks."""
     # In this order, a message that is displaced in between is read twice instead of never.
-    page = store.query_topic(query, now_ms)
+    page = _newest(store, query, now_ms)
     _, records = store.losers.since(0, now_ms, query.topic)
     if not records:
         return HistoryAnswer(page)
@@ -43,12 +49,30 @@ def read_page(
     keys = (x for x in losers if x >= page.next_cursor and (not query.before or x < query.before))
     in_range = [losers[key] for key in heapq.nlargest(query.limit + 1, keys)]
     if displaced:
-        page, in_range = _merged(store, query, page, in_range), []
+        page, in_range = _trimmed(_merged(store, query, page, in_range), query.limit), []
     slots = _slots(page.messages)
     lost = {x.namespace_id: x for x in records if isinstance(x, DisplacedLoss)}
     losses = {x for lane, seq in slots if (x := lost.get(lane)) and x.first <= seq <= x.last}
     contested = slots & _slots(losers.values()) | _slots(in_range)
     return HistoryAnswer(page, contested, tuple(sorted(losses)[:_LOSSES_MAX]))
+
+
+def _newest(store: RelayStore, query: TopicQuery, now_ms: int) -> IndexPage:
+    page = store.query_topic(replace(query, max_bytes=min(query.max_bytes, _SAMPLE_BYTES)), now_ms)
+    records = sum(len(pack_indexes(each)) or 1 for each in page.messages)
+    if page.has_more and 0 < records < query.limit and query.max_bytes > _SAMPLE_BYTES:
+        enough = math.ceil(query.limit * len(page.messages) / records)
+        page = store.query_topic(replace(query, limit=enough), now_ms)
+    return _trimmed(page, query.limit)
+
+
+def _trimmed(page: IndexPage, limit: int) -> IndexPage:
+    records = 0
+    for count, message in enumerate(page.messages[:-1], 1):
+        if (records := records + (len(pack_indexes(message)) or 1)) >= limit:
+            cursor = bytes.fromhex(cursor_of(message.header))
+            return IndexPage(messages=page.messages[:count], has_more=True, next_cursor=cursor)
+    return page
 
 
 def _slots(found: Iterable[StoredMessage | Displacement]) -> frozenset[tuple[NamespaceId, int]]:

@@ -11,6 +11,7 @@ from luxrelay._relay.core.subscriptions.late import LateMessages
 from luxrelay._relay.core.subscriptions.live_runs import LiveRun, RunEvent, lacks_something
 from luxrelay._relay.core.subscriptions.values import Event, Filter, MessageEvent
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus._model.stored_records import has_prefix
 from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.store import StoredMessage
 
@@ -76,7 +77,8 @@ class SubscriberOutbox:
         if senders and message.header.sender_address not in senders:
             return
         if not self._has_prefix(message):
-            if self.later_blobs and message.blob is None:  # it may match once that has arrived
+            # It may match once its payload has arrived.
+            if self.later_blobs and message.blob is None and not message.excerpt:
                 self._late.await_blob(message.header.content_id)
             return
         self._bucket.level -= 1
@@ -97,7 +99,7 @@ class SubscriberOutbox:
             self.events.append(MessageEvent(message, parent, completes=True))
 
     def _has_prefix(self, message: StoredMessage) -> bool:
-        return not self._prefix or (message.blob or b"").startswith(self._prefix)
+        return not self._prefix or has_prefix(message, self._prefix)
 
     def must_wait(self, now: float) -> bool:
         """Refill the bucket; return whether the rate allows no message now."""

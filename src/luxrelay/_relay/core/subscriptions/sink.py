@@ -5,12 +5,13 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
+from types import MappingProxyType
 from typing import Protocol
 
 from luxrelay._relay.core.subscriptions.horizon import StartTimes
 from luxrelay._relay.core.subscriptions.live_runs import EncodingCache, LiveBatch, RunEvent
 from luxrelay._relay.core.subscriptions.values import Event
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 
 
 class DirectSocket(Protocol):
@@ -47,6 +48,8 @@ class Sink:
     """Its client takes a lane that begins again without a `Beyond`, even without `Progress`."""
     takes_missed = False
     """It gets the losses of partners without asking for them."""
+    skips: Mapping[ContentId, int] = MappingProxyType({})
+    """Set before `subscribed`: the packs that the start lies in, each with its first index."""
 
     async def subscribed(
         self,

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from luxrelay._relay.core.subscriptions.lane_table import Heads, LaneHead
+from luxrelay._relay.core.subscriptions.newest import NewestRecords
 from luxrelay._relay.core.subscriptions.resume import unchanged_up_to
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.requests import LAST_MAX, SubscribeRequest
@@ -38,6 +39,7 @@ class StartResolver:
         self._now_ms = now_ms
         self.since_ms = max(1, min(request.since_ms or now_ms, now_ms - CLOCK_MARGIN_MS))
         """What a client that resumes sends in place of the start; valid after `resolve`."""
+        self.newest = NewestRecords(store, request.last, now_ms)
 
     @classmethod
     def of(cls, store: RelayStore, request: SubscribeRequest, now_ms: int) -> StartResolver | None:
@@ -80,8 +82,9 @@ class StartResolver:
             else self._store.losers.entries(self._now_ms, topic)
         )
         if last := self._request.last:
-            keys = self._store.newest_keys(topic, last, self._now_ms)
-            keys = heapq.nlargest(last, [*keys, *(each.order_key for each in losers)])
+            stored = self._store.newest_keys(topic, last, self._now_ms)
+            listed = heapq.nlargest(last, [*stored, *(each.order_key for each in losers)])
+            keys = list(self.newest.needed(topic, listed))
             if keys:
                 self.since_ms = max(1, min(self.since_ms, layout.read_u64(keys[-1])))
             yield from keys

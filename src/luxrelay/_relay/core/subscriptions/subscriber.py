@@ -208,6 +208,8 @@ class SubscriptionDriver:
         """Give lanes their first positions; return those above 0 that the relay has chosen."""
         request, stored, lanes = self._request, self._stored_start, self._state.lanes
         found = {} if stored is None else await self._read(partial(stored.resolve, heads))
+        if stored is not None and stored.newest.skips:
+            self._sink.skips = stored.newest.skips
         chosen, rows = {}, iter(heads.items())
         while some := list(islice(rows, HEADS_AT_ONCE)):
             with self._account.measured():

@@ -288,10 +288,11 @@ class EndCheck:
             span = (1, header.seq) if header.seq <= lane.seq else (lane.seq, lane.seq)
             fetch = FetchRanges(0, name, [span], 0, lane.date_ms + 1, True)
             yield from self._search.newer(fetch, [witness], found)
-        if (first := table.get(name).seq + 1) < header.seq:
-            hole = Gap(name, first, header.seq - 1, "missing", None, proof.parent)
-            yield from self._search.fill(hole, [(first, hole.last)], relays, (), found)
-        if not found.is_full:
+        last = header.seq if proof.excerpt else header.seq - 1  # another relay may have more
+        if (first := table.get(name).seq + 1) <= last:
+            hole = Gap(name, first, last, "missing", None, proof.parent)
+            yield from self._search.fill(hole, [(first, last)], relays, (), found)
+        if not (found.is_full or proof.excerpt):
             self._search.take_fetched(witness, proof, found)
 
     def _leave_if_slow(self, witness: int, claim: HeadClaim, factor: int) -> Steps[None]:

@@ -252,12 +252,7 @@ class LaneTable:
         lane, seq, time_ms = self.get(name, message.parent), header.seq, header.timestamp
         is_next = seq > lane.seq
         is_missing = not is_next and inside(lane.gaps, seq)
-        is_new = not (
-            header in self.ids
-            or self.precedes_start(lane, message)
-            or (is_old and lane.is_fresh and time_ms <= self.read_ms)
-            or (not is_missing and self._was_read(lane, message))
-        )
+        is_new = self._is_new(lane, message, is_missing=is_missing, is_old=is_old)
         is_late = is_missing or (not is_next and self._is_late(lane, message, fetched=fetched))
         is_newest = time_ms > lane.newest_ms and (is_next or is_missing) and not message.contested
         if is_newest and not lane.is_continued_by(seq, fetched=fetched):
@@ -285,6 +280,28 @@ class LaneTable:
         self._advance(lane, message, fetched=fetched)
         lane.is_fresh &= not is_new
         return is_wanted
+
+    def _is_new(self, lane: Lane, message: Message, *, is_missing: bool, is_old: bool) -> bool:
+        return not (
+            message.header in self.ids
+            or self.precedes_start(lane, message)
+            or (is_old and lane.is_fresh and message.header.timestamp <= self.read_ms)
+            or (not is_missing and self._was_read(lane, message))
+        )
+
+    def take_excerpt(self, message: Message, *, is_old: bool) -> None:
+        """Pass on an excerpt that has no hole below it; only the verdict on its gap moves the lane.
+
+        It may be passed on again, since the subscription knows which records were delivered.
+        """
+        seq, lane = message.header.seq, self.get(message.header.namespace_id, message.parent)
+        if not self._is_new(lane, message, is_missing=inside(lane.gaps, seq), is_old=is_old):
+            return
+        if self.senders.wants(message):
+            self.emit(replace(message, late=message.contested or seq <= lane.seq))
+            lane.is_fresh = False
+        elif seq > lane.seq and (refused := self.senders.refusal(message)):
+            self.emit(refused)
 
     def _note_found(self, lane: Lane, seq: int, time_ms: int) -> None:
         if not (doubt := lane.doubt) or time_ms <= doubt.date_ms:
@@ -385,7 +402,7 @@ class LaneTable:
             self.lanes.move_to_end(name)
             if gap.newest_ms and (gap.final or is_excused):
                 lane.dated_seq, lane.newest_ms = gap.last, max(lane.newest_ms, gap.newest_ms)
-        if not is_excused and (is_news or gap.final):
+        if not (is_excused or verdict.is_void) and (is_news or gap.final):
             for first, last in minus(parts, lane.quiet):
                 self.emit(replace(gap, first=first, last=last, parent_id=lane.parent))
         if verdict.is_confirmed:

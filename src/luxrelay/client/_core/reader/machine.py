@@ -23,7 +23,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, unheard
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import minus, union, within
+from luxrelay.bus.seq_ranges import inside, minus, union, within
 from luxrelay.client._core.reader.actions import Started, Steps
 from luxrelay.client._core.reader.ends import EndCheck
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable
@@ -82,9 +82,9 @@ class Reader:
         """Take the stream's next event; the one after it waits until these steps have ended."""
         match event:
             case Message():
-                yield from self._message(event)
+                yield from self._excerpt(event) if event.excerpt else self._message(event)
             case Gap():
-                yield from self._gap(event)
+                yield from self._gap(event, RangeAnswer.of_gap(event))
             case Began():
                 self._begin(event)
                 yield from self._reach(event.positions)
@@ -168,6 +168,26 @@ class Reader:
         if found and not message.contested:
             yield from self.search.name(stream.relay, name, found)
 
+    def _excerpt(self, message: Message) -> Steps[None]:
+        """Take it as the relay's word that some records are erased, which the others may deny."""
+        table, header, source = self.table, message.header, self.search.stream.relay
+        name, seq = header.namespace_id, header.seq
+        if self._expects_oldest:
+            self._note_oldest(message)
+        found = yield from self._approach(message)
+        lane = table.get(name, message.parent)
+        self.ends.note(message, is_delivered=seq > lane.seq)
+        is_missing = not message.contested and (seq > lane.seq or inside(lane.gaps, seq))
+        if not is_missing:  # a repeat, or another candidate for its slot
+            table.take_excerpt(message, is_old=True)
+        elif seq > lane.seq:
+            lane.moved_at = table.now
+        if is_missing or not (message.late or message.completes or message.contested):
+            gap = Gap(name, seq, seq, "evicted", None, message.parent, header.timestamp, True)
+            yield from self._gap(gap, RangeAnswer.of_excerpt(message))
+        if found and not message.contested:
+            yield from self.search.name(source, name, found)
+
     def _approach(self, message: Message) -> Steps[Fetched | None]:
         """Bring a lane to just below a message; return what the stream's relay has left out."""
         table, name, seq = self.table, message.header.namespace_id, message.header.seq
@@ -205,7 +225,7 @@ class Reader:
                 found = yield from self._skipped(name, min(seq, MAX_U64), None)
                 yield from self.search.name(source, name, found)
 
-    def _gap(self, gap: Gap) -> Steps[None]:
+    def _gap(self, gap: Gap, said: RangeAnswer) -> Steps[None]:
         table, name, source = self.table, gap.namespace_id, self.search.stream.relay
         if gap.reason == "displaced":
             if gap.last > table.peek(name).origin[0]:
@@ -225,15 +245,13 @@ class Reader:
                 table.set_back(name, first - 1)
         if gap.final and lane.cursor is not None:
             lane.cursor = max(lane.cursor, last) if last < lane.seq else None
-        if gap.reason == "evicted":
+        if gap.reason == "evicted" and not said.part:
             lane.evicted_to = last
         ranges = union(within(lane.gaps, first, last), within([(first, last)], lane.seq + 1, last))
         # A relay that has deleted the lane up to here cannot show that it has begun again below.
         # Another may, if it gives a part of the gap or has yet to confirm it.
         found = Fetched(doubt=(lane.end_seq, lane.date_ms) if gap.final else None)
-        yield from self.search.fill(
-            gap, ranges, self.search.others, (RangeAnswer.of_gap(gap),), found
-        )
+        yield from self.search.fill(gap, ranges, self.search.others, (said,), found)
         yield from self.search.name(source, name, skipped)
 
     def _skipped(self, name: NamespaceId, last: int, parent: NamespaceId | None) -> Steps[Fetched]:

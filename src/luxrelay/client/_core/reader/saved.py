@@ -60,6 +60,11 @@ class HandledLane:
         """The time by which it is retired; 0 if it has none yet."""
         return self.newest_ms or self.origin[1]
 
+    @property
+    def is_blank(self) -> bool:
+        """Whether it says nothing; one that has begun again may still have its origin."""
+        return not (self.seq or self.origin[0])
+
     def fields(self) -> tuple[Any, ...]:
         """Return the fields of this class, for a copy."""
         dated, sought = (self.dated_seq, self.newest_ms), (self.gaps, self.quiet, self.doubt)

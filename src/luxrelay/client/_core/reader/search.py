@@ -72,6 +72,10 @@ class Fetched:
         return 0 < self.limit <= self.count
 
 
+def _larger_first(message: Message) -> int:
+    return -len(message.excerpt)
+
+
 class GapSearch:
     """Relays are their indexes in ``places``."""
 
@@ -100,15 +104,16 @@ class GapSearch:
             return
 
         def lacking(first: int, last: int, answers: _Answers) -> None:
-            for verdict in judge(replace(gap, first=first, last=last), (*given, *answers)):
+            others = answers[len(given) :]
+            for verdict in judge(replace(gap, first=first, last=last), answers):
                 if not verdict.is_confirmed:
                     self._raise_doubt(name, found)
-                table.settle(verdict, is_excused=self._is_excused(gap, verdict, given, answers))
+                table.settle(verdict, is_excused=self._is_excused(gap, verdict, given, others))
 
         # An archive would bring all the past of a lane that was forgotten.
         stored_only = table.get(name).is_fresh and table.forgotten_ms > 0
         fetch = FetchRanges(0, name, ranges, stored_only=stored_only)
-        yield from self._search(fetch, relays, found, lacking)
+        yield from self._search(fetch, relays, found, lacking, given)
 
     def _is_excused(self, gap: Gap, verdict: GapVerdict, own: _Answers, others: _Answers) -> bool:
         """Return whether a wanted lane's gap may pass without an event; nothing else decides that.
@@ -143,6 +148,8 @@ class GapSearch:
     ) -> Steps[None]:
         """Ask the first relay, and the following ones for what it lacks, in order of sequence."""
         if not relays:
+            for part in sorted((x.part for x in answers if x and x.part), key=_larger_first):
+                self.table.take_excerpt(part, is_old=True)
             for first, last in fetch.ranges:
                 lacking(first, last, answers)
             return
@@ -157,9 +164,16 @@ class GapSearch:
                 if (below := within(ranges, 1, seq - 1)) and not found.is_full:
                     rest = fetch._replace(ranges=below)
                     yield from self._search(rest, relays[1:], found, lacking, (*answers, answer))
-                ranges = within(ranges, seq + 1, MAX_U64)
-                if message is not None and not found.is_full:
+                is_asked, ranges = inside(ranges, seq), within(ranges, seq + 1, MAX_U64)
+                if message is None or found.is_full:
+                    continue
+                if not message.excerpt:
                     self.take_fetched(relay, message, found)
+                elif is_asked:
+                    rest, own = fetch._replace(ranges=[(seq, seq)]), RangeAnswer.of_excerpt(message)
+                    yield from self._search(rest, relays[1:], found, lacking, (*answers, own))
+                else:  # another candidate for the slot
+                    self.table.take_excerpt(message, is_old=True)
 
     def _ask(self, fetch: FetchRanges) -> Steps[RangeAnswer | None]:
         answer: RangeAnswer | None = yield fetch

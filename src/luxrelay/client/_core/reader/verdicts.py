@@ -12,6 +12,8 @@ One relay's word is not enough: it may keep messages for a shorter time, have ev
 A relay that has nothing of an old lane cannot know whether it has deleted the messages or will yet
 get them. It agrees, but confirms nothing. A relay may be gone for good, so the caller ends the wait
 for a confirmation after a while.
+
+A relay that gives an excerpt votes for an erasure. The gap is then of the records that none shows.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.client.values import Message
@@ -42,6 +45,13 @@ class RangeAnswer(NamedTuple):
     """If it has no message of the lane: it would refuse one that is dated before this."""
     expired_ms: int = 0
     """What has expired there is dated up to here; 0 if it does not say."""
+    part: Message | None = None
+    """The excerpt that it has given, if this answer is about that sequence alone."""
+
+    @classmethod
+    def of_excerpt(cls, message: Message) -> RangeAnswer:
+        """Return what a relay says by giving only an excerpt of a pack."""
+        return cls(erased=[(message.header.seq, message.header.seq)], part=message)
 
     @classmethod
     def of_head(cls, head: Head) -> RangeAnswer:
@@ -78,6 +88,8 @@ class GapVerdict(NamedTuple):
     """How many relays call it deleted."""
     is_disputed: bool
     """A relay expects the messages."""
+    is_void: bool = False
+    """The relays' excerpts together have every record, so nothing is missing."""
 
 
 def judge(gap: Gap, answers: Sequence[RangeAnswer | None], waited_to: int = 0) -> list[GapVerdict]:
@@ -89,6 +101,11 @@ def judge(gap: Gap, answers: Sequence[RangeAnswer | None], waited_to: int = 0) -
         waited_to: Up to this sequence nobody waits for a confirmation any longer.
     """
     given = [each for each in answers if each is not None]
+    if parts := [each.part for each in given if each.part]:
+        omitted = (set(Excerpt.decode(x.header, x.excerpt).omitted) for x in parts)
+        gap = replace(gap, records=tuple(sorted(set.intersection(*omitted))))
+        if not gap.records:
+            return [GapVerdict(gap, True, 0, False, is_void=True)]
     cuts = {gap.first - 1, gap.last, waited_to}
     for each in given:
         cuts |= {each.expired_to, each.deleted_to}

@@ -1,7 +1,8 @@
 """Explicit acknowledgements outside a group: what the position may not pass yet.
 
 A position is one point in the order of delivery. So it stops before the first message that is not
-acknowledged, and every later change waits behind that one. There is no I/O here.
+acknowledged, and every later change waits behind that one; inside a pack, that is a record. A set
+of records is a number with a bit for each index, and a plain message has index 0. There is no I/O.
 """
 
 from __future__ import annotations
@@ -9,20 +10,51 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from luxrelay.bus.seq_ranges import SeqRanges, of_seqs
 from luxrelay.client._core.message import DONE, BoundMessage
 from luxrelay.client._core.reader.actions import Passed
 from luxrelay.client._core.subscriptions.feed import Queued
+from luxrelay.client._core.subscriptions.handled_records import Records
+from luxrelay.client._core.subscriptions.open_pack import Claim, OpenPack
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError
 
 UNACKNOWLEDGED_MAX: Final = 250_000
-"""Messages and other changes that may wait; each keeps its header in memory."""
+"""Signed messages and other changes that may wait; each keeps its header in memory."""
+
+
+class _Owed(NamedTuple):
+    """What has to be acknowledged of a message."""
+
+    bits: int = 1
+    records: Records | None = None
+    """Of a pack."""
+    is_whole: bool = True
+
+    @classmethod
+    def of(cls, claim: Claim | None) -> _Owed:
+        if not isinstance(claim, OpenPack):
+            return _PLAIN
+        due = claim.due
+        ranges = claim.records.indexes if isinstance(due, range) else of_seqs(due)
+        return cls(_bits(ranges), claim.records, claim.is_whole)
+
+
+_PLAIN: Final = _Owed()
+
+
+def _bits(indexes: SeqRanges) -> int:
+    return sum((2 << last) - (1 << first) for first, last in indexes)
+
+
+def _lowest(bits: int) -> int:
+    return (bits & -bits).bit_length() - 1
 
 
 class PendingAcks:
-    """Messages are numbered from 0 as they are received. Only `acknowledge` is for any thread."""
+    """Signed messages are numbered from 0 as they are received. `acknowledge` is for any thread."""
 
     def __init__(self, save: Callable[[], Awaitable[None]]) -> None:
         self.save = save
@@ -32,28 +64,36 @@ class PendingAcks:
         """As `GroupMember.block_on`."""
         self.count = self._released = self._acknowledged_below = 0
         self._waiting: deque[Queued] = deque()
-        self._new: deque[int] = deque()
-        self._acknowledged: set[int] = set()
+        self._packs: dict[int, _Owed] = {}
+        self._new: deque[tuple[int, int]] = deque()
+        self._is_woken = False
+        self._acknowledged: dict[int, int] = {}
 
     @property
     def first(self) -> Queued | None:
         """The message before which the position waits, if there is one."""
         return self._waiting[0] if self._waiting else None
 
-    @property
-    def released(self) -> int:
-        """The number of the first message that is not released."""
-        return self._released
+    def first_lacking(self, in_hand: Claim) -> tuple[int, int]:
+        """Return the number and the index of the first message that is not acknowledged."""
+        return self._released, _lowest(self._lacking(self._released, self._first_owed(in_hand)))
 
-    @property
-    def is_overtaken(self) -> bool:
-        """Whether a message after `first` has been acknowledged."""
-        return not self.is_acknowledged(self._released) and bool(self._acknowledged)
+    def is_overtaken(self, in_hand: Claim) -> bool:
+        """Return whether a message after that one has been acknowledged."""
+        number, index = self.first_lacking(in_hand)
+        if index < 0:
+            return False
+        return any(x > number or bits >> index for x, bits in self._acknowledged.items())
 
-    def add(self, item: Queued) -> None:
+    def _first_owed(self, in_hand: Claim | None) -> _Owed:
+        return self._packs.get(self._released, _PLAIN) if self._waiting else _Owed.of(in_hand)
+
+    def add(self, item: Queued, claim: Claim | None = None) -> None:
         """Keep a message that was received, or a change that follows one; payloads are dropped."""
         if isinstance(item, Message):
-            item, self.count = replace(item, blob=None), self.count + 1
+            if isinstance(claim, OpenPack):
+                self._packs[self.count] = _Owed.of(claim)
+            item, self.count = replace(item, blob=None, excerpt=b""), self.count + 1
         elif isinstance(item, Passed):
             item = Passed(replace(item.message, blob=None))
         self._waiting.append(item)
@@ -65,30 +105,53 @@ class PendingAcks:
             hint = "call the subscriber's ack() after each batch, or ack() of every message"
             raise ClientArgumentError(what, where="receive", hint=hint)
 
-    def acknowledge(self, number: int) -> None:
+    def acknowledge(self, number: int, index: int) -> None:
         """Acknowledge one message."""
-        self._new.append(number)
-        self.wake()
+        self._new.append((number, index))
+        if not self._is_woken:  # waking the loop costs more than all else that a record does
+            self._is_woken = True
+            self.wake()
 
-    def acknowledge_all(self) -> None:
-        """Acknowledge the messages that were added."""
+    def acknowledge_all(self, in_hand: Records | None) -> None:
+        """Acknowledge the messages that were added, and some records of the pack in hand."""
         self._acknowledged_below = self.count
+        if in_hand is not None:
+            self._note(self.count, _bits(in_hand.indexes))
 
-    def is_acknowledged(self, number: int) -> bool:
-        """Return whether a message that is not released yet may be."""
+    def is_acknowledged(self, in_hand: Claim) -> bool:
+        """Return whether all of the message in hand is acknowledged."""
+        return not self._lacking(self.count, _Owed.of(in_hand))
+
+    def _note(self, number: int, bits: int) -> None:
+        if number >= self._released:
+            self._acknowledged[number] = self._acknowledged.get(number, 0) | bits
+
+    def _lacking(self, number: int, owed: _Owed) -> int:
+        self._is_woken = False
         while self._new:
-            if (new := self._new.popleft()) >= self._released:
-                self._acknowledged.add(new)
-        return number < self._acknowledged_below or number in self._acknowledged
+            new, index = self._new.popleft()
+            self._note(new, 1 << index)
+        if number < self._acknowledged_below:
+            return 0
+        return owed.bits & ~self._acknowledged.get(number, 0)
 
-    def release(self) -> Iterator[Queued]:
+    def release(self, in_hand: Claim | None) -> Iterator[Queued | Records]:
         """Remove and yield all before the first message that is not acknowledged."""
-        while self._waiting:
-            if isinstance(self._waiting[0], Message):
-                if not self.is_acknowledged(self._released):
+        while True:
+            if not self._waiting or isinstance(self._waiting[0], Message):
+                owed = self._first_owed(in_hand)
+                lacking = self._lacking(self._released, owed)
+                if lacking and owed.records:
+                    yield owed.records.below(_lowest(lacking))
+                if lacking or not self._waiting:
                     return
-                self._acknowledged.discard(self._released)
+                self._acknowledged.pop(self._released, None)
+                self._packs.pop(self._released, None)
                 self._released += 1
+                if owed.records and not owed.is_whole:
+                    self._waiting.popleft()
+                    yield owed.records
+                    continue
             yield self._waiting.popleft()
 
 
@@ -100,7 +163,7 @@ class UnackedMessage(BoundMessage):
     _number: int
 
     def belongs_to(self, acks: PendingAcks, number: int) -> None:
-        """Name its place among the received messages."""
+        """Name the place of its signed message among the received ones."""
         object.__setattr__(self, "_acks", acks)
         object.__setattr__(self, "_number", number)
 
@@ -109,7 +172,7 @@ class UnackedMessage(BoundMessage):
         if wait:
             self._acks.block_on(self._ack_durably)
         else:
-            self._acks.acknowledge(self._number)
+            self._acks.acknowledge(self._number, self.index)
         return DONE
 
     async def _ack_durably(self) -> None:

@@ -24,7 +24,7 @@ from luxrelay.client.values import Message
 
 def lacks_payload(message: Message) -> bool:
     """Return whether a relay has sent only the header of a message."""
-    return message.blob is None and not unverifiable(message.header)
+    return message.blob is None and not (message.excerpt or unverifiable(message.header))
 
 
 async def with_payload(

@@ -3,21 +3,28 @@
 The loop owns a subscriber's queue and position. With a message it hands over those that follow it
 in order. A `receive` then appends the previous message's record to the position log and claims the
 next message, which is one atomic step. Before the loop changes anything it takes the rest back, and
-applies the claimed messages to the position.
+applies the claimed messages to the position. The claim of a pack is its `OpenPack`, which has to be
+finished before the next message is claimed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from luxrelay.client._core.activity import Receiving
+from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.sealable import SealableList
+from luxrelay.client._core.subscriptions.open_pack import Claim, OpenPack
 from luxrelay.client._core.subscriptions.position import message_record
 from luxrelay.client.values import Message
 
 if TYPE_CHECKING:
     from luxrelay.client._state.position_log import PositionLog
+
+Opened = tuple[TopicMessage, Claim]
+Opener = Callable[[Message, int, Receiving], Opened | None]
+"""Given a message, its number and the call, returns what the application gets first, if any."""
 
 
 class ThreadHandover:
@@ -25,7 +32,7 @@ class ThreadHandover:
 
     Args:
         messages: The first is the one that the loop itself returns.
-        receiving: The call that gets the first.
+        claim: That of the first.
         log: Has no snapshot due.
         number: With explicit acknowledgements, that of the first; nothing is saved here then.
 
@@ -34,42 +41,44 @@ class ThreadHandover:
     def __init__(
         self,
         messages: Sequence[Message],
-        receiving: Receiving,
+        claim: Claim,
         log: PositionLog,
         number: int | None,
     ) -> None:
         self._messages, self._number = messages, number or 0
-        self._calls: SealableList[Receiving] = SealableList()
-        self._calls.put(0, receiving)
+        self._claims: SealableList[Claim] = SealableList()
+        self._claims.put(0, claim)
         self._appender, self._every = log.appender if number is None else None, log.save_every
         self._unwritten = tuple(log.unwritten)
 
-    def take(self, receiving: Receiving) -> tuple[Message, int] | None:
-        """Save the previous message, and return the next with its number; None if the loop must."""
-        index = self._calls.end()
-        if index is None or index == len(self._messages) or self._call(index - 1).raised:
+    def take(self, receiving: Receiving, open_message: Opener) -> Opened | None:
+        """Save the previous message, and claim the next; None if the loop must."""
+        index = self._claims.end()
+        if index is None or index == len(self._messages):
+            return None
+        previous = self._claims.get(index - 1)
+        is_pack = isinstance(previous, OpenPack)
+        if previous is None or not previous.is_finished:
             return None
         appender, every = self._appender, self._every
-        if appender is not None and appender.free_bytes < 0:  # only the loop compacts the log
-            return None
-        due = (len(self._unwritten) + index) % every == 0
-        if appender is not None and due and not appender.append(self._last(index, every)):
-            return None
-        taken = self._messages[index], self._number + index
-        return taken if self._calls.put(index, receiving) else None
+        if appender is not None:
+            if appender.free_bytes < 0:  # only the loop compacts the log
+                return None
+            unwritten = (len(self._unwritten) + index - 1) % every + 1
+            # ``save_every`` counts records, so a pack is saved at once.
+            is_due = is_pack or unwritten == every
+            if is_due and not appender.append(self._last(index, unwritten)):
+                return None
+        opened = open_message(self._messages[index], self._number + index, receiving)
+        return opened if opened and self._claims.put(index, opened[1]) else None
 
-    def take_back(self, log: PositionLog) -> tuple[Sequence[Message], Receiving]:
-        """Return the claimed messages, all handled but the last, and the last one's call."""
-        claimed = self._calls.seal()
+    def take_back(self, log: PositionLog) -> list[tuple[Message, Claim]]:
+        """Return the claimed messages, of which all but the last are handled."""
+        claimed = self._claims.seal()
         if self._appender is not None:
             handled = claimed - 1
             log.unwritten = self._last(handled, (len(self._unwritten) + handled) % self._every)
-        return self._messages[:claimed], self._call(claimed - 1)
-
-    def _call(self, index: int) -> Receiving:
-        call = self._calls.get(index)
-        assert call is not None
-        return call
+        return list(zip(self._messages, self._claims.since(0), strict=False))
 
     def _last(self, handled: int, count: int) -> list[bytes]:
         """Return the last ``count`` records once ``handled`` messages are handled."""

@@ -7,6 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus._model.requests import HANDLED_BYTES
+from luxrelay.bus._pack import RECORDS_MAX
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import opening_s
@@ -18,6 +20,7 @@ from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, LaneTable, Reader
 from luxrelay.client._core.reader.machine import Reader, Settings
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.relay_choice import may_retry
+from luxrelay.client._core.subscriptions.handled_records import Records
 from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.position import SubscriberPosition, TopicProgress
 from luxrelay.client._core.subscriptions.relay_heads import Heads, RelayHeads
@@ -107,7 +110,7 @@ class FeedOpening:
         """Return the feed's reader, once all feeds are prepared."""
         position, topics, relays = self._position, self.topics.names, self.relays
         only = min(position.topics) if len(position.topics) == 1 and relays.topics else None
-        saved = (x for x in position.lanes.values() if x.seq or x.name in topics)
+        saved = (x for x in position.lanes.values() if not x.is_blank or x.name in topics)
         own = [
             replace(x, parent=x.parent or only)
             for x in saved
@@ -151,6 +154,8 @@ class FeedOpening:
         start_ms = began.expired_ms if wanted.last else wanted.since_ms - 1
         latest_ms = self._opening_ms - CLOCK_ERROR_MS
         start_ms = latest_ms if self._latest else min(start_ms, latest_ms)
+        for pack_id, first in began.skips.items() if wanted.last else ():
+            position.packs.add(Records(pack_id[:HANDLED_BYTES], [(0, RECORDS_MAX)]).below(first))
         for topic in self._added:
             if start_ms > 0:
                 position.start_ms[topic] = start_ms

@@ -7,6 +7,7 @@ It is saved as a snapshot followed by records, both JSON:
 - ``[lane, sequence, checkpoint, gaps]``: the whole state of one lane, after any other change. The
   checkpoint is a sequence and a timestamp, followed by the origin, the quiet gaps and any doubt.
   A late message adds its id and timestamp.
+- ``[id, ranges]``: the records of a pack with these indexes were handled.
 - ``[id]``: a content of a contested slot was handled.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
 
@@ -38,6 +39,7 @@ from luxrelay.client._core.owners.values import saved_of_json, saved_to_json
 from luxrelay.client._core.owners.watch import SavedPolicies
 from luxrelay.client._core.reader.handled import HandledMessages, short_id
 from luxrelay.client._core.reader.saved import Doubt, HandledLane, RetiredLanes
+from luxrelay.client._core.subscriptions.handled_records import HandledRecords, Records
 from luxrelay.client.values import Message
 
 PROGRESS: Final = bytes(NAMESPACE_BYTES).hex()
@@ -84,6 +86,7 @@ class SubscriberPosition:
         self.lanes: OrderedDict[NamespaceId, HandledLane] = OrderedDict()
         """The lane that moved last is last. Parents are known only if there are several topics."""
         self.ids, self.retired = HandledMessages(), RetiredLanes()
+        self.packs = HandledRecords()
         self.since_ms: dict[NamespaceId, int] = {}
         """`Place.since_ms` of the topics that began with their last messages or at a time."""
         self.start_ms: dict[NamespaceId, int] = {}
@@ -107,6 +110,7 @@ class SubscriberPosition:
     def handled(self, message: Message) -> list[bytes]:
         """Move past a message, or take it out of its gap; return the records of that."""
         header, name = message.header, short_id(message.header)
+        self.packs.discard(name)
         if message.contested:  # the slot's other content may still be owed
             return [b'["%b"]' % name.hex().encode()] * self.ids.add_contested(name)
         lane = self._pass(header.namespace_id, header.seq, header.timestamp)
@@ -161,7 +165,7 @@ class SubscriberPosition:
         now_ms = max((x.complete_ms for x in self.progress.values() if x.horizon_ms), default=0)
         for lane in [each for each in self.lanes.values() if each.name not in topics]:
             horizon_ms = lowest_ms if lane.parent is None else horizons.get(lane.parent)
-            if horizon_ms is None or not lane.seq:  # its topic has left, or it says nothing
+            if horizon_ms is None or lane.is_blank:  # its topic has left, or it says nothing
                 self.retired.discard(self.lanes.pop(lane.name).name)
             elif lane.is_behind(horizon_ms, now_ms):
                 self.retired.add(self.lanes.pop(lane.name))
@@ -187,6 +191,7 @@ class SubscriberPosition:
             "quiet": {name: each.quiet for name, each in lanes.items() if each.quiet},
             "doubts": {name: each.doubt for name, each in lanes.items() if each.doubt},
             "handled": self.ids.snapshot(),
+            "packs": self.packs.snapshot(),
             "retired": self.retired.snapshot(),
             "progress": {topic.hex(): astuple(each) for topic, each in self.progress.items()},
             "lanes": by_topic,
@@ -216,6 +221,8 @@ class SubscriberPosition:
         self.policies |= saved_of_json(snapshot.get("policies", {}))
         self.ids.restore(snapshot["handled"])
         self.retired.restore(snapshot["retired"])
+        for pack in snapshot["packs"].items():
+            self.packs.add(Records.of(*pack))
         for each in records:
             self._restore_record(each)
 
@@ -223,18 +230,25 @@ class SubscriberPosition:
         match value:
             case [lane, seq, checkpoint, gaps, name, time_ms]:
                 self._restore_lane(lane, seq, checkpoint, gaps)
-                self.ids.add(from_hex(name, HANDLED_BYTES), int(time_ms))
+                self.ids.add(self._whole(name), int(time_ms))
             case [marker, None, [complete_ms, horizon_ms, *topics], []] if marker == PROGRESS:
                 progress = Progress(int(complete_ms), int(horizon_ms))
                 self.advance_to(progress, list(map(_lane, topics)))
             case [name]:
-                self.ids.add_contested(from_hex(name, HANDLED_BYTES))
+                self.ids.add_contested(self._whole(name))
+            case [name, indexes]:
+                self.packs.add(Records.of(name, indexes))
             case [lane, seq, int(time_ms), *names]:
                 self._pass(_lane(lane), seq, time_ms)
                 for name in names:
-                    self.ids.add(from_hex(name, HANDLED_BYTES), time_ms)
+                    self.ids.add(self._whole(name), time_ms)
             case _:
                 self._restore_lane(*value)
+
+    def _whole(self, digits: str) -> bytes:
+        """Return the id of a message that is handled with all its records."""
+        self.packs.discard(name := from_hex(digits, HANDLED_BYTES))
+        return name
 
     def _restore_lane(self, name: str, seq: int, checkpoint: Any, gaps: Any) -> None:
         dated_seq, newest_ms, (origin_seq, origin_ms), quiet, *doubt = checkpoint

@@ -24,6 +24,7 @@ _TABLES: Final = (
     "starts",
     "progress",
     "lanes",
+    "packs",
 )
 
 

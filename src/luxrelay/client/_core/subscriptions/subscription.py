@@ -7,6 +7,9 @@ Each `StreamFeed` reads a stream into one queue, and its `Reader` decides what g
 is asked for, at `ack`, or when its receiver leaves the block without an error. Its record is then
 appended to the `PositionLog`, so a killed process loses nothing and repeats its last message. The
 blocking form takes most messages from a `ThreadHandover`, in the caller's thread.
+*A pack* is one message to all of these. It stays in hand as an `OpenPack` until its last record is
+handled, and meanwhile the position has the indexes of the handled ones. An excerpt is handled in
+the same way, but never moves its lane: the gap that follows it does.
 *Explicit acknowledgements* put `PendingAcks` between the queue and the position.
 *Other changes* of the position wait in the same queue, behind the events that report them.
 *Lanes are retired* when the application has handled all up to a relay's `Progress` whose horizon is
@@ -32,20 +35,24 @@ from weakref import WeakValueDictionary
 
 from luxrelay.bus._model.events import Beyond, Live, Missed
 from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX
+from luxrelay.bus.seq_ranges import union
 from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
-from luxrelay.client._core.message import TopicMessage
+from luxrelay.client._core.message import MessageSource, TopicMessage, content_of
 from luxrelay.client._core.patterns import Patterns
 from luxrelay.client._core.ports import ReadRelay
 from luxrelay.client._core.reader.actions import Passed
+from luxrelay.client._core.reader.handled import short_id
 from luxrelay.client._core.reader.lanes import ReaderMemory
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.reader.sweeps import Sweeps
 from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.acks import PendingAcks, UnackedMessage
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
-from luxrelay.client._core.subscriptions.handover import ThreadHandover
+from luxrelay.client._core.subscriptions.handled_records import HandledRecords, Records
+from luxrelay.client._core.subscriptions.handover import Opened, ThreadHandover
+from luxrelay.client._core.subscriptions.open_pack import Claim, OpenPack
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
 from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.position import (
@@ -69,16 +76,18 @@ _RETENTION_S: Final = 600.0
 """Unless the relay names another."""
 _OVERTAKEN_S: Final = 60.0
 """How long a message may stay unacknowledged without a warning while later ones are."""
+_SHARE_S: Final = 0.001
+"""How long a task takes the records of a pack before other tasks get a turn."""
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
     """Return True for a message that only moves its lane forward."""
-    return isinstance(event, Message) and not event.late
+    return isinstance(event, Message) and not (event.late or event.excerpt)
 
 
 def _size_bytes(event: Queued) -> int:
     message = event.message if isinstance(event, Passed) else event
-    return len(message.blob or b"") if isinstance(message, Message) else 0
+    return len(message.blob or message.excerpt) if isinstance(message, Message) else 0
 
 
 class ClientSubscription(Activity):
@@ -136,8 +145,13 @@ class ClientSubscription(Activity):
         self._queued_bytes = self._drains = 0
         """The second counts the times that the application has made room."""
         self._in_hand: Message | None = None
-        self._receiving = Receiving()
-        """The call that took it."""
+        self._claim: Claim = Receiving()
+        """The call that took it, or its records."""
+        self.open_pack: OpenPack | None = None
+        """The pack whose records may be taken without the loop; perhaps a finished one."""
+        self._shared_at = -math.inf
+        self._excerpts = HandledRecords()
+        """What this run has delivered of excerpts; the position may wait for acknowledgements."""
         self._handover: ThreadHandover | None = None
         self.acks = PendingAcks(self.flush) if explicit else None
         self.jobs: WeakValueDictionary[int, UnackedMessage] = WeakValueDictionary()
@@ -193,20 +207,22 @@ class ClientSubscription(Activity):
         may take long to fill, so the limit is a quarter of the retention, unless acknowledgements
         of later messages suggest that this one was forgotten.
         """
-        number, since, warned = -1, 0.0, -1
+        nothing = -1, -1
+        oldest, since, warned = nothing, 0.0, nothing
         while True:
             limit_s = (self._retention_s or _RETENTION_S) / 4
             await self._runtime.sleep(min(limit_s, _OVERTAKEN_S) / 8)
             self._release()
             first, now = acks.first or self._in_hand, self._runtime.now()
             if not isinstance(first, Message):
-                number = -1
-            elif number != acks.released:
-                number, since = acks.released, now
-            elif warned != number and (
-                now - since >= limit_s or (now - since >= _OVERTAKEN_S and acks.is_overtaken)
+                oldest = nothing
+            elif oldest != (lacking := acks.first_lacking(self._claim)):
+                oldest, since = lacking, now
+            elif warned != oldest and (
+                now - since >= limit_s
+                or (now - since >= _OVERTAKEN_S and acks.is_overtaken(self._claim))
             ):
-                warned = number
+                warned = oldest
                 LOG.warning(
                     "message %d of lane %s in %s has not been acknowledged for %.0f s; the "
                     "position stays before it, so a restart repeats all later messages and misses "
@@ -243,6 +259,7 @@ class ClientSubscription(Activity):
         del error
         self.closed = True  # a task that waits for a message gets none while this one saves
         self._take_back()
+        self._pause_pack()
         self._release()
         # What follows the last message; without it the next run might report a loss.
         for event in self._queue if self._in_hand is None else ():
@@ -253,6 +270,7 @@ class ClientSubscription(Activity):
 
     async def stop(self) -> None:
         """End the streams and release the file."""
+        self._pause_pack()
         if self.acks:
             self.acks.wake = partial(LOG.warning, "a message was acknowledged after closing")
         with self._files:
@@ -261,7 +279,7 @@ class ClientSubscription(Activity):
     @property
     def has_unsaved_message(self) -> bool:
         """Whether `handled` would move the position in the file."""
-        return bool(self._log.name) and self._in_hand is not None and not self._receiving.raised
+        return bool(self._log.name) and self._in_hand is not None and not self._claim.raised
 
     @property
     def outage(self) -> Disconnection | None:
@@ -284,47 +302,95 @@ class ClientSubscription(Activity):
 
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:
         """Count the previous message as handled and return the next; None after the timeout."""
+        now, pack = self._runtime.now(), self.open_pack
+        if pack and now < self._shared_at + _SHARE_S and (taken := pack.take(receiving)):
+            return taken
         self.handled()
         if len(self.position.lanes) > 2 * self._lanes_max:  # the horizon may be far behind
             self._prune()
         if self._log.needs_snapshot:
             await self._log.compact()
-        if self._queue or self.closed or self.failure:
+        if self._queue or self._in_hand or self.closed or self.failure:
             await self._runtime.share()
-        until = math.inf if timeout_s is None else self._runtime.now() + timeout_s
+        self._shared_at = self._runtime.now()
+        until = math.inf if timeout_s is None else self._shared_at + timeout_s
         return await self._next(receiving, until)
 
     def hand_over(self, receiving: Receiving) -> None:
         """Let `take_here` have the messages that follow in order the one just taken."""
+        del receiving  # the claim has it
+        self._take_back()
         first = self._in_hand
         if first and _in_order(first) and not self._log.needs_snapshot:
             # Half of the queue, so that the other half is read meanwhile.
             following = takewhile(_in_order, islice(self._queue, self._config.queue_max // 2))
             messages = [first, *cast("Iterable[Message]", following)]
             number = self.acks.count if self.acks else None
-            self._handover = ThreadHandover(messages, receiving, self._log, number)
+            self._handover = ThreadHandover(messages, self._claim, self._log, number)
 
     def take_here(self, receiving: Receiving) -> TopicMessage | None:
         """Take a message in an application thread; None if only the loop can."""
+        if (pack := self.open_pack) is not None and (taken := pack.take(receiving)):
+            return taken
         handover = self._handover
-        taken = None if handover is None else handover.take(receiving)
-        return None if taken is None else self._for_application(*taken)
+        if handover is None or (opened := handover.take(receiving, self._open)) is None:
+            return None
+        taken, claim = opened
+        if isinstance(claim, OpenPack):
+            self._resume_pack(claim)
+        return taken
 
-    def _for_application(self, message: Message, number: int) -> TopicMessage:
-        payload, kind = message.payload, UnackedMessage if self.acks else TopicMessage
-        assert payload is not None
+    def _open(self, message: Message, number: int, receiving: Receiving) -> Opened | None:
+        """Return the first that the application gets of a message, unless it has had all."""
         topic, network = self._topics.of(message), self._core.bound_network
-        made = kind._of(payload, message.header, topic, network, late=message.late)  # noqa: SLF001
-        if self.acks and isinstance(made, UnackedMessage):
-            made.belongs_to(self.acks, number)
-            self.jobs[number] = made
+        source = MessageSource(message.header, content_of(message), topic, network)
+        if not source.is_pack:
+            return self._make(source, message.late, number, 0), receiving
+        name = short_id(message.header)
+        handled = union(self.position.packs.of(name), self._excerpts.of(name))
+        if self.acks or message.late:
+            pack = OpenPack(source, handled, partial(self._make, source, message.late, number))
+        else:
+            pack = OpenPack(source, handled, source.message)
+        return None if (first := pack.take(receiving)) is None else (first, pack)
+
+    def _make(self, source: MessageSource, late: bool, number: int, index: int) -> TopicMessage:
+        if not self.acks:
+            return source.message(index, TopicMessage, late)
+        made = source.message(index, UnackedMessage, late)
+        made.belongs_to(self.acks, number)
+        self.jobs[id(made)] = made
         return made
+
+    def _resume_pack(self, pack: OpenPack) -> None:
+        """Let the records of the pack in hand be taken and saved without the loop."""
+        if self._log.name and not self.acks:
+            if (appender := self._log.appender) is None:
+                return
+            records = pack.records
+            if pack.is_whole and (cell := appender.cell()) is not None:
+                pack.save = cell.saver(records.name)
+            else:  # a cell would also cover the records that an excerpt lacks
+                pack.save = lambda index: appender.append([records.below(index).encode()])
+        self.open_pack = pack
+
+    def _pause_pack(self) -> None:
+        """Have the next record taken through the loop; its file is replaced or closed."""
+        self.open_pack = None
+        if isinstance(self._claim, OpenPack):
+            self._claim.save = None
+
+    @property
+    def _pack(self) -> OpenPack | None:
+        """The pack in hand."""
+        return self._claim if self._in_hand and isinstance(self._claim, OpenPack) else None
 
     async def ack(self) -> None:
         """Count all that was received as handled, and save the position durably."""
         self.handled()
         if self.acks:
-            self.acks.acknowledge_all()
+            pack = self._pack
+            self.acks.acknowledge_all(pack.before(pack.taken) if pack else None)
         await self.flush()
 
     async def flush(self) -> None:
@@ -336,23 +402,44 @@ class ClientSubscription(Activity):
         """Move the position past what is acknowledged."""
         if self.acks:
             self._take_back()
-            if self.acks.is_acknowledged(self.acks.count):  # so it has reached the application
+            if self.acks.is_acknowledged(self._claim):  # so it has reached the application
                 self.handled()
-            for each in self.acks.release():
+            for each in self.acks.release(self._pack):
                 self._apply(each)
 
     def handled(self) -> None:
         """Count the last message as handled, if it has reached the application."""
         self._take_back()
-        message = self._in_hand
-        if message is not None and self._receiving.raised:
+        message, claim, pack = self._in_hand, self._claim, self._pack
+        if message is None:
+            return
+        if claim.raised and (pack is None or pack.taken == 1):
             if not self._queue or self._queue[0] is not message:
                 self._queued_bytes += _size_bytes(message)
                 self._queue.appendleft(message)
-            message = None
-        self._in_hand = None
-        if message is not None:
-            (self.acks.add if self.acks else self._record)(message)
+            self._in_hand = None
+        elif pack is not None and not pack.is_finished:
+            pack.give_back()
+            if not self.acks:
+                self._apply(pack.before(pack.taken))
+        else:
+            self._finish(message, pack)
+
+    def _finish(self, message: Message, pack: OpenPack | None) -> None:
+        if pack and not pack.is_whole:
+            self._excerpts.add(pack.records)
+        if self.acks:
+            self._in_hand = None
+            self.acks.add(message, pack)
+        elif pack is None:
+            self._in_hand = None
+            self._record(message)
+        else:  # after Ctrl-C it is recorded again, or the whole pack would be repeated
+            if pack.is_whole:
+                self._record(message, at_once=True)
+            else:
+                self._apply(pack.records)
+            self._in_hand = None
 
     # The feeds' calls.
 
@@ -399,9 +486,12 @@ class ClientSubscription(Activity):
         """Bring queue and position up to date with what application threads have taken."""
         handover, self._handover = self._handover, None
         if handover is not None:
-            (*handled, self._in_hand), self._receiving = handover.take_back(self._log)
-            for message in handled:
-                (self.acks.add if self.acks else self.position.handled)(message)
+            *handled, (self._in_hand, self._claim) = handover.take_back(self._log)
+            for message, claim in handled:
+                if self.acks:
+                    self.acks.add(message, claim)
+                else:
+                    self.position.handled(message)
                 self._dequeue()
 
     def _dequeue(self) -> None:
@@ -413,25 +503,41 @@ class ClientSubscription(Activity):
     async def _next(self, receiving: Receiving, until: float) -> TopicMessage | None:
         while not self.closed and not receiving.raised:
             self._take_back()
-            if self.acks:
+            if self.acks or self._pack:
                 self.handled()  # another task may have taken one, which must keep its number
                 self._release()  # the limit does not count what was just acknowledged
+            if (pack := self._pack) is not None:
+                self._resume_pack(pack)
+                if taken := pack.take(receiving):
+                    return taken
+                continue
             if not self._queue:
                 if not await self._await_event(until):
                     return None
                 continue
             if self.acks:
                 self.acks.require_room()
-            # An event leaves the queue only once it is recorded: the next one moves the position.
-            if isinstance(event := self._queue[0], Message):
-                taken = self._for_application(event, self.acks.count if self.acks else 0)
-                self._receiving, self._in_hand = receiving, event
-                self._dequeue()
+            if taken := self._take_event(receiving):
                 return taken
+        return None
+
+    def _take_event(self, receiving: Receiving) -> TopicMessage | None:
+        # An event leaves the queue only once it is recorded: the next one moves the position.
+        event, report = self._queue[0], None
+        if not isinstance(event, Message):
             report = self._note(event)
+        elif opened := self._open(event, self.acks.count if self.acks else 0, receiving):
+            taken, claim = opened
+            self._claim, self._in_hand = claim, event
             self._dequeue()
-            if report is not None and self._senders.reports(report):
-                self._on_event(report)
+            if isinstance(claim, OpenPack):
+                self._resume_pack(claim)
+            return taken
+        elif not event.excerpt:  # all its records are handled
+            self._note(Passed(event))
+        self._dequeue()
+        if report is not None and self._senders.reports(report):
+            self._on_event(report)
         return None
 
     async def _await_event(self, until: float) -> bool:
@@ -440,14 +546,17 @@ class ClientSubscription(Activity):
             return True
         return await self._change(until - self._runtime.now())
 
-    def _record(self, message: Message) -> None:
+    def _record(self, message: Message, *, at_once: bool = False) -> None:
         for record in self.position.handled(message):
             self._log.add(record, at_once=True)
         if not message.late:
-            self._log.add(message_record(message.header))
+            self._log.add(message_record(message.header), at_once=at_once)
 
-    def _apply(self, event: Queued) -> None:
+    def _apply(self, event: Queued | Records) -> None:
         match event:
+            case Records():
+                if self.position.packs.add(event):
+                    self._log.add(event.encode(), at_once=True)
             case Reached():
                 self._reach(event)
             case Passed(message) | (Message() as message):
@@ -493,5 +602,8 @@ class ClientSubscription(Activity):
 
     def _snapshot(self) -> dict[str, Any]:
         self._take_back()
+        self._pause_pack()
+        if (pack := self._pack) and pack.taken and not self.acks:
+            self.position.packs.add(pack.before(pack.taken - 1))
         self._prune()
         return self.position.snapshot()

@@ -27,7 +27,7 @@ from luxrelay._relay.api.http.dashboard.state import (
     Samples,
     groups_state,
     network_state,
-    preview_json,
+    previews_json,
     stored_state,
 )
 from luxrelay._relay.api.http.event_json import json_text
@@ -178,7 +178,7 @@ class Dashboard:
         while True:
             total, fresh = self._feed.since(told)
             if fresh:
-                shown = [preview_json(each, self._names.name_of) for each in fresh]
+                shown = previews_json(fresh, self._names.name_of)
                 said = {"type": "messages", "first": not told, "messages": shown}
                 told = total
                 await socket.send([json_text(said)])

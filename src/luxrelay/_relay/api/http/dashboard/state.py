@@ -14,16 +14,16 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay._relay.api.http.dashboard.troubles import troubles
 from luxrelay._relay.api.http.group_routes import group_json
 from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.core.feed import PREVIEW_BYTES, Preview
+from luxrelay._relay.core.feed import PREVIEW_BYTES, RECENT_MAX, Preview
 from luxrelay._relay.core.groups.values import GroupStatus, RetriedRun, is_visitor
 from luxrelay._relay.core.latency import LatencyHistogram
 from luxrelay._relay.core.reports import peer_rows
@@ -31,7 +31,7 @@ from luxrelay._relay.core.topics.hosted import HostedNamespace
 from luxrelay._relay.net._stats import NetStats
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope
-from luxrelay.bus._pack import first_record
+from luxrelay.bus._pack import decode_attributes, first_record, rows_of
 from luxrelay.gossip import PeerId
 from luxrelay.store import RelayStore
 
@@ -245,20 +245,55 @@ def _open_letters(
     return found
 
 
-def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dict[str, Any]:
-    """Return a stored message as the live view shows it: text where it is text."""
-    envelope, size = read_envelope(message.preview or b"") or (None, 0)
-    payload, is_pack = message.preview and message.preview[size:], envelope and envelope.pack
-    packed = first_record(payload, message.header.blob_len - size) if payload and is_pack else None
-    preview = payload and (packed[1] if packed else payload)[:PREVIEW_BYTES]
-    records = {"records": packed[0]} if packed else {}
+class _Content(NamedTuple):
+    """Of a plain message, or of one record."""
+
+    start: bytes | None
+    """Of the payload; None if the relay lacks it."""
+    size_bytes: int
+    envelope: MessageEnvelope | None = None
+    place: int | None = None
+    """In its pack."""
+
+
+def previews_json(
+    messages: Sequence[Preview], name_of: Callable[[NamespaceId], str]
+) -> list[dict[str, Any]]:
+    """Return the newest records of some stored messages for the live view, the oldest first."""
+    newest = ((x, each) for x in reversed(messages) for each in _newest_first(x))
+    return [_preview_json(*each, name_of) for each in islice(newest, RECENT_MAX)][::-1]
+
+
+def _newest_first(message: Preview) -> Iterator[_Content]:
+    blob, blob_len = message.preview, message.header.blob_len
+    if blob is None:
+        yield _Content(None, blob_len)
+    elif rows := rows_of(blob):
+        for index, (payload, cell) in reversed(list(enumerate(rows))):
+            envelope = MessageEnvelope(decode_attributes(cell)) if cell else None
+            yield _Content(payload, len(payload), envelope, index)
+    else:
+        envelope, size = read_envelope(blob) or (None, 0)
+        is_cut = envelope is not None and envelope.pack and len(blob) < blob_len
+        first = first_record(blob[size:], blob_len - size) if is_cut else None
+        if first is None:
+            yield _Content(blob[size:], blob_len - size, envelope)
+        else:  # a pack that is too large to keep, which has one large record
+            yield _Content(first[1], blob_len - size, None, 0)
+
+
+def _preview_json(
+    message: Preview, content: _Content, name_of: Callable[[NamespaceId], str]
+) -> dict[str, Any]:
+    """Return it with text where it is text."""
+    preview, envelope = content.start and content.start[:PREVIEW_BYTES], content.envelope
     text: str | None = None
     if preview is not None:
         try:
             text = preview.decode()
         except UnicodeDecodeError as error:
             # A cut inside the last letter is no reason to show hex.
-            cut = len(preview) - error.start < 4 and message.header.blob_len > size + len(preview)
+            cut = len(preview) - error.start < 4 and content.size_bytes > len(preview)
             text = preview[: error.start].decode() if cut else None
         if text is not None and not all(c.isprintable() or c in "\n\t" for c in text):
             text = None
@@ -270,11 +305,12 @@ def preview_json(message: Preview, name_of: Callable[[NamespaceId], str]) -> dic
         "timestamp": message.header.timestamp,
         "storedAt": message.stored_at,
         "sender": to_hex(message.header.sender_address),
-        "bytes": message.header.blob_len - size,
+        "bytes": content.size_bytes,
         "text": text,
         "hex": None if preview is None or text is not None else preview[:32].hex(),
         "door": message.origin.value,
-        **({"envelope": _envelope_json(envelope) | records} if envelope else {}),
+        **({} if content.place is None else {"index": content.place}),
+        **({"envelope": _envelope_json(envelope)} if envelope else {}),
     }
 
 
