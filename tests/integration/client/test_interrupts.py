@@ -32,7 +32,7 @@ from .conftest import PATIENCE_S, now_ms, numbered
 
 pytestmark = pytest.mark.slow
 BLOCKS = ("with ", "async with ")
-LINES = 70
+LINES = 110
 """More than a receive runs through."""
 
 
@@ -136,7 +136,7 @@ def test_the_next_receive_gets_it_too(relay, topic, kind):
 @pytest.mark.parametrize("kind", [AsyncSubscriber, AsyncChannel])
 def test_an_asynchronous_receive_gives_it_back(relay, topic, kind, backend):
     got, raised = [], []
-    lines = 6 * LINES  # the first receive also applies the relay's horizon in this task
+    lines = 4 * LINES  # the first receive also applies the relay's horizon in this task
 
     def in_this_task():
         frame = sys._getframe()

@@ -28,15 +28,16 @@ def test_threads_send_records_and_a_reader_gets_each_in_order(relay, topic, capl
         for thread in threads:
             thread.join()
         client.flush()
-        got, messages = {"a": [], "b": []}, 0
+        got, sequences = {"a": [], "b": []}, set()
         with client.subscribe(topic) as subscription:
             while sum(map(len, got.values())) < 10_000:
-                message, messages = subscription.receive(PATIENCE_S), messages + 1
+                message = subscription.receive(PATIENCE_S)
+                sequences.add(message.header.seq)
                 for record in message.records:
                     got[record.attributes["by"]].append(int(record.text))
         assert client.stats.stored == 10_000
     assert got["a"] == got["b"] == list(range(5000))
-    assert messages < 5000
+    assert len(sequences) < 5000
     assert message.proof()
     assert "as one payload" not in caplog.text
 

@@ -118,7 +118,7 @@ def test_an_interrupt_at_any_line_costs_no_record(relay, topic, tmp_path, ack):
     payloads, got, raised = fill(relay, topic, *[2, 3, 1, 9] * 60), [], []
     file = tmp_path / "position"
     with Client(relay) as client, client.subscribe(topic, position=file, ack=ack) as subscriber:
-        for line in [*range(4 * LINES), *range(LINES)]:
+        for line in [*range(3 * LINES), *range(LINES)]:
             with interrupted_at(line, raised):
                 got.append(next(subscriber).payload)
             got.append(next(subscriber).payload)

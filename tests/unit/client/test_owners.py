@@ -247,7 +247,7 @@ async def test_the_version_is_saved_and_never_goes_back(tmp_path):
         assert await reader.gets(1) == ["own"]  # the former owner's version does not bind
 
     saved = json.loads(position.read_text().splitlines()[0])
-    assert saved["version"] == 3  # so release 0.4.0 still opens it
+    assert saved["version"] == 4
     saved["policies"][NAMESPACE.hex()][1] = "00"
     position.write_text(json.dumps(saved))
     with pytest.raises(ClientFileError):

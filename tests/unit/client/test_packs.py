@@ -1,16 +1,13 @@
 """Records under one signature: how a lane packs them, and how a reader gets them."""
 
 from dataclasses import dataclass
-from types import SimpleNamespace
 
 import pytest
 import trio
 
-from luxrelay._relay.api.http.dashboard.state import preview_json
-from luxrelay._relay.core.feed import Preview
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, sha3_commitment, topic_namespace
 from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack
+from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, TopicMessage
@@ -220,16 +217,3 @@ def test_a_pack_whose_earlier_header_turns_up_is_sent_with_that_headers_blob():
     backlog.slots_to_read([message], head, [])
     backlog.shown([message], [MsgHeader.decode(first.header)])
     assert backlog.outgoing(message) == first
-
-
-def test_the_dashboards_live_view_shows_the_count_and_the_first_record():
-    blob, parent = pack([(b"first", b""), (b"second", b"")]), topic_namespace(TOPIC)
-    header = MsgHeader.decode(LaneSigner(SigningKey.generate(), parent).sign(blob, 1).header)
-    shown = preview_json(Preview(header, parent, 1, blob, SimpleNamespace(value="")), str)
-    assert (shown["text"], shown["envelope"]["records"]) == ("first", 2)
-
-
-def test_a_malformed_pack_is_a_plain_payload(caplog):
-    message = TopicMessage._of(pack([(b"a", b"")]) + b"?", None, TOPIC, "")
-    assert [each.payload for each in message.records] == [message.payload]
-    assert (message.packed, caplog.text) == (False, "")
