@@ -115,7 +115,7 @@ def test_the_position_waits_at_the_first_record_that_is_not_acknowledged(relay, 
 
 @pytest.mark.parametrize("ack", ["next", "explicit"])
 def test_an_interrupt_at_any_line_costs_no_record(relay, topic, tmp_path, ack):
-    payloads, got, raised = fill(relay, topic, *[2, 3, 1, 9] * 60), [], []
+    payloads, got, raised = fill(relay, topic, *[2, 3, 1, 12] * 60), [], []
     file = tmp_path / "position"
     with Client(relay) as client, client.subscribe(topic, position=file, ack=ack) as subscriber:
         for line in [*range(3 * LINES), *range(LINES)]:
