@@ -53,7 +53,9 @@ class Confirmations(NamedTuple):
                 lines.append(f"{peer}: not asked: {why}")
         if len(self.relays) == 1 and not self.members.keys().isdisjoint(self.not_asked):
             orders = config.data_dir / ORDERS_FILE
-            lines.append(f"keep a copy of {orders}: without it, a refill brings the messages back")
+            lines.append(
+                f"keep a copy of {orders}: a lost disk lets partners bring the messages back"
+            )
         if not self.are_complete:
             lines.append("the erasure does not hold until all have confirmed; the order is kept")
             lines.append(f"to look again: luxrelay node erase --config {path}")

@@ -316,7 +316,7 @@ def test_a_job_without_room_for_the_mark_of_its_firm_is_retried_only_on_request(
 
 
 @pytest.mark.long
-def test_a_lone_relay_with_its_orders_restored_takes_no_erased_message_back(firms):
+def test_a_lone_relay_that_has_lost_its_data_folder_takes_no_erased_message_back(firms):
     (shipper,), (carrier,) = firms.found("shipper"), firms.found("carrier")
     firms.start(shipper, carrier)
     publish(carrier, b"secret", b"other")
@@ -324,10 +324,7 @@ def test_a_lone_relay_with_its_orders_restored_takes_no_erased_message_back(firm
     done = shipper.erase("--message", shipper.messages(ORDERS)[0].header.content_id.hex())
     assert done.returncode == 0, done.stderr
     shipper.end()
-    orders = (file := shipper.data / "erasures.jsonl").read_bytes()
     shipper.wipe()
-    shipper.data.mkdir(0o700)
-    file.write_bytes(orders)
     firms.start(shipper)
     until_stored([b"other"], shipper)
     assert shipper.payloads(ORDERS) == {b"other"}

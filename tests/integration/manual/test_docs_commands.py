@@ -825,9 +825,9 @@ def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     (terminal.folder / "search.py").write_text(
         search.replace("TOPIC", "/chat/1/room").replace("TEXT", "secret")
     )
-    plain, pack = terminal.type(f"{shlex.quote(sys.executable)} search.py").split()
+    plain, record = terminal.type(f"{shlex.quote(sys.executable)} search.py").split()
 
-    terminal.type(f"{order.replace('ID', plain)} --message {pack} --yes")
+    terminal.type(f"{order.replace('ID', plain)} --message {record} --yes")
 
     assert "all relays have confirmed" in terminal.type(look)
     assert terminal.type("luxrelay sub /chat/1/room --count 2").split() == ["harmless", "1"]

@@ -89,7 +89,8 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
 def _roster_doubts(config: NodeConfig, own: bytes | None, peers: list[PeerId]) -> Iterator[str]:
     if (path := config.consortium.roster) is not None:
         with suppress(ConfigError):  # `start_problems` reports it
-            files, cluster = RosterFiles(path, config.data_dir), list(map(peer_text, peers))
+            files = RosterFiles(path, config.data_dir, keys_dir=config.keys_dir)
+            cluster = list(map(peer_text, peers))
             share = config.consortium.share
             for each in roster_problems(files.at_start, peer_text(own or b""), cluster, share):
                 yield f"{each.text}; {each.remedy}"

@@ -8,6 +8,7 @@ from luxrelay._relay.cluster.erasure.bare_packs import BarePacks
 from luxrelay._relay.cluster.erasure.book import OrderAuthority, OrderBook
 from luxrelay._relay.cluster.erasure.eraser import Eraser
 from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay._relay.cluster.erasure.spare_orders import SpareOrders
 from luxrelay._relay.cluster.erasure.streams import ErasureStreams
 from luxrelay._relay.cluster.link.partner_links import PartnerLinks
 from luxrelay._relay.cluster.refill import StartupRefill
@@ -36,8 +37,10 @@ def erasure_of(
         if any(each.may_name_record for each in orders):
             partners.records_erased()
 
-    eraser = Eraser(base.store, book, damaged, swept)
-    peers = listed_peers(config)
+    peers, spare = listed_peers(config), None
+    if base.roster and config.keys_dir and peers <= {base.host.peer_id}:
+        spare = SpareOrders(OrderFile(config.keys_dir / ORDERS_FILE), book)
+    eraser = Eraser(base.store, book, damaged, swept, spare)
     # The id of a relay ends with its Ed25519 key.
     relays = (*peers, base.host.peer_id)
     base.store.eraser.name_relays(bytes([SignatureScheme.ED25519]) + x[-32:] for x in relays)

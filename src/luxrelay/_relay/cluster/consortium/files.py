@@ -2,6 +2,7 @@
 
 The configured file says at each start whose signature counts. The relay never writes it.
 While a roster has several branches, a second file beside it has them all.
+``node.keys_dir`` outlasts the data folder, so it gets a copy of the newest if it can be written.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -61,30 +63,41 @@ def write_branches(path: Path, branches: RosterBranches, mode: int = 0o600) -> N
 
 
 class RosterFiles:
-    """Reads both files; its methods block, and any thread may call them.
+    """Reads those files; its methods block, and any thread may call them.
 
     Raises:
         ConfigError: a file cannot be read. Without the saved one, removed members could return.
 
     """
 
-    def __init__(self, configured: Path, data_dir: Path, share: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        configured: Path,
+        data_dir: Path,
+        share: Sequence[str] = (),
+        keys_dir: Path | None = None,
+    ) -> None:
         self._share, self._share_is_saved = share, False
         self.configured, self._path = configured, data_dir / SAVED_ROSTER
         self._lock = threading.Lock()
-        self.saved: RosterBranches | None = None
-        """What the data folder has of this steward."""
+        self._spare = None if keys_dir is None else keys_dir / SAVED_ROSTER
+        self._spare_is_saved = False
         self.at_start = self.read()
-        """What both files say together."""
-        if self._path.exists():
-            try:
-                saved = read_roster(self._path, _REPLACE)
-            except ConfigError as error:
-                hint = error.hint if "format version" in error.what else _REPLACE
-                raise ConfigError(error.what, where=error.where, hint=hint) from error
-            if saved.is_version_of(self.at_start.newest):
-                self.saved = with_conflicts(saved, self._path)
-                self.at_start = self.saved.joined(self.at_start.versions)
+        """What all files say together."""
+        self.saved = self._read_saved(self._path)
+        """What the data folder has of this steward."""
+        for each in filter(None, (self._spare and self._read_saved(self._spare), self.saved)):
+            self.at_start = each.joined(self.at_start.versions)
+
+    def _read_saved(self, path: Path) -> RosterBranches | None:
+        if not path.exists():
+            return None
+        try:
+            saved = read_roster(path, _REPLACE)
+        except ConfigError as error:
+            hint = error.hint if "format version" in error.what else _REPLACE
+            raise ConfigError(error.what, where=error.where, hint=hint) from error
+        return with_conflicts(saved, path) if saved.is_version_of(self.at_start.newest) else None
 
     def read(self) -> RosterBranches:
         """Return what the configured file has now; raises `ConfigError`."""
@@ -104,7 +117,11 @@ class RosterFiles:
             joined = self.saved.joined(branches.versions) if self.saved else branches
             if joined is not self.saved:
                 write_branches(self._path, joined)
-                self.saved = joined
+                self.saved, self._spare_is_saved = joined, False
+            if self._spare is not None and not self._spare_is_saved:
+                self._spare_is_saved = True
+                with suppress(OSError):  # a mounted secret is read-only
+                    write_branches(self._spare, joined)
             if not self._share_is_saved:
                 write_whole(self._path.with_name(_SAVED_SHARE), json.dumps(self._share).encode())
                 self._share_is_saved = True

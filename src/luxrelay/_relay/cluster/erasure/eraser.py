@@ -21,6 +21,7 @@ from luxrelay._relay.cluster.erasure.book import (
     OrderBook,
     log,
 )
+from luxrelay._relay.cluster.erasure.spare_orders import SpareOrders
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.rounds import abandoned_on_cancel
 from luxrelay._relay.core.wakeup import LoopWakeup
@@ -64,6 +65,7 @@ class Eraser:
         book: Its orders.
         damaged: Where a repair leaves the old store.
         swept: Called in a thread with the orders whose messages were just deleted.
+        spare: Has a copy of the orders; None if the relay needs none.
 
     """
 
@@ -73,9 +75,10 @@ class Eraser:
         book: OrderBook,
         damaged: Path,
         swept: Callable[[Sequence[Order]], None],
+        spare: SpareOrders | None,
     ) -> None:
         self._store, self.book, self._on_swept = store, book, swept
-        self._damaged = damaged
+        self._damaged, self._spare = damaged, spare
         self._pending: list[Order] = []
         self._ahead: list[tuple[int, ContentId]] = []
         """The times and ids of some messages that recent orders have missed by their dates."""
@@ -130,6 +133,8 @@ class Eraser:
             self._swept = BookState(mark=mark)
             if self.book.state.mark == mark and not (self.book.state.ignored or self._pending):
                 self._purged = self.book.state
+            if self._spare is not None:
+                self._spare.restore()
 
         await trio.to_thread.run_sync(load)
         await self.sweep()
@@ -172,6 +177,8 @@ class Eraser:
 
     def _sweep(self) -> None:
         new, state = self.book.take()
+        if self._spare is not None:
+            self._spare.save(state.length)
         # It may be the only copy of what the repair could not read, so the operator deletes it.
         if state.length and self._damaged.exists():
             self._faults["copy"] = (

@@ -168,6 +168,18 @@ def test_a_start_takes_the_newer_of_the_two_files(start):
     assert start(roster(4)).at_start.newest == roster(4)
 
 
+def test_a_lost_data_folder_does_not_bring_an_older_version_back(tmp_path):
+    (tmp_path / "file").write_bytes(roster(1).encoded)
+    for name in ("keys", "data", "new-data"):
+        (tmp_path / name).mkdir()
+
+    def start(data):
+        return RosterFiles(tmp_path / "file", tmp_path / data, keys_dir=tmp_path / "keys")
+
+    start("data").save(RosterBranches(roster(3)))
+    assert start("new-data").at_start.newest == roster(3)
+
+
 def test_the_configured_file_names_the_steward(start):
     start(roster(9)).save(RosterBranches(roster(9)))
     files = start(successor := roster(1, steward=5))
