@@ -147,7 +147,7 @@ class Erasures:
         """The ids that orders name without a slot; each may be a record's."""
         self.has_records = False
         """Whether an order is known to name a record."""
-        self._related: dict[bytes, set[bytes]] = {}
+        self._related: dict[bytes, tuple[bytes, ...]] = {}
         """The targets of scope MESSAGE by the bytes that a pack's id shares with its records'."""
         self._senders_until_ms = -1
         self.count = 0
@@ -160,15 +160,14 @@ class Erasures:
         """Cover the messages of more orders."""
         for order in orders:
             targets = self.until_ms[order.scope]
+            if order.scope is OrderScope.MESSAGE and order.target not in targets:
+                shared = order.target[INDEX_BYTES:]
+                self._related[shared] = *self._related.get(shared, ()), order.target
             targets[order.target] = max(order.until_ms, targets.get(order.target, 0))
             if order.until_ms <= UNTIL_MAX_MS:
                 self.dated_until_ms = max(self.dated_until_ms, order.until_ms)
             if order.scope is OrderScope.SENDER:
                 self._senders_until_ms = max(self._senders_until_ms, order.until_ms)
-            if order.scope is OrderScope.MESSAGE:
-                shared = order.target[INDEX_BYTES:]
-                # A new set, because other threads read without a lock.
-                self._related[shared] = self._related.get(shared, set()) | {order.target}
             if order.slot:
                 self.slots.add(order.slot)
                 self.has_records |= bool(order.pack_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -140,6 +141,10 @@ class _Search:
     def __init__(self, scope: OrderScope, targets: Collection[bytes], now_ms: int) -> None:
         self.preview, self._scope, self._targets = ErasePreview(now_ms), scope, targets
         self._until_ms = {(scope, target): now_ms for target in targets}
+        self._related: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        """The targets by the bytes that the ids of a pack and its records share."""
+        for target in targets:
+            self._related[target[INDEX_BYTES:]].append(target)
         self._slots: dict[bytes, bytes] = {}
         """Of the targets that have matched."""
         self._ahead: dict[bytes, Order] = {}
@@ -171,7 +176,9 @@ class _Search:
         """Count and cover the named records of a pack; return their sizes."""
         preview, header = self.preview, found.header
         pack_id = header.content_id
-        indexes = {each: record_index(pack_id, each) for each in self._targets}
+        indexes = {
+            each: record_index(pack_id, each) for each in self._related[pack_id[INDEX_BYTES:]]
+        }
         named = {x: (y, rows[y][0]) for x, y in indexes.items() if y is not None and y in rows}
         preview.single |= named
         preview.staying += len(rows) - len(named)
@@ -184,11 +191,11 @@ class _Search:
 
     def _place_records(self, copied: Sequence[bytes]) -> None:
         """Note the packs of the targets that a copy has, for those packs may have expired here."""
-        for target in self._targets:
-            related = [each for each in copied if each[INDEX_BYTES:] == target[INDEX_BYTES:]]
-            # A copy names a pack before its record.
-            if related and related[0] != target:
-                self.preview.packs.setdefault(target, related[0])
+        # A copy names a pack before its record.
+        for shared, first in {each[INDEX_BYTES:]: each for each in reversed(copied)}.items():
+            for target in self._related.get(shared, ()):
+                if target != first:
+                    self.preview.packs.setdefault(target, first)
 
     def _note_original(self, found: ErasedMessage, blob: bytes) -> None:
         # Anybody can claim to have copied a message, so the operator decides whether that goes too.
