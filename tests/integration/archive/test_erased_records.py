@@ -1,0 +1,106 @@
+"""A record of a pack is erased alone, for streams and in the archive."""
+
+import shutil
+import time
+from random import Random
+
+import pytest
+from archives import derived_differences
+from bare_relay import KEY, SIGNED_MS, bare_relay, lane_of
+from lane_packs import files_with, id_of, pack_of, served
+from lying_sync_port import LIES, LyingSyncPort
+from planned_stream import PlannedStream
+
+from luxrelay.archive import ArchiveReader, audit, create_views, erase, ingest
+from luxrelay.archive.upkeep.verification import verify
+from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus._pack import pack
+from luxrelay.errors import ArchiveArgumentError, ArchiveError
+
+ROOM = "/chat/1/room"
+LANE = lane_of(ROOM)
+
+
+def send(relay, seq, *payloads):
+    blob = pack_of(LANE, seq, payloads, relay.signed_ms)
+    relay.publish([ROOM], seq, payload=blob)
+    return served(LANE, seq, blob, relay.signed_ms)
+
+
+def order_for(message, index):
+    return Order(OrderScope.MESSAGE, id_of(message, index), SIGNED_MS, slot=id_of(message))
+
+
+def obey(relay, *orders):
+    relay.store.eraser.enforce(orders)
+    relay.store.eraser.sweep(orders)
+
+
+def test_a_running_stream_needs_pass_erasures_and_a_new_one_does_not(tmp_path):
+    with bare_relay(tmp_path / "relay") as relay:
+        options = {"relays": relay.address, "subscribe": ROOM}
+        obey(relay, order_for(send(relay, 1, b"old secret", b"a"), 0))
+        strict = PlannedStream(options)
+        assert strict.run() == [(1, "a")]
+        passing = PlannedStream(options | {"passErasures": "true"}, strict.offset)
+        relay.wait(time.time_ns() // 10**6 - SIGNED_MS + 1_000)
+        obey(relay, order_for(send(relay, 2, b"b", b"secret", b"c"), 1))
+
+        with pytest.raises(ArchiveError, match="1 were erased, which passErasures accepts"):
+            strict.run()
+        assert passing.run() == [(2, "b"), (2, "c")]
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_archive_erases_a_record_alone_and_keeps_the_others_once(spark, tmp_path):
+    out, file = tmp_path / "archive", tmp_path / "erasures.jsonl"
+
+    def take(*orders, **more):
+        file.write_bytes(b"".join(each.signed(KEY).encode() + b"\n" for each in orders))
+        return erase(spark, out=out, orders=file, signers=[KEY.public_field], **more)
+
+    def payloads():
+        return b" ".join(each.body for each in ArchiveReader(out).by_namespace(LANE).messages)
+
+    def gaps():
+        return [(gap.first, gap.last) for gap in audit(spark, **options).gaps]
+
+    with bare_relay(tmp_path / "relay") as relay, LyingSyncPort(relay.address) as liar:
+        options = {"relays": [relay.address], "out": out}
+        first = send(relay, 1, b"a", b"secret", b"b", b"private")
+        joined = served(LANE, 2, pack([(b"secret", b""), (b"bystander", b"")]))
+        relay.publish([ROOM], 2, payload=joined.blob)
+        obey(relay, early := order_for(send(relay, 3, b"secret", b"c"), 0))
+        liar.lies = [LIES["false payloads"]]
+        done = ingest(spark, relays=[liar.address, relay.address], out=out)
+        assert (done.messages, done.records, done.rejected > 0) == (3, 7, True)
+        assert gaps() == [(3, 3)]  # only the relay's word says that a record was erased
+
+        late = served(LANE, 4, pack_of(LANE, 4, [b"d", b"secret"]))
+        orders = order_for(first, 1), order_for(joined, 0), early, order_for(late, 1)
+        with pytest.raises(ArchiveArgumentError, match="only as a whole"):
+            take(*orders)
+        assert payloads() == b"a secret b private secret bystander c"
+        done = take(*orders, whole_pack=True)
+        assert (done.messages, done.records, payloads()) == (1, 1, b"a b private c")
+        assert files_with(out, b"secret") == []
+
+        for wrong, cause in ((id_of(first), "named as a whole"), (id_of(first, 9), "nothing of")):
+            with pytest.raises(ArchiveArgumentError, match=cause):
+                erase(spark, out=out, content_ids=[wrong])
+        assert erase(spark, out=out, content_ids=[id_of(first, 3)]).records == 1
+
+        # The relay has obeyed none of these, and is read again from its beginning.
+        relay.publish([ROOM], 4, payload=late.blob)
+        shutil.rmtree(out / "checkpoints")
+        ingest(spark, **options)
+        assert (payloads(), gaps()) == (b"a b c d", [])
+        assert files_with(out, b"secret") + files_with(out, b"private") == []
+        assert not verify(ArchiveReader(out), relays=options["relays"], rng=Random(1)).findings
+    assert derived_differences(out) == []
+    create_views(spark.spark, out)
+    rows = spark.spark.sql("SELECT content_id, pack_id, text FROM chat ORDER BY seq, index").take(9)
+    assert [row.text for row in rows] == ["a", "b", "c", "d"]
+    assert (rows[1].content_id, rows[1].pack_id) == (id_of(first, 2), id_of(first))
