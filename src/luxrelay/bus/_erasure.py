@@ -25,8 +25,8 @@ from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, RETRY_MARKS, envelope_of
 from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import INDEX_BYTES, record_index, rows_of
-from luxrelay.bus._retry import Original, originals_of
+from luxrelay.bus._pack import INDEX_BYTES, RECORDS_MAX, record_index, rows_of
+from luxrelay.bus._retry import Original, original_of, originals_of
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import topic_namespace
@@ -309,7 +309,10 @@ def originals(blob: bytes, parent: bytes) -> Iterator[tuple[Subject, bytes]]:
                 end = blob.index(b"\n", start, LETTER_BYTES_READ)
                 line = parse_json(blob[start:end])
                 start, parent = end + 1, topic_namespace(line["topic"])
-                yield MsgHeader.decode(from_hex(line["header"])), parent
+                header = MsgHeader.decode(from_hex(line["header"]))
+                yield header, parent
+                if line.get("index") in range(RECORDS_MAX):
+                    yield original_of(header, line["index"]), parent
                 continue
             envelope = envelope_of(blob[start : start + ENVELOPE_BYTES_MAX])
             if not (found := originals_of(envelope)):

@@ -9,6 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 from luxrelay.bus._envelope import RETRY_MARKS, MessageEnvelope, read_envelope
+from luxrelay.bus._pack import record_id, record_index
 from luxrelay.bus.header import MsgHeader
 
 ORIGINALS_MAX: Final = 16
@@ -26,12 +27,27 @@ class Original(NamedTuple):
     timestamp: int
 
 
-def originals_after(header: MsgHeader, envelope: MessageEnvelope) -> tuple[str, ...]:
-    """Return `MessageEnvelope.originals` for the retry of a message, which may be a retry too."""
-    ids = header.content_id, header.message_id, header.namespace_id, header.sender_address
-    own = ":".join([*(each.hex() for each in ids), str(header.timestamp)])
-    first, *later = *filter(_TEXT.fullmatch, envelope.originals), own
-    return first, *later[1 - ORIGINALS_MAX :]
+def original_of(header: MsgHeader, index: int | None = None) -> Original:
+    """Return a message, or with an index that record of a pack."""
+    content_id = header.content_id if index is None else record_id(header.content_id, index)
+    place = header.message_id, header.namespace_id
+    return Original(content_id, *place, header.sender_address, header.timestamp)
+
+
+def originals_after(
+    header: MsgHeader, envelope: MessageEnvelope, index: int | None = None
+) -> tuple[str, ...]:
+    """Return `MessageEnvelope.originals` for the retry of a message, which may be a retry too.
+
+    A record, given by the pack's header and an index, is named after its pack: the erasure of
+    either covers the retry, and that of another record does not.
+    """
+    texts = list(filter(_TEXT.fullmatch, envelope.originals))
+    for *ids, timestamp in dict.fromkeys([original_of(header), original_of(header, index)]):
+        texts.append(":".join([*(each.hex() for each in ids), str(timestamp)]))
+    first, *second = (bytes.fromhex(each.partition(":")[0]) for each in texts[:2])
+    kept = 2 if second and record_index(first, second[0]) is not None else 1
+    return *texts[:kept], *texts[kept:][kept - ORIGINALS_MAX :]
 
 
 def is_private_retry(blob: bytes | None) -> bool:

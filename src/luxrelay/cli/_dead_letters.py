@@ -118,20 +118,21 @@ def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
             first, half = head.latest_seq + 1, b""
             for message in client.messages(Query(namespace_id=head.namespace_id)):
                 first, data = min(first, message.header.seq), message.payload or b""
+                from_relay = signer_of(message.header) in relays
                 try:
-                    letter = DeadLetter.decode(data, bound)
+                    letter = DeadLetter.decode(data, bound, unproven=from_relay)
                     if letter.part == 2 and half:
-                        letter = DeadLetter.join(half, data, bound)
+                        letter = DeadLetter.join(half, data, bound, unproven=from_relay)
                 except ClientRemoteError:
                     invalid, half = invalid + 1, b""
                     continue
                 # A first half without its second has finished no job, and is published again.
                 if half := data if letter.part == 1 else b"":
                     continue
-                original, signer = letter.header, signer_of(message.header)
+                original = letter.header
                 ours = original.namespace_id in {parent, lane(parent, original.sender_pub_key)}
                 if ours and arguments.group in {None, letter.group}:
-                    yield PublishedLetter(message.header, letter, signer in relays)
+                    yield PublishedLetter(message.header, letter, from_relay)
             gone += first - 1
     if gone:
         what = f"{gone} earlier messages of the dead-letter topic have expired or were deleted"
@@ -163,12 +164,18 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
     if whole:
         encoded = None if payload is None else base64.b64encode(payload).decode()
         sender = to_hex(letter.header.sender_address)
-        job = {"payload": encoded, "jobId": letter.id, "attributes": letter.attributes}
+        job: dict[str, object] = {
+            "payload": encoded,
+            "jobId": letter.id,
+            "attributes": letter.attributes,
+        }
         records = [
             {"payload": base64.b64encode(each.payload).decode(), "attributes": each.attributes}
             for each in letter.records
         ]
         packed = {"records": records} if rows_of(letter.envelope + (payload or b"")) else {}
+        if letter.index is not None:
+            job |= {"index": letter.index, "proven": letter.proven}
         return {"id": found.id, **shown, **texts, "sender": sender, **job, **packed}
     payload = payload and b"\n".join(each.payload for each in letter.records)
     line = "(not included)" if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
@@ -194,6 +201,12 @@ def _named(given: str, letters: Sequence[PublishedLetter]) -> list[PublishedLett
     return found
 
 
+def _place(found: PublishedLetter) -> tuple[int, int, int]:
+    """Return where a job was in its topic; the jobs of a batch or a pack share a timestamp."""
+    letter = found.letter
+    return letter.header.timestamp, letter.header.seq, letter.index or 0
+
+
 def _chosen(
     arguments: argparse.Namespace, record: RetryRecord, copies: RetryCopies
 ) -> tuple[list[list[PublishedLetter]], int]:
@@ -210,7 +223,7 @@ def _chosen(
     if untrusted:
         what = f"left out {untrusted} dead letters that no relay of this cluster has signed"
         print(f"luxrelay: {what}; if a former one has, name it with --trust", file=sys.stderr)
-    letters.sort(key=lambda each: each.letter.header.timestamp)
+    letters.sort(key=_place)
     chosen = letters if arguments.all else []
     for given in arguments.ids:
         named = _named(given, letters)
@@ -221,7 +234,7 @@ def _chosen(
     kept = _without_refused(arguments, chosen)
     for each in kept:
         jobs.setdefault(each.id, []).append(each)
-    by_age = sorted(jobs.values(), key=lambda each: each[0].letter.header.timestamp)
+    by_age = sorted(jobs.values(), key=lambda each: _place(each[0]))
     return by_age, untrusted + len(chosen) - len(kept)
 
 
@@ -231,7 +244,7 @@ def _without_refused(
     """Leave out the jobs that would count only because the retry has another signer."""
     if owners := chosen_owners(arguments, [arguments.topic]):
         counting = admitted(chosen_relays(arguments), owners, [x.letter.header for x in letters])
-        kept = [each for each in letters if each.letter.header.content_id in counting]
+        kept = [x for x in letters if x.letter.proven and x.letter.header.content_id in counting]
     elif arguments.all:
         refused = {each.id for each in letters if each.letter.error.startswith(REFUSED_JOB)}
         kept = [each for each in letters if each.id not in refused]

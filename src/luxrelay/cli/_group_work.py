@@ -1,8 +1,7 @@
 """group work: run a program on each job of a consumer group.
 
-When a job is a pack, the error of ``group work`` names the record that failed, counted from 0, and
-those that did not run. A program of ``group work`` that fails while its worker is stopping, as when
-systemd signals both, costs no attempt, unless the worker has no connection then.
+A program that fails while its worker is stopping, as when systemd signals both, costs no attempt,
+unless the worker has no connection then.
 """
 
 from __future__ import annotations
@@ -57,8 +56,7 @@ def register(actions: SubParsers) -> None:
         metavar="PROGRAM",
         help="with its arguments, after --; it gets the payload on standard input, and the "
         "variables JOB_ID (the content id), JOB_ATTEMPT, JOB_MESSAGE_ID (the id that it was "
-        "published with, or empty) and JOB_ATTRIBUTES (JSON). It runs for each record of a pack, "
-        "whose JOB_ID ends in a hyphen and its index; a failure repeats the pack",
+        "published with, or empty) and JOB_ATTRIBUTES (JSON)",
     )
     add_gateway(parser)
     add_first_contact(parser, int(CONNECT_S))
@@ -89,19 +87,12 @@ class _Program:
         self._watchdog = Watchdog(timeout_s)
 
     def __call__(self, job: TopicMessage) -> None:
-        for record in job.records:
-            if not self._run(job, record):
-                return
-
-    def _run(self, job: TopicMessage, record: TopicMessage) -> bool:
-        """Return whether the program has handled a record; otherwise the attempt has failed."""
         known = {
-            # Programs drop repeats by it, so each record has its own.
-            "JOB_ID": to_hex(job.header.content_id) + (f"-{record.index}" if job.packed else ""),
+            "JOB_ID": to_hex(job.header.content_id),
             "JOB_ATTEMPT": str(job.attempt),
             "JOB_MESSAGE_ID": os.fsdecode((job.id or "").encode()),  # UTF-8 in any locale
             # One variable for all, so that a sender cannot choose the names of variables.
-            "JOB_ATTRIBUTES": json.dumps(record.attributes),
+            "JOB_ATTRIBUTES": json.dumps(job.attributes),
         }
         # In a session of its own its children can be killed with it, and Ctrl-C lets it finish.
         process = subprocess.Popen(  # noqa: S603  the user's own program
@@ -114,34 +105,23 @@ class _Program:
         with process, self._watchdog.watching(process.pid):
             self._running.add(process)
             try:
-                process.communicate(record.payload, self._timeout_s)
+                process.communicate(job.payload, self._timeout_s)
             except subprocess.TimeoutExpired:
                 _kill(process)
-                late = f"the handler ran longer than {self._timeout_s} s"
-                self._rules.fail_and_log(job, _of_record(job, record, late))
-                return False
+                self._rules.time_out(job)
+                return
             finally:
                 self._running.discard(process)
         if code := process.returncode:
             how = f"exit code {code}" if code > 0 else f"signal {-code}"
             wait_s = _SIGNAL_APART_S if code in _STOPPED else _EXIT_APART_S
-            raise MayBeStopError(_of_record(job, record, f"the program ended with {how}"), wait_s)
-        return True
+            raise MayBeStopError(f"the program ended with {how}", wait_s)
 
     def close(self) -> None:
         """Kill what still runs after a second Ctrl-C; its jobs go to other workers."""
         for process in list(self._running):
             _kill(process)
         self._watchdog.close()
-
-
-def _of_record(job: TopicMessage, record: TopicMessage, error: str) -> str:
-    if not job.packed:
-        return error
-    following, last = record.index + 1, len(job.records) - 1
-    rest = f"record {last}" if following == last else f"records {following} to {last}"
-    unrun = f", and {rest} did not run" if following <= last else ""
-    return f"record {record.index} failed{unrun}: {error}"
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._retry import originals_after
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -81,7 +82,8 @@ class RetryCopies:
         named = replace(bare, groups=tuple(names))
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
-        originals = originals_after(letter.header, sent)
+        # A record's header shows the record's id; decoded again, it has the pack's.
+        originals = originals_after(MsgHeader.decode(letter.header.encode()), sent, letter.index)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
         for envelope in (whole,) if must_stay else (whole, named):
             with suppress(BusArgumentError):

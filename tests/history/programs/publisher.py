@@ -31,7 +31,8 @@ def opened():
         return
     if not SETTINGS.get("beside"):
         state = {topic: Path(SETTINGS["files"], "state")} if SETTINGS["state"] else None
-        with Client(relays(), key=key, replicas=2, state=state) as client:
+        packs = {"pack": True} if SETTINGS.get("packs") else {}
+        with Client(relays(), key=key, replicas=2, state=state, **packs) as client:
             yield partial(client.send, topic), partial(client.publish, topic), client.flush
         return
     with Client(relays(), key=key, replicas=2) as client:

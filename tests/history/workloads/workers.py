@@ -1,4 +1,4 @@
-"""Two publishers of jobs, and a plain and an ordered group whose workers are killed and stopped."""
+"""Publishers of jobs and of packs, and two groups whose workers are killed and stopped."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from luxrelay import DeadLetter
 from luxrelay.bus import topic_namespace
+from luxrelay.bus._model.groups import id_of_job
 from luxrelay.client import Query
 
 from ..clients import program
@@ -20,6 +21,10 @@ from .messages import Messages
 TOPIC = "/history/1/jobs"
 DEAD = f"{TOPIC}/dead-letters"
 GROUPS = {"plain": False, "ordered": True}
+
+
+def _place(event: Event) -> tuple[int, int]:
+    return event["seq"], event["index"]
 
 
 class Workers(Messages):
@@ -39,6 +44,8 @@ class Workers(Messages):
             add(f"submitter-{site + 1}", program("publisher"), site, batch=batch, **more)
             for site, batch in enumerate((1, 4))
         ]
+        more |= {"packs": True, "batch": 24, "largest": 20, "pause_s": 0.08}
+        self.publishers.append(add("packer", program("publisher"), 2, **more))
         self._wait_for_receipts()
 
     def faults(self):
@@ -75,8 +82,14 @@ class Workers(Messages):
                 for each in client.messages(Query(namespace_id=head.namespace_id)):
                     if each.payload is not None:
                         letter = DeadLetter.decode(each.payload)
-                        word = (letter.payload or b"").partition(b" ")[0].decode()
-                        found[letter.group, word] = letter.header.content_id.hex()
+                        # A relay of 0.7.0 gives up on a whole pack.
+                        is_whole = letter.index is None and letter.envelope
+                        for record in letter.records:
+                            word = record.payload.partition(b" ")[0].decode()
+                            index = record.index if is_whole else None
+                            found[letter.group, word] = id_of_job(
+                                letter.header.content_id, index
+                            ).hex()
         return found
 
     def findings(self) -> list[Finding]:
@@ -108,12 +121,12 @@ class Workers(Messages):
         furthest: dict[str, Event] = {}
         for event in events:
             ahead = furthest.setdefault(event["lane"], event)
-            if event.kind == "started" and event["seq"] > ahead["seq"]:
+            if event.kind == "started" and _place(event) > _place(ahead):
                 furthest[event["lane"]] = event
             elif event.kind == "finished" and event["id"] not in ended:
                 ended.add(event["id"])
-                if event["seq"] < ahead["seq"] and event["id"] not in excused:
-                    what = f"job {ahead['seq']} of a sender began before {event['seq']} had ended"
+                if _place(event) < _place(ahead) and event["id"] not in excused:
+                    what = f"job {_place(ahead)} of a sender began before {_place(event)} had ended"
                     story = self._story(event["word"], ahead["word"])
                     yield Finding("an ordered group keeps its order", what, story)
 
@@ -133,7 +146,9 @@ class Workers(Messages):
         repeats = Counter(group for (group, _), count in runs.items() for _ in range(count - 1))
         jobs = len(of_kind(self.history, "acknowledged"))
         repeated = ", ".join(f"{repeats[name]:,} repeats in {name}" for name in GROUPS)
-        return f"{jobs:,} jobs with a receipt, {len(self.dead):,} dead letters, {repeated}"
+        packed = len({x["id"] for x in of_kind(self.history, "finished") if x["index"]})
+        counts = f"{jobs:,} jobs with a receipt, {packed:,} finished behind the first of a pack"
+        return f"{counts}, {len(self.dead):,} dead letters, {repeated}"
 
 
 WORKLOAD = Workers

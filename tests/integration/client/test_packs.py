@@ -42,16 +42,6 @@ def test_threads_send_records_and_a_reader_gets_each_in_order(relay, topic, capl
     assert "as one payload" not in caplog.text
 
 
-def test_a_pack_is_one_job(relay, topic, caplog):
-    with Client(relay, pack=True) as publisher:
-        publisher.send(topic, "job")
-    with Client(relay) as client, client.subscribe(topic, group="g") as jobs:
-        job = jobs.receive(PATIENCE_S)
-        assert (job.packed, [each.text for each in job.records]) == (True, ["job"])
-        job.ack()
-    assert "as one payload" not in caplog.text
-
-
 @pytest.mark.parametrize("packs", [True, False])
 def test_a_dead_letter_gives_the_records_of_its_job(relay, topic, packs):
     with Client(relay, pack=packs) as client:
@@ -76,17 +66,22 @@ def test_the_commands_write_and_print_records(run, begin):
     assert run("sub", ROOM, "--count", "2").split() == ["one", "two"]
 
 
-def test_a_program_gets_each_record_and_a_failure_ends_the_pack(run, begin, tmp_path):
+def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
+    run, begin, tmp_path, eventually
+):
     begin(["dev", "--port", "0"], "dev.log", "ready;")
-    blob = pack([(b"a", encode_attributes({"n": "1"})), (b"bad", b""), (b"c", b"")])
+    blob = pack([(b"a", b""), (b"bad", encode_attributes({"n": "1"})), (b"c", b"")])
     with Client() as publisher:
         publisher._send_pack(ROOM, blob, 3)
-    script = 'x=$(cat); echo "$x ${JOB_ID#*-} $JOB_ATTRIBUTES" >> "$0"; [ "$x" != bad ]'
+    script = 'x=$(cat); echo "$x $JOB_ATTRIBUTES $JOB_ID" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")
     run("sub", f"{ROOM}/dead-letters", "--count", "1")
-    assert "a\\nbad\\nc" in run("group", "dead-letters", ROOM)
     (letter,) = json.loads(run("group", "dead-letters", ROOM, "--json"))
-    assert letter["error"].startswith("record 1 failed, and record 2 did not run: the program")
-    assert letter["records"][0] == {"payload": "YQ==", "attributes": {"n": "1"}}
-    assert seen.read_text().splitlines() == ['a 0 {"n": "1"}', "bad 1 {}"]
+    assert (letter["payload"], letter["index"], letter["proven"]) == ("YmFk", 1, True)
+    eventually(lambda: len(seen.read_text().splitlines()) == 3)
+    run("group", "retry", ROOM, letter["id"])
+    eventually(lambda: len(seen.read_text().splitlines()) == 4)
+    jobs, ids = zip(*(line.split(" 0x") for line in seen.read_text().splitlines()), strict=True)
+    assert jobs == ("a {}", 'bad {"n": "1"}', "c {}", 'bad {"n": "1"}')
+    assert (len(set(ids)), ids[1]) == (4, letter["id"])

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 import trio
 
+from luxrelay.bus._pack import pack
 from luxrelay.client._wire.groups import JobDelivered
 from luxrelay.errors import ClientRefusedError, ClientRemoteError
 
@@ -117,3 +118,18 @@ async def test_idle_members_share_the_clients_witness_and_ask_for_no_heads():
     put([witness], message(b"job"))
     assert (await take(members[0], 4 * FAILOVER_S)).payload == b"job"
     assert count(own, "head") > 0
+
+
+@virtual
+async def test_a_record_that_its_pack_lacks_is_a_forgery():
+    class Relay(MemoryRelay):
+        async def open_stream(self, request):
+            stream = await super().open_stream(request)
+            news = stream.news
+            stream.news = lambda: [JobDelivered(each.message, 1, 2) for each in news()]
+            return stream
+
+    put(relays := [Relay()], message(pack([(b"a", b""), (b"b", b"")])))
+    (member,) = await members(relays, 1)
+    with pytest.raises(ClientRemoteError, match="no record of its message"):
+        await take(member)

@@ -1285,6 +1285,7 @@ class GroupState(_message.Message):
     ATTENDED_MS_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
     OLD_MEMBER_CHANGES_FIELD_NUMBER: _builtins.int
+    PACKS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1321,6 +1322,10 @@ class GroupState(_message.Message):
     def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLoss]:
         """since the receiver's `missed_ms`"""
 
+    @_builtins.property
+    def packs(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupFailure]:
+        """as `failures`, for the records of unfinished packs"""
+
     def __init__(
         self,
         *,
@@ -1347,10 +1352,11 @@ class GroupState(_message.Message):
         attended_ms: _builtins.int = ...,
         losses: _abc.Iterable[Global___GroupLoss] | None = ...,
         old_member_changes: _builtins.int = ...,
+        packs: _abc.Iterable[Global___GroupFailure] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "redelivered", b"redelivered", "running", b"running", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "redelivered", b"redelivered", "running", b"running", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1370,6 +1376,8 @@ class GroupFailure(_message.Message):
     SUSPECT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     seq: _builtins.int
@@ -1384,6 +1392,10 @@ class GroupFailure(_message.Message):
     """set if it is to become a dead letter"""
     error: _builtins.str
     """with a reason: what the member has reported"""
+    unfinished: _builtins.bytes
+    """in `packs`: a little-endian number whose bit i stands for record i"""
+    record: _builtins.int
+    """in `packs`, with `attempts`: the index of the record that has failed"""
     def __init__(
         self,
         *,
@@ -1395,10 +1407,12 @@ class GroupFailure(_message.Message):
         suspect: _builtins.bool = ...,
         reason: _builtins.str = ...,
         error: _builtins.str = ...,
+        unfinished: _builtins.bytes = ...,
+        record: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "content_id", b"content_id", "error", b"error", "namespace_id", b"namespace_id", "reason", b"reason", "seq", b"seq", "suspect", b"suspect", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "content_id", b"content_id", "error", b"error", "namespace_id", b"namespace_id", "reason", b"reason", "record", b"record", "seq", b"seq", "suspect", b"suspect", "unfinished", b"unfinished", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

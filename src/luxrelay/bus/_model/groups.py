@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._pack import record_id
 
 GROUP_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 GROUP_NAME_RULE: Final = "1 to 64 of A-Z a-z 0-9 . _ -, the first a letter or digit"
@@ -75,6 +76,11 @@ class MemberReport:
     """How many `Gap` and `Missed` it has got on this connection; None if it does not count."""
     records: bool = False
     """From now on, this connection takes the records of a pack as jobs of their own."""
+
+
+def id_of_job(content_id: ContentId, record: int | None) -> ContentId:
+    """Return the id of a record of a message, or for None the message's own."""
+    return content_id if record is None else ContentId(record_id(content_id, record))
 
 
 def member_name(process: str, unique: str) -> str:

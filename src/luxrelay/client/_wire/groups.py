@@ -9,12 +9,14 @@ from typing import Any, Final
 from luxrelay._base.parsing.text import clean
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus._model.groups import Blocked, JoinRequest, MemberReport
+from luxrelay.bus._model.groups import WINDOW_MAX, Blocked, JoinRequest, MemberReport, id_of_job
+from luxrelay.bus._pack import RECORDS_MAX
 from luxrelay.client._wire.events import EventDecoder, GroupEvent, StreamEvent
 from luxrelay.client._wire.patterns import PatternDecoder
 from luxrelay.client.values import Checks, Message
 
 _DETAIL_CHARS_MAX: Final = 400
+_WHOLE: Final = (None,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,8 @@ class Joined(GroupEvent):
     """The settings that this join has changed, by their names in the frame, as they were."""
     generation: int = 0
     """Rises with each reset and deletion of the group."""
+    records: bool = False
+    """The member may say that it takes the records of a pack as jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +63,13 @@ class JobDelivered(GroupEvent):
 
     message: Message
     attempt: int
+    record: int | None = None
+    """The index of one record of a pack; None for the whole message."""
+
+    @property
+    def content_id(self) -> ContentId:
+        """The id by which it is reported."""
+        return id_of_job(self.message.header.content_id, self.record)
 
 
 def join_frame(request: JoinRequest) -> dict[str, Any]:
@@ -88,6 +99,7 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
     members = {
         "id": report_id,
         "sync": sync,
+        "records": report.records,
         "ack": [each.hex() for each in report.ack],
         "nak": {each.hex(): delay_ms for each, delay_ms in report.nak.items()},
         "release": {each.hex(): delay_ms for each, delay_ms in report.release.items()},
@@ -107,17 +119,26 @@ class GroupDecoder(EventDecoder):
     def __init__(self, checks: Checks, where: str) -> None:
         super().__init__(checks, where)
         self._attempts: dict[ContentId, int] = {}
+        self._records: dict[ContentId, list[int]] = {}
 
     def _delivered(self, messages: Sequence[Message]) -> Sequence[StreamEvent]:
-        return [JobDelivered(x, self._attempts.pop(x.header.content_id, 1)) for x in messages]
+        jobs = [
+            JobDelivered(message, 1, record)
+            for message in messages
+            for record in self._records.pop(message.header.content_id, _WHOLE)
+        ]
+        for job in jobs if self._attempts else ():
+            job.attempt = self._attempts.pop(job.content_id, 1)
+        return jobs
 
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         match value["type"]:
             case "joined":
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
-                generation = int(value["generation"])
-                return Joined(*numbers, int(value["maxAttempts"]), letters, previous, generation)
+                most, generation = int(value["maxAttempts"]), int(value["generation"])
+                records = value.get("records") is True
+                return Joined(*numbers, most, letters, previous, generation, records)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":
@@ -130,7 +151,16 @@ class GroupDecoder(EventDecoder):
             case "attempts":
                 self._attempts = {_content_id(x): int(n) for x, n in value["attempts"].items()}
                 return None
+            case "records":
+                self._records = {_content_id(value["contentId"]): _indexes(value["indexes"])}
+                return None
         return super()._event_of(value)
+
+
+def _indexes(values: Sequence[Any]) -> list[int]:
+    if len(values) > WINDOW_MAX or not all(type(x) is int and 0 <= x < RECORDS_MAX for x in values):
+        raise ValueError("the indexes of records are out of range")
+    return list(values)
 
 
 def _content_id(digits: str) -> ContentId:

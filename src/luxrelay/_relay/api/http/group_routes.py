@@ -65,8 +65,8 @@ def _job_json(job: JobStatus) -> dict[str, Any]:
     return {
         "namespaceId": to_hex(job.header.namespace_id),
         "seq": job.header.seq,
-        "contentId": to_hex(job.header.content_id),
-        "cursor": cursor_of(job.header),
+        "contentId": to_hex(job.content_id),
+        "cursor": cursor_of(job.header, job.record),
         "ageMs": job.age_ms,
         "attempts": job.attempts,
         "holder": job.holder,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from itertools import chain, islice
 from typing import Final
 
@@ -11,11 +13,17 @@ from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.values import GroupRecord
 from luxrelay._relay.core.parts import RelayParts
 from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace
+from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.dead_letter import DeadLetter, messages_of
 from luxrelay.bus._model.groups import DEAD_LETTERS
+from luxrelay.bus._pack import decode_attributes, record_id, rows_of
 from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.header import header_with_id
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
+from luxrelay.errors import BusArgumentError
+from luxrelay.store import StoredMessage
 from luxrelay.sync import PublishItem
 
 SHARED: Final = "the topic is shared with other firms, and dead letters stay within this one"
@@ -90,9 +98,32 @@ class DeadLetters:
             reason=job.reason,
             error=job.error,
             header=header,
-            payload=self._parts.blob(header.blob_commitment) if payload is None else payload,
+            payload=None,
         )
-        return messages_of(letter)
+        if job.record is not None:
+            return messages_of(_of_record(letter, job.message, job.record))
+        if payload is None:
+            payload = self._parts.blob(header.blob_commitment)
+        return messages_of(replace(letter, payload=payload))
+
+
+def _of_record(letter: DeadLetter, pack: StoredMessage, index: int) -> DeadLetter:
+    """Return a letter with one record of a pack, and nothing of the others."""
+    header, blob = pack.header, (pack.blob or b"")[: pack.header.blob_len]
+    shown = header_with_id(header, record_id(header.content_id, index))
+    letter = replace(letter, header=shown, index=index)
+    held = Excerpt.decode(header, pack.excerpt) if pack.excerpt else Excerpt.of_pack(header, blob)
+    if held is not None:
+        return replace(letter, excerpt=held.only([index]).encode())
+    (envelope, _), rows = unwrap(blob), rows_of(blob)
+    if envelope is None or rows is None:
+        return letter
+    payload, attributes = rows[index]
+    # If the pack is a retry, its envelope names the originals whose erasure covers this letter.
+    own = replace(envelope, attributes=decode_attributes(attributes), pack=False)
+    with suppress(BusArgumentError):
+        return replace(letter, payload=wrap(payload, own))
+    return replace(letter, payload=wrap(payload, MessageEnvelope(own.attributes)))
 
 
 def _limits_writers(policy: NamespacePolicy | None) -> bool:

@@ -1,7 +1,8 @@
 """`Dispatcher`: gives jobs to the members of a group and takes them back, without I/O.
 
 A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, or a
-member. The oldest job of a queue is given out first, also one that has come back.
+member. The oldest job of a queue is given out first, also one that has come back. A pack goes to
+`open_packs` instead of a queue, and its records come back as jobs.
 
 *Timeouts.* A member that works on several jobs at once has a timer for each. Any other works
 through its jobs one at a time, so it has one timer, which starts again whenever it finishes a job;
@@ -38,6 +39,7 @@ from luxrelay.bus import ContentId
 from luxrelay.bus._model.events import Missed
 from luxrelay.bus._model.groups import Blocked
 from luxrelay.bus.answers import Gap
+from luxrelay.store import StoredMessage
 
 GAPS_MAX: Final = 1024
 """The most gaps that wait to be sent to a member; the group's counter and the log have the rest."""
@@ -91,6 +93,10 @@ class Dispatcher:
         """Those without a payload, with the time at which they will be reported."""
         self.dead: dict[GroupJob, None] = {}
         """To be published as dead letters."""
+        self.opening: dict[GroupJob, None] = {}
+        """The packs whose records may be delivered; `OpenPacks` empties it."""
+        self.splits = True
+        """False while packs are delivered whole."""
         self.blocked: dict[GroupJob, Blocked] = {}
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
@@ -110,7 +116,7 @@ class Dispatcher:
 
     def keep_payload(self, job: GroupJob) -> None:
         """Account for the payload of a new job, or drop it if there is no room."""
-        if (size_bytes := len(job.message.blob or b"")) > SMALL_BYTES_MAX:
+        if job.pack is None and (size_bytes := len(job.message.blob or b"")) > SMALL_BYTES_MAX:
             job.kept_bytes = size_bytes
             self.kept_bytes += size_bytes
             if self.kept_bytes > KEPT_BYTES_MAX:
@@ -142,6 +148,8 @@ class Dispatcher:
             job.due = 0.0
             if job.reason:
                 self.dead[job] = None
+            elif job.pack and job.record is None and (self.splits or job.message.excerpt):
+                self.opening[job] = None
             else:
                 self._queue_of(job).add(job)
 
@@ -150,6 +158,11 @@ class Dispatcher:
             return self.ready
         is_last = 0 < self.settings.max_attempts <= job.attempts + 1
         return self._last_attempts if is_last else self._suspects
+
+    def is_queued(self, job: GroupJob) -> bool:
+        """Return whether a job waits only for a member, or to be opened."""
+        places = self.ready, self._suspects, self._last_attempts, self.opening
+        return any(job in each for each in places)
 
     @property
     def suspects(self) -> int:
@@ -169,14 +182,13 @@ class Dispatcher:
         member.reserved.add(job.content_id)
         return True
 
-    def supply(self, job: GroupJob, blob: bytes) -> bool:
-        """Give a job the payload that it waits for; if that is so, `add` must follow."""
+    def supply(self, job: GroupJob, message: StoredMessage) -> bool:
+        """Give a job the payload that it waits for; `keep_payload` and `add` must then follow."""
         if job not in self.lacking:
             return False
         del self.lacking[job]
         self.blocked.pop(job, None)
-        job.message, job.lacks_payload = replace(job.message, blob=blob), False
-        self.keep_payload(job)
+        job.message, job.lacks_payload = message, False
         return True
 
     def _take(self, job: GroupJob, now: float) -> None:
@@ -191,7 +203,7 @@ class Dispatcher:
             self.ready.discard(job)
             self._suspects.discard(job)
             self._last_attempts.discard(job)
-            for place in (self.delayed, self.lacking, self.dead):
+            for place in (self.delayed, self.lacking, self.dead, self.opening):
                 place.pop(job, None)
 
     def remove(self, job: GroupJob, now: float) -> None:
@@ -207,6 +219,7 @@ class Dispatcher:
         self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
         for place in (self.delayed, self.lacking, self.dead, self.blocked, self._failed_unread):
             place.clear()
+        self.opening.clear()
         self.kept_bytes = 0
 
     # Notices.
@@ -416,9 +429,7 @@ class Dispatcher:
 
     def _time_out(self, member: MemberRecord, jobs: list[GroupJob], now: float) -> None:
         output, void = member.output, {job.content_id for job in jobs}
-        output.deliveries = [
-            x for x in output.deliveries if x.message.header.content_id not in void
-        ]
+        output.deliveries = [x for x in output.deliveries if x.content_id not in void]
         output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-GAPS_MAX:]
         member.window = 0
         self.woken.add(member)
@@ -449,8 +460,7 @@ class Dispatcher:
         for index, member in enumerate(sorted(free, key=lambda x: (x.room, len(x.jobs)))):
             share = -(-min(left, self.ready.count(until)) // (len(free) - index))
             if (count := min(share, member.room)) > 0:
-                self._give(member, self.ready, count, now)
-                left -= count
+                left -= self._give(member, self.ready, count, now)
 
     def _held(self) -> int:
         return sum(len(member.jobs) for member in self.members)
@@ -458,6 +468,8 @@ class Dispatcher:
     def _give_suspects(self, now: float, held_max: int) -> set[MemberRecord]:
         """Give out suspects; return the members that get nothing, so that they run out of jobs."""
         asking = sorted((x for x in self.members if x.window), key=lambda x: len(x.jobs))
+        if any(job.record is not None for job in (*self._suspects, *self._last_attempts)):
+            asking = [each for each in asking if each.takes_records]
         places = -(-len(asking) // 2) - sum(x.isolated for x in asking)
         spared, left = set[MemberRecord](), held_max - self._held()
         for member in (x for x in asking if not x.isolated):
@@ -477,18 +489,21 @@ class Dispatcher:
                 left -= 1
         return spared
 
-    def _give(self, member: MemberRecord, queue: JobQueue, count: int, now: float) -> None:
-        output = member.output
-        for _ in range(count):
+    def _give(self, member: MemberRecord, queue: JobQueue, count: int, now: float) -> int:
+        """Give a member up to so many of the oldest jobs; return how many it has got."""
+        output, given = member.output, 0
+        while given < count and not output.is_full:
+            if not member.takes_records and queue.first().record is not None:
+                break
             job = queue.take()
-            output.deliveries.append(Delivery(job.message, job.attempts + 1, job.late))
-            output.size_bytes += len(job.message.blob or b"")
+            output.add(job)
             self._hold(member, job, now)
             self._counts.redelivered += job.attempts > 0
-            if output.is_full:
-                break
-        self.members.move_to_end(member)
-        self.woken.add(member)
+            given += 1
+        if given:
+            self.members.move_to_end(member)
+            self.woken.add(member)
+        return given
 
     def _hold(self, member: MemberRecord, job: GroupJob, now: float) -> None:
         if not member.jobs:

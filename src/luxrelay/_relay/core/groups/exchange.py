@@ -35,6 +35,7 @@ from luxrelay.bus._model.groups import (
     GROUP_NAME,
     WAIT_MS_MAX,
 )
+from luxrelay.bus._pack import RECORDS_MAX
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -151,7 +152,8 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
-        failures=(_from_failure(each, now_ms) for each in offer.failures),
+        failures=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is None),
+        packs=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is not None),
         **asdict(record.settings),
         **offer.totals._asdict(),
     )
@@ -161,6 +163,9 @@ def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
     fields = failure._asdict()
     (name, seq), wait_ms = fields.pop("slot"), fields.pop("due_ms") - now_ms
     wait_ms = min(max(0, wait_ms), WAIT_MS_MAX)
+    unfinished, record = fields.pop("unfinished") or 0, fields.pop("record")
+    fields["unfinished"] = unfinished.to_bytes((unfinished.bit_length() + 7) // 8, "little")
+    fields["record"] = record or 0
     return pb.GroupFailure(namespace_id=name, seq=seq, wait_ms=wait_ms, **fields)
 
 
@@ -201,7 +206,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and GROUP_NAME.fullmatch(state.name)
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
-        and len(state.failures) <= FAILURES_MAX
+        and len(state.failures) + len(state.packs) <= FAILURES_MAX
         and state.old_member_changes <= _NUMBER_MAX
         and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
         <= _NUMBER_MAX
@@ -225,13 +230,15 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         configured_ms=state.configured_ms,
     )
     lanes = list(map(_to_lane, state.lanes))
+    failures = [_to_failure(each, now_ms) for each in state.failures]
+    failures += (_to_failure(each, now_ms, of_pack=True) for each in state.packs)
     return GroupOffer(
         record,
         lanes,
         state.members,
         state.deleted,
         totals,
-        failures=[_to_failure(each, now_ms) for each in state.failures] or (),
+        failures=failures or (),
         running=state.running,
         attended_ms=state.attended_ms,
         old_member_changes=state.old_member_changes,
@@ -239,12 +246,15 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
     )
 
 
-def _to_failure(sent: pb.GroupFailure, now_ms: int) -> JobFailure:
+def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) -> JobFailure:
     if not (
         len(sent.namespace_id) == NAMESPACE_BYTES
         and len(sent.content_id) == HASH_BYTES
         and sent.seq
-        and 0 < sent.attempts < 2**31
+        and (sent.attempts or of_pack)
+        and sent.attempts < 2**31
+        and 8 * len(sent.unfinished) <= RECORDS_MAX
+        and sent.record < RECORDS_MAX
         and sent.wait_ms <= WAIT_MS_MAX
         and sent.reason in _REASONS
         and len(sent.error) <= ERROR_CHARS_MAX
@@ -252,7 +262,11 @@ def _to_failure(sent: pb.GroupFailure, now_ms: int) -> JobFailure:
         raise _malformed()
     job = (NamespaceId(sent.namespace_id), sent.seq), ContentId(sent.content_id)
     due_ms = now_ms + sent.wait_ms if sent.wait_ms else 0
-    return JobFailure(*job, sent.attempts, due_ms, sent.suspect, sent.reason, sent.error)
+    failure = JobFailure(*job, sent.attempts, due_ms, sent.suspect, sent.reason, sent.error)
+    if not of_pack:
+        return failure
+    unfinished = int.from_bytes(sent.unfinished, "little")
+    return failure._replace(unfinished=unfinished, record=sent.record if sent.attempts else None)
 
 
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:

@@ -13,7 +13,7 @@ from luxrelay.bus import ContentId, NamespaceId
 WAITING_MAX: Final = 65_536
 """Beyond so many, the peer gets all that the groups have."""
 
-_Failures = dict[tuple[GroupKey, Generation, ContentId], JobFailure]
+_Failures = dict[tuple[GroupKey, Generation, tuple[ContentId, bool, int | None]], JobFailure]
 _Call = Callable[[GroupOffer], Awaitable[Sequence[GroupOffer]]]
 
 
@@ -36,7 +36,7 @@ class FailureOutbox:
         self._put(self._due, record, failures)
 
     def _put(self, into: _Failures, record: GroupRecord, failures: Iterable[JobFailure]) -> None:
-        into |= {(record.key, record.generation, x.content_id): x for x in failures}
+        into |= {(record.key, record.generation, _subject(x)): x for x in failures}
         if len(into) > WAITING_MAX:
             self.send_all()
 
@@ -64,7 +64,8 @@ class FailureOutbox:
             while after is not None:
                 group = runner.offer()  # first: a reset during the read makes the page void
                 some, after = await runner.failures.page(after, FAILURES_MAX)
-                await self._offer(call, group, some)
+                for at in range(0, len(some), FAILURES_MAX):
+                    await self._offer(call, group, some[at : at + FAILURES_MAX])
 
     async def _offer(self, call: _Call, group: GroupOffer, some: Sequence[JobFailure]) -> None:
         if some:
@@ -73,3 +74,8 @@ class FailureOutbox:
             self._put(
                 self._early, group.record, (each for each in some if each.content_id in early)
             )
+
+
+def _subject(failure: JobFailure) -> tuple[ContentId, bool, int | None]:
+    """Return what a later failure shares with the one that it replaces."""
+    return failure.content_id, failure.unfinished is None, failure.record

@@ -22,6 +22,7 @@ from luxrelay._base.os.files import DISK, make_folder, read_bounded, sync_folder
 from luxrelay._base.os.formats import check_version, log_lines, log_records, log_seed
 from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.wire import from_hex
+from luxrelay._relay.core.groups.saved_jobs import pack_json, pack_of, states_json, states_of
 from luxrelay._relay.core.groups.values import (
     Checkpoint,
     Counts,
@@ -34,7 +35,6 @@ from luxrelay._relay.core.groups.values import (
     LostJobs,
     OnDisk,
     RetriedRun,
-    SavedJob,
     SavedLane,
     TableVersion,
     Totals,
@@ -51,8 +51,6 @@ RETRIED_FILE: Final = "retried.json"
 _VERSION: Final = 1
 _LOG_BYTES_MIN: Final = 256 * 1024
 """The lines may grow to this size, or to that of the snapshot."""
-_JOBS_MAX: Final = 65_536
-"""A longer run of jobs is damage."""
 _FILE_BYTES_MAX: Final = 1024 * 1024 * 1024
 
 
@@ -235,8 +233,8 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         attempts = list(lane.attempts.items())
         lanes[name.hex()] = [seq, content_id.hex(), newest_ms, lane.unfinished, attempts]
         more = {
-            "jobs": _runs(lane.jobs),
-            "dead": [[seq, x.reason, x.error] for seq, x in lane.jobs.items() if x.reason],
+            **states_json(lane.jobs),
+            "packs": list(map(pack_json, lane.packs)),
             "only": [[seq, [x.hex() for x in ids]] for seq, ids in lane.only.items()],
             "contested": [each.hex() for each in lane.contested],
             "lost": lane.lost,
@@ -270,31 +268,13 @@ def _is_implied(extent: LaneExtent, checkpoint: Checkpoint) -> bool:
     return first == 1 and last <= checkpoint.seq and newest_ms <= checkpoint.newest_ms
 
 
-def _runs(jobs: Mapping[int, SavedJob]) -> list[list[Any]]:
-    """Return first and last sequence and the state of equal neighbours, such as a member's."""
-    runs: list[list[Any]] = []
-    last, before = -1, None
-    for seq, job in jobs.items():
-        if seq == last + 1 and (job is before or job == before):
-            runs[-1][1] = seq
-        else:
-            runs.append([seq, seq, job[:3]])
-        last, before = seq, job
-    return runs
-
-
 def _lane(name: NamespaceId, values: Any, more: dict[str, Any]) -> SavedLane:
     seq, content_id, newest_ms, unfinished, attempts = values
-    dead = {int(each): (str(reason), str(error)) for each, reason, error in more.get("dead", ())}
     return SavedLane(
         Checkpoint(int(seq), from_hex(content_id), int(newest_ms)),
         _ranges(unfinished) or (),
         {int(each): int(count) for each, count in attempts},
-        {
-            each: SavedJob(int(due_ms), str(holder), bool(suspect), *dead.get(each, ("", "")))
-            for first, last, (due_ms, holder, suspect) in more.get("jobs", ())
-            for each in range(first, last + 1)[:_JOBS_MAX]
-        },
+        states_of(more),
         {int(each): _ids(ids) for each, ids in more.get("only", ())},
         _ids(more.get("contested", ())) or (),
         _ranges(more.get("lost", ())) or (),
@@ -303,6 +283,7 @@ def _lane(name: NamespaceId, values: Any, more: dict[str, Any]) -> SavedLane:
         OnDisk(*map(int, more.get("on_disk", ()))),
         _ranges(more.get("in_memory", ())) or (),
         [_loss(name, *each) for each in more.get("unreported", ())] or (),
+        tuple(map(pack_of, more.get("packs", ()))),
     )
 
 

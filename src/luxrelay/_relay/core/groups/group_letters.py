@@ -41,6 +41,7 @@ class GroupLetters:
 
     async def publish(self, record: GroupRecord) -> None:
         """Store the dead letters of the jobs that are given up, or have them tried again later."""
+        self._state.jobs.packs.divide_dead(trio.current_time())
         jobs = list(self._state.dispatcher.dead)
         faults = ["no member has shown a valid token that may publish there"] * len(jobs)
         # A peer may have stopped vouching for a token that a member elsewhere still uses.

@@ -8,11 +8,13 @@ from typing import Any, Final
 
 from luxrelay._relay.core.groups.progress import LaneProgress
 from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.saved_jobs import save_jobs, saved_pack
 from luxrelay._relay.core.groups.values import (
     LostJobs,
     OnDisk,
     SavedJob,
     SavedLane,
+    SavedPack,
     Slot,
     WaitingRow,
 )
@@ -37,6 +39,8 @@ class GroupLaneState:
     """The attempts of sequences that have failed and have not been read again yet."""
     saved_jobs: Mapping[int, SavedJob] = field(default_factory=lambda: _NONE)
     """Where they were, and those that were delayed or with a member."""
+    packs: Mapping[ContentId, SavedPack] = field(default_factory=lambda: _NONE)
+    """What is left of the packs in such sequences."""
     only: dict[int, set[ContentId]] = field(default_factory=dict)
     """For slots that were read and have gained contents since: only those new contents."""
     contested: Mapping[ContentId, float] = field(default_factory=lambda: _NONE)
@@ -63,6 +67,7 @@ class GroupLaneState:
             progress,
             attempts=saved.attempts or _NONE,
             saved_jobs=saved.jobs or _NONE,
+            packs={each.content_id: each for each in saved.packs} or _NONE,
             only={seq: set(ids) for seq, ids in saved.only.items()},
             contested=dict.fromkeys(saved.contested, now) or _NONE,
             on_disk=saved.on_disk,
@@ -75,17 +80,11 @@ class GroupLaneState:
         only = {seq: set(ids) for seq, ids in self.only.items()}
         progress, slots = self.progress, {x.seq for x in self.jobs.values() if x.contested}
         only |= {x: set() for x in slots - only.keys() if not inside(progress.unread, x)}
-        with_member: dict[str, SavedJob] = {}  # nearly every job is in one of these few states
+        save_jobs(self.jobs.values(), attempts, jobs, epoch_ms)
+        packs = dict(self.packs)
         for job in self.jobs.values():
-            holder = job.holder.name if job.holder else job.reserved_for
-            if job.attempts:
-                attempts[job.seq] = job.attempts
-            if holder and not job.suspect:
-                state = with_member.get(holder)
-                jobs[job.seq] = state or with_member.setdefault(holder, SavedJob(0, holder, False))
-            elif (due_ms := job.retry_ms(epoch_ms)) or holder or job.attempts:
-                dead = (job.reason, job.error) if job.reason else ("", "")
-                jobs[job.seq] = SavedJob(0 if holder else due_ms, holder, job.suspect, *dead)
+            if job.pack is not None and job.pack.is_begun:
+                packs[job.content_id] = saved_pack(job, job.pack, epoch_ms)
             if only and job.seq in only:
                 only[job.seq].add(job.content_id)
         return SavedLane(
@@ -101,6 +100,7 @@ class GroupLaneState:
             self.on_disk,
             (self.unfinished(span=False) or ()) if self.on_disk.rows else (),
             self.unreported,
+            tuple(packs.values()),
         )
 
     def reopen(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:
@@ -116,11 +116,24 @@ class GroupLaneState:
                 attempts[seq] = row.attempts
             if row.attempts or row.due_ms:
                 jobs[seq] = SavedJob(row.due_ms, "", row.suspect, row.reason, row.error)
+        self.merge_packs(row.pack for row in rows if row.pack)
         for row in rows:
             if not row.content_id:
                 self.only.pop(row.slot[1], None)
         self.attempts, self.saved_jobs = attempts or _NONE, jobs or _NONE
         progress.reopen((row.slot[1], row.slot[1]) for row in rows)
+
+    def merge_packs(self, packs: Iterable[SavedPack]) -> None:
+        """Add to what it knows of the packs in unread slots."""
+        known = dict(self.packs)
+        for each in packs:
+            known[each.content_id] = known.get(each.content_id, each).merged(each)
+        self.packs = known or _NONE
+
+    def unread_packs(self) -> list[WaitingRow]:
+        """Return the slots of `packs`, without contents."""
+        name = self.progress.namespace_id
+        return [WaitingRow((name, x.seq), due_ms=x.due_ms, pack=x) for x in self.packs.values()]
 
     def unread_failures(self) -> list[WaitingRow]:
         """Return the slots that have failed and have not been read again, without contents."""
@@ -177,6 +190,8 @@ class GroupLaneState:
         unread = self.progress.unread
         if self.only:
             self.only = {seq: ids for seq, ids in self.only.items() if inside(unread, seq)}
+        if self.packs:
+            self.packs = {x: pack for x, pack in self.packs.items() if inside(unread, pack.seq)}
         if self.attempts or self.saved_jobs:
             self.attempts = {x: n for x, n in self.attempts.items() if inside(unread, x)}
             self.saved_jobs = {x: job for x, job in self.saved_jobs.items() if inside(unread, x)}

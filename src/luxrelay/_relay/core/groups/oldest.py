@@ -20,7 +20,7 @@ OVERDUE_S_MIN: Final = 30.0
 
 def overdue_job(group: GroupMachine, now: float, now_ms: int) -> JobStatus | None:
     """Return the job that a member has held longest, if that is too long; does not block."""
-    held = (job for job in list(group.jobs.values()) if job.holder is not None)
+    held = (job for job in group.jobs.with_records() if job.holder is not None)
     if (job := min(held, key=lambda each: each.held_since, default=None)) is None:
         return None
     most_s = max(OVERDUE_S_MIN, OVERDUE_ACK_WAITS * group.dispatcher.settings.ack_wait_ms / 1000)
@@ -36,4 +36,5 @@ def job_status(job: GroupJob, now: float, now_ms: int) -> JobStatus:
         attempts=job.attempts,
         holder=None if holder is None else holder.name,
         held_ms=0 if holder is None else max(0, round(1000 * (now - job.held_since))),
+        record=job.record,
     )

@@ -18,7 +18,9 @@ from typing import Final
 from luxrelay._relay.core.groups.dispatch import Dispatcher
 from luxrelay._relay.core.groups.lane import GroupLaneState
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
+from luxrelay._relay.core.groups.open_packs import OpenPacks
 from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.saved_jobs import restore_job
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.values import (
     FinishedMessage,
@@ -30,7 +32,7 @@ from luxrelay._relay.core.groups.values import (
 )
 from luxrelay._relay.core.groups.waiting.ids import JobIds
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus._model.groups import REQUEST_LINE, WAIT_MS_MAX
+from luxrelay.bus._model.groups import REQUEST_LINE
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.store import StoredMessage
 
@@ -41,11 +43,10 @@ COPY_WAIT_S: Final = 30.0
 the first wakes it earlier, but a first that is lost while it is on disk does not."""
 COPY_WAIT_S_MAX: Final = 600.0
 _CLOCK_STEP_MS: Final = 1000
-_NEW: Final = SavedJob()
 
 
 class OpenJobs(dict[ContentId, GroupJob]):
-    """The jobs of one group by their content id.
+    """The messages of one group by their content id; `packs` has the jobs of their records.
 
     Args:
         dispatcher: Gets those that may be delivered.
@@ -76,6 +77,17 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.held: dict[NamespaceId, None] = {}
         self.doubted: dict[GroupJob, None] = {}
         """Copies whose first may be gone; only a new read, with its look at the table, tells."""
+        self.packs = OpenPacks(
+            dispatcher,
+            self.finished,
+            changed=lambda job: lanes.changed.add(job.order[1]),
+            finish=self.finish,
+            epoch_ms=lambda: self.epoch_ms,
+        )
+
+    def with_records(self) -> list[GroupJob]:
+        """Return its jobs and those of their records; any thread may call it."""
+        return list(self.values()) + self.packs.records()
 
     def is_new(self, content_id: ContentId) -> bool:
         """Return whether a content is neither a job nor lately finished."""
@@ -102,8 +114,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
             if (only is None or content_id in only) and self.is_new(content_id):
                 late = bool(only) or content_id in page.displaced or inside(was_missing, seq)
                 time_ms = lane.order_ms(seq, header.timestamp, now_ms)
-                saved = lane.saved_jobs.get(seq, _NEW)
-                if saved.due_ms and not ordered:  # or endless retries would keep all others out
+                saved = lane.saved_jobs.get(seq)
+                if saved and saved.due_ms and not ordered:  # or endless retries keep all others out
                     time_ms = max(time_ms, min(saved.due_ms, now_ms))
                 job = GroupJob(message, (time_ms, name, seq, content_id), late, contested=contested)
                 self._add(lane, job, saved, now)
@@ -143,15 +155,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.held = {}
         self.offer_new(now)
 
-    def _add(self, lane: GroupLaneState, job: GroupJob, saved: SavedJob, now: float) -> None:
-        job.attempts = lane.attempts.get(job.seq, 0)
-        job.suspect = job.attempts > 0 if saved is _NEW else saved.suspect
-        job.reserved_for, job.reason, job.error = saved.holder, saved.reason, saved.error
-        if saved.due_ms:  # the wall clock may have been set back
-            job.due = min(self.time_of(saved.due_ms), now + WAIT_MS_MAX / 1000)
+    def _add(self, lane: GroupLaneState, job: GroupJob, saved: SavedJob | None, now: float) -> None:
+        restore_job(job, lane.attempts.get(job.seq, 0), saved, now, self.epoch_ms)
         if request := REQUEST_LINE.match(job.message.blob or b""):
             job.deadline = self.time_of(int(request[2]))
-        job.lacks_payload = job.message.blob is None and job.message.header.blob_len > 0
+        self.packs.take(job, lane.packs.get(job.content_id))
+        if job.message.blob is None and job.message.header.blob_len > 0:
+            job.lacks_payload = not (job.pack and job.pack.stored)
         self.dispatcher.keep_payload(job)
         self[job.content_id] = lane.jobs[job.content_id] = job
 
@@ -176,9 +186,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
         # Never now or earlier, whatever the rounding: only `wake` ends a delay, by the wall clock.
         return max(self.time_of(job.not_before_ms), now + 0.001)
 
-    def supply(self, job: GroupJob, blob: bytes, marks: JobMarks | None, now: float) -> None:
+    def supply(
+        self, job: GroupJob, message: StoredMessage, marks: JobMarks | None, now: float
+    ) -> None:
         """Offer a job whose payload has come, and with it its id and delay."""
-        if self.dispatcher.supply(job, blob):
+        if self.dispatcher.supply(job, message):
+            self.packs.take(job)
+            self.dispatcher.keep_payload(job)
             now_ms = math.floor(self.epoch_ms + 1000 * now) - 1
             if marks is None or self._mark(job, marks, now, now_ms):
                 self._offer(job, now)
@@ -204,6 +218,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self._handled(FinishedMessage(job.order[1], job.seq, content_id, job.job_id))
             if job.job_id is not None:
                 self._finish_id(job.job_id, content_id, now)
+        elif self.packs.finish(content_id, now):
+            return
         self.close(content_id, now)
 
     def finished_elsewhere(self, messages: Iterable[FinishedMessage], now: float) -> None:
@@ -263,6 +279,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def drop(self, job: GroupJob, now: float) -> GroupLaneState:
         """Remove a job from memory, and return its lane."""
         del self[job.content_id]
+        if job.pack is not None:
+            self.packs.discard(job.pack, now)
         self.dispatcher.remove(job, now)
         if job.job_id is not None:
             self.ids.remove(job, job.job_id)
@@ -284,7 +302,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         due_ms = job.not_before_ms if job.is_early else round(self.epoch_ms + 1000 * due)
         state = job.attempts, job.suspect, job.reason, job.error, job.job_id, job.is_copy
         since_ms = 0 if job.is_copy else job.since_ms
-        return WaitingRow((job.order[1], job.seq), job.content_id, due_ms, since_ms, *state)
+        pack = self.packs.saved(job)
+        return WaitingRow((job.order[1], job.seq), job.content_id, due_ms, since_ms, *state, pack)
 
     def retry_row(self, job: GroupJob) -> WaitingRow:
         """Return a job with only the wait that its message does not show."""

@@ -95,7 +95,7 @@ class GroupOverview:
             return self._peers.running(self._key)
         if shared:  # a coordinator that is no peer of this relay does not count them apart
             return max(0, shared.unacknowledged - self._state.unacknowledged)
-        return sum(job.holder is not None for job in list(self._state.jobs.values()))
+        return sum(job.holder is not None for job in self._state.jobs.with_records())
 
     def has_due_jobs(self, now: float) -> bool:
         """Return whether a job waits for a member; blocks."""
@@ -134,7 +134,8 @@ class GroupOverview:
         heads, shared = heads_of(store, topic_namespace(record.topic)), self._at_coordinator()
         now, now_ms = self._clock.current_time(), self._parts.clock_ms()
         clients = self._role.clients(record.key) if self._role else members
-        lag, figures = state.lag(heads), self._waiting.census.count(heads, now, now_ms)
+        figures = self._waiting.census.count(heads, now, now_ms)
+        lag = figures.lag
         running = min(lag, self._running(shared))
         return GroupStatus(
             topic=record.topic,

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
 
 from luxrelay._relay.core.groups.dispatch import Dispatcher
+from luxrelay._relay.core.groups.open_packs import records_in
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.parts import RelayParts
+from luxrelay.store import StoredMessage
 
 _RETRY_S: Final = 2.0
 
@@ -21,7 +25,7 @@ class PayloadFetcher:
         self,
         parts: RelayParts,
         dispatcher: Dispatcher,
-        supply: Callable[[GroupJob, bytes], Awaitable[None]],
+        supply: Callable[[GroupJob, StoredMessage], Awaitable[None]],
     ) -> None:
         self._parts, self._dispatcher, self._supply = parts, dispatcher, supply
         self._due, self._fetching = trio.Event(), False
@@ -33,7 +37,7 @@ class PayloadFetcher:
 
     async def run(self) -> None:
         """Fetch until cancelled."""
-        parts, dispatcher = self._parts, self._dispatcher
+        dispatcher = self._dispatcher
         while True:
             while not dispatcher.lacking:
                 self._due = trio.Event()
@@ -41,17 +45,26 @@ class PayloadFetcher:
             self._fetching = True
             self._due, jobs = trio.Event(), list(dispatcher.lacking)
             for job in jobs:
-                commitment = job.message.header.blob_commitment
-                get = parts.blob if job is jobs[0] else parts.store.get_blob
+                fetch = partial(self._fetch, job.message, from_peers=job is jobs[0])
                 # A peer may take long, which must not delay a stop.
-                blob = await trio.to_thread.run_sync(  # type: ignore[call-arg]  # old stubs
-                    get, commitment, abandon_on_cancel=True
+                message = await trio.to_thread.run_sync(  # type: ignore[call-arg]  # old stubs
+                    fetch, abandon_on_cancel=True
                 )
-                if blob is not None:
-                    await self._supply(job, blob)
+                if message is not None:
+                    await self._supply(job, message)
                     self._due.set()
                 elif job is jobs[0] and job in dispatcher.lacking:
                     dispatcher.lacking[job] = dispatcher.lacking.pop(job)  # the next one's turn
             with trio.move_on_after(_RETRY_S):
                 await self._due.wait()
             self._fetching = False
+
+    def _fetch(self, message: StoredMessage, *, from_peers: bool) -> StoredMessage | None:
+        """Return a message with its blob, or with the excerpt that has taken its place; blocks."""
+        parts, header = self._parts, message.header
+        if parts.store.eraser.orders.records_of(header.content_id):
+            stored, _ = parts.store.get_contents([header.content_id], parts.clock_ms())
+            if stored and records_in(stored[0]):
+                return stored[0]
+        blob = (parts.blob if from_peers else parts.store.get_blob)(header.blob_commitment)
+        return None if blob is None else replace(message, blob=blob)

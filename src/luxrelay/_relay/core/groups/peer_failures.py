@@ -1,5 +1,7 @@
 """`PeerFailures`: the failed attempts of one group's jobs, as its peers get and give them.
 
+The finished records of unfinished packs travel with them.
+
 Attempts only grow, so the record with the most of them is the latest, in whatever order they come.
 A peer's record is kept as after a restart: with a slot that is still to be read.
 """
@@ -50,13 +52,20 @@ class PeerFailures:
             on_disk = await self._waiting.failed_rows(after, limit)
             in_memory = (row for row in self._state.failed_in_memory() if row.slot > after)
             rows = heapq.nsmallest(limit, [*on_disk, *in_memory], key=lambda row: row.slot)
-        failures = list(map(JobFailure.of, rows))
+        failures: list[JobFailure] = []
+        last = after
+        for row in rows:
+            if len(failures) >= limit and row.slot != last:  # a pack may have thousands
+                break
+            failures += JobFailure.all_of(row)
+            last = row.slot
+        has_more = max(len(rows), len(failures)) >= limit
         if unnamed := [each for each in failures if not each.content_id]:
             stored, failures = await self._stored(unnamed), [x for x in failures if x.content_id]
             for each in unnamed:
                 contents = stored[each.slot[0]].contents.get(each.slot[1], ())
                 failures += (each._replace(content_id=x) for x in contents[:1])
-        return failures, rows[-1].slot if len(rows) == limit else None
+        return failures, last if has_more else None
 
     async def merge(
         self, failures: Sequence[JobFailure]

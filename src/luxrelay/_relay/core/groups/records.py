@@ -5,28 +5,28 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from luxrelay._relay.core.groups.values import JobId, LaneKey
+from luxrelay._relay.core.groups.values import JobId, LaneKey, SavedJob
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._model.events import Missed
-from luxrelay.bus._model.groups import PACKS_KEPT, Blocked
-from luxrelay.bus._pack import record_id
+from luxrelay.bus._model.groups import PACKS_KEPT, Blocked, id_of_job
 from luxrelay.bus.answers import Gap
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.store import StoredMessage
 
 OUTPUT_BYTES_MAX: Final = 1024 * 1024
 """A member gets no further job while payloads of this size wait to be sent to it."""
 
 Order = tuple[int, NamespaceId, int, ContentId]
-"""Timestamp, lane, sequence and content: the order of history."""
+"""Timestamp, lane, sequence and content: the order of history. A record's index follows the id."""
 
 
 @dataclass(slots=True, eq=False)
 class GroupJob:
-    """A message that was read and is not finished."""
+    """A message that was read and is not finished, or a record of one."""
 
     message: StoredMessage
     order: Order
@@ -70,11 +70,31 @@ class GroupJob:
     """The end of the delay that its sender has asked for, Unix milliseconds."""
     is_early: bool = False
     """It waits for that time."""
+    pack: OpenPack | None = None
+    """The pack that it is, or that it is a record of."""
+    record: int | None = None
+    """Its index, if it is a record."""
     seq: int = field(init=False)
     content_id: ContentId = field(init=False)
 
     def __post_init__(self) -> None:
         _, _, self.seq, self.content_id = self.order
+        if self.record is not None:
+            self.content_id = id_of_job(ContentId(self.content_id[:HASH_BYTES]), self.record)
+
+    @property
+    def parts(self) -> list[GroupJob]:
+        """Itself, and the jobs of its records; any thread may read it."""
+        pack = self.pack
+        return (
+            [self] if pack is None or pack.job is not self else [self, *pack.jobs.copy().values()]
+        )
+
+    @property
+    def size(self) -> int:
+        """How many unfinished records it stands for; 1 unless it is a pack."""
+        pack = self.pack
+        return 1 if pack is None or pack.job is not self else pack.unfinished.bit_count()
 
     @property
     def since_ms(self) -> int:
@@ -85,6 +105,39 @@ class GroupJob:
         """Return the end of a wait that its message does not show, Unix milliseconds; or 0."""
         is_retry = self.due and not (self.is_early or self.is_copy)
         return round(epoch_ms + 1000 * self.due) if is_retry else 0
+
+
+@dataclass(slots=True, eq=False)
+class OpenPack:
+    """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``."""
+
+    job: GroupJob
+    unfinished: int
+    unmade: int = field(init=False)
+    """The unfinished ones that have no job."""
+    stored: int = 0
+    """Those that the message has; 0 while its payload is missing."""
+    is_open: bool = False
+    """Its records are delivered, and the dispatcher does not have the pack itself."""
+    jobs: dict[int, GroupJob] = field(default_factory=dict)
+    attempts: dict[int, int] = field(default_factory=dict)
+    """Like ``states``, of records that have no job."""
+    states: dict[int, SavedJob] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self.unmade = self.unfinished
+
+    @property
+    def is_begun(self) -> bool:
+        """Whether its message alone would not restore it."""
+        return bool(self.jobs or self.attempts or self.states or self.unfinished != self.stored)
+
+    def keep(self, records: int) -> None:
+        """Forget all other records of a pack that is not open."""
+        self.unmade = self.unfinished = self.unfinished & records
+        self.attempts = {x: n for x, n in self.attempts.items() if self.unfinished >> x & 1}
+        self.states = {x: state for x, state in self.states.items() if self.unfinished >> x & 1}
 
 
 def sent_ms(message: StoredMessage) -> int:
@@ -103,15 +156,29 @@ class JobQueue:
     def __len__(self) -> int:
         return len(self._orders)
 
+    def __iter__(self) -> Iterator[GroupJob]:
+        return iter(self._jobs.values())
+
+    def __contains__(self, job: GroupJob) -> bool:
+        return job.order[3] in self._jobs
+
     def add(self, job: GroupJob) -> None:
         """Add a job that it does not have."""
-        self._jobs[job.content_id] = job
+        self._jobs[job.order[3]] = job
         insort(self._orders, job.order)
 
     def discard(self, job: GroupJob) -> None:
         """Remove a job, if it has it."""
-        if self._jobs.pop(job.content_id, None) is not None:
+        if self._jobs.pop(job.order[3], None) is not None:
             del self._orders[bisect_left(self._orders, job.order)]
+
+    def first(self) -> GroupJob:
+        """Return the oldest."""
+        return self._jobs[self._orders[0][3]]
+
+    def count_up_to(self, job: GroupJob) -> int:
+        """Return how many come before a message, or are records of it."""
+        return bisect_left(self._orders, (*job.order[:3], job.content_id + b"\xff"))
 
     def take(self) -> GroupJob:
         """Remove and return the oldest."""
@@ -134,8 +201,7 @@ class Delivery(NamedTuple):
     @property
     def content_id(self) -> ContentId:
         """The id by which the member reports it."""
-        content_id = self.message.header.content_id
-        return content_id if self.record is None else ContentId(record_id(content_id, self.record))
+        return id_of_job(self.message.header.content_id, self.record)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -157,6 +223,13 @@ class Output:
     def is_full(self) -> bool:
         """Whether it has to be sent before the member gets more."""
         return self.size_bytes >= OUTPUT_BYTES_MAX
+
+    def add(self, job: GroupJob) -> None:
+        """Add a delivery; consecutive records of a pack share its payload."""
+        message = job.message
+        if job.record is None or not (self.deliveries and self.deliveries[-1].message is message):
+            self.size_bytes += len(message.blob or message.excerpt)
+        self.deliveries.append(Delivery(message, job.attempts + 1, job.late, job.record))
 
 
 @dataclass(slots=True, eq=False)
@@ -213,16 +286,30 @@ class MemberRecord:
         """Remove and return what is to be sent."""
         output, self.output = self.output, Output()
         if self.takes_records:
-            output.deliveries = list(map(self._without_known_pack, output.deliveries))
+            output.deliveries = list(self._with_each_pack_once(output.deliveries))
         return output
 
-    def _without_known_pack(self, delivery: Delivery) -> Delivery:
-        message = delivery.message
-        if delivery.record is None or message.blob is None:
-            return delivery
-        if (pack_id := message.header.content_id) in self.packs:
-            return delivery._replace(message=replace(message, blob=None))
+    def _with_each_pack_once(self, deliveries: list[Delivery]) -> Iterator[Delivery]:
+        """Leave out the blobs that the member has, and an excerpt after its first record."""
+        last = bare = None
+        for each in deliveries:
+            message, attempt, late, record = each
+            if record is None:
+                last = None
+                yield each
+            elif bare is not None and message is last:
+                yield Delivery(bare, attempt, late, record)
+            else:
+                last, bare = message, replace(message, blob=None, excerpt=b"")
+                yield Delivery(bare if self._has_blob(message) else message, attempt, late, record)
+
+    def _has_blob(self, pack: StoredMessage) -> bool:
+        """Return whether it was sent lately; otherwise it counts as sent from now."""
+        if pack.blob is None:
+            return False
+        if (pack_id := pack.header.content_id) in self.packs:
+            return True
         self.packs[pack_id] = None
         if len(self.packs) > PACKS_KEPT:
             self.packs.popitem(last=False)
-        return delivery
+        return False

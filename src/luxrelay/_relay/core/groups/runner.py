@@ -50,7 +50,7 @@ from luxrelay.bus._model.events import Missed
 from luxrelay.bus._model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay.bus.answers import DisplacedLoss, Gap
 from luxrelay.errors import GatewayError, StoreError
-from luxrelay.store import NamespaceHead
+from luxrelay.store import NamespaceHead, StoredMessage
 from luxrelay.store._queues import Releasable
 
 EXPIRY_CHECK_S: Final = 5.0
@@ -318,6 +318,13 @@ class GroupRunner:
         for job in list(jobs.values()):
             if eraser.orders.covers(job.message.header, self._topic, job.message.blob):
                 jobs.close_erased(job, now)
+            elif job.pack is not None:
+                message = job.message
+                rest = eraser.orders.rest_of(message.header, message.blob, message.excerpt)
+                if rest:
+                    jobs.packs.shrink(job.pack, replace(message, blob=None, excerpt=rest), now)
+                elif rest is not None:
+                    jobs.close_erased(job, now)
 
     def _tell_peers(self) -> None:
         state = self._state
@@ -326,7 +333,7 @@ class GroupRunner:
                 self.finished.add(state.handled)
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
-        if state.dispatcher.failed:
+        if state.dispatcher.failed or state.jobs.packs.advanced:
             self._peers.failed(self.record, state.take_failures())
 
     def _on_saved(self) -> None:
@@ -571,9 +578,9 @@ class GroupRunner:
             self._release.settled_ms = now_ms - wait_ms
         await self._waiting.forget_finished(all_connected=connected == listed)
 
-    async def _supply(self, job: GroupJob, blob: bytes) -> None:
+    async def _supply(self, job: GroupJob, message: StoredMessage) -> None:
         async with self._reading():
-            await self._waiting.supply(job, blob)
+            await self._waiting.supply(job, message)
 
     # Peers.
 

@@ -4,6 +4,7 @@ The store is the log. The group reads a bounded number of messages ahead, as job
 moves those among the members. A job ends with an acknowledgement, a dead letter or a reported gap.
 What is saved of a lane is its position and the unfinished sequences below it, so any earlier saved
 state repeats messages and skips none. `lane_table` decides how long a lane is remembered.
+A pack is one such message until `open_packs` has finished its last record.
 A job that waits does not count towards the bound, and `waiting` moves it to disk if many do.
 
 Lanes are read together, the oldest message first, and no job is given out while an older message
@@ -38,7 +39,7 @@ from luxrelay._relay.core.groups.dispatch import (
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
 from luxrelay._relay.core.groups.losses import GroupLosses
 from luxrelay._relay.core.groups.open_jobs import FINISHED_MAX, OpenJobs
-from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.records import GroupJob, OpenPack
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.values import (
     Arrival,
@@ -53,9 +54,11 @@ from luxrelay._relay.core.groups.values import (
     LaneChange,
     LostJobs,
     SavedLane,
+    SavedPack,
     Slot,
     StoredSlots,
     WaitingRow,
+    packs_in,
 )
 from luxrelay._relay.core.groups.waiting.ids import JobIds
 from luxrelay._relay.core.groups.waiting.jobs import WaitingJobs, by_lane
@@ -72,6 +75,8 @@ READ_MAX: Final = 256
 LANE_READ_MAX: Final = 8
 """Messages for each of many lanes, since each costs a seek. An ordered group reads no more of any
 lane, because one sender must not use up the group's limit."""
+PACKS_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Of the packs in memory, which keep their payloads until their last record is finished."""
 REJOIN_S: Final = 3.0
 """How long deliveries wait for the members of an earlier run, or of a peer, and their reports."""
 HOLD_S: Final = 60.0
@@ -142,19 +147,23 @@ class GroupMachine:
 
     def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
-        jobs = ((x, self._offered(x)) for x in holding if x not in self.jobs.finished)
+        jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
         self.dispatcher.join(member, jobs, now)
 
-    def _offered(self, content_id: ContentId) -> GroupJob | None:
+    def _offered(self, content_id: ContentId, now: float) -> GroupJob | None:
         """Return a job unless it is unknown or waits for an earlier one of its lane."""
-        job = self.jobs.get(content_id)
-        if job is not None and self.dispatcher.settings.ordered:
-            return job if self.lanes[job.message.namespace_id].current is job else None
+        if (job := self.jobs.get(content_id)) is None:
+            return self.jobs.packs.job_of(content_id)
+        if self.dispatcher.settings.ordered and self.lanes[job.order[1]].current is not job:
+            return None
+        if job.pack is not None and job.pack.is_open:  # the member has got it whole elsewhere
+            self.jobs.packs.shut(job.pack, now)
         return job
 
     def report(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         """Apply a member's report."""
         dispatcher = self.dispatcher
+        member.takes_records |= report.records
         if member.claims:
             for content_id in member.claims.intersection((*report.nak, *report.reject)):
                 delay_ms = report.nak.get(content_id)
@@ -187,6 +196,8 @@ class GroupMachine:
 
     def dispatch(self, now: float) -> None:
         """Give out what the members have room for."""
+        held_max = self._limits.unacknowledged_max
+        self.jobs.packs.open(now, held_max)
         if self.expected > 1 and (members := self.dispatcher.members):
             self._rejoin_by = self._rejoin_by or now + REJOIN_S
             if sum(x.reported for x in members) < self.expected and now < self._rejoin_by:
@@ -194,14 +205,14 @@ class GroupMachine:
             self.expected = 0
         self._rejoin_by = None
         until = self._schedule.oldest() if self._can_read() else None
-        self.dispatcher.dispatch(now, until, self._limits.unacknowledged_max)
+        self.dispatcher.dispatch(now, until, held_max)
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""
         if job not in self.dispatcher.dead:  # it was acknowledged meanwhile
             return
         if not fault:
-            self.counts.dead_lettered += 1
+            self.counts.dead_lettered += job.size
             self.jobs.finish(job.content_id, now)
         else:
             topic = self.dispatcher.settings.dead_letters
@@ -257,14 +268,29 @@ class GroupMachine:
             self._read_later(name)
 
     def take_failures(self) -> list[JobFailure]:
-        """Return the attempts that have failed here since the last call."""
+        """Return the attempts that have failed here since the last call, and packs' progress."""
         jobs, self.dispatcher.failed = self.dispatcher.failed, []
-        return [JobFailure.of(self.jobs.retry_row(x)) for x in jobs if x.content_id in self.jobs]
+        advanced, self.jobs.packs.advanced = self.jobs.packs.advanced, {}
+        found = [_progress_of(pack) for pack in advanced if pack.job.pack is pack]
+        for job in jobs:
+            if job.content_id in self.jobs:
+                found.append(JobFailure.of(self.jobs.retry_row(job)))
+            elif job.pack is not None and self.jobs.packs.job_of(job.content_id) is job:
+                whole = _progress_of(job.pack)
+                failure = JobFailure.of(self.jobs.retry_row(job))._replace(record=job.record)
+                found.append(
+                    failure._replace(content_id=whole.content_id, unfinished=whole.unfinished)
+                )
+        return found
 
     def failed_in_memory(self) -> list[WaitingRow]:
-        """Return the unfinished jobs that have failed, except those with rows on disk."""
-        unread = (row for x in self.lanes.values() if x.attempts for row in x.unread_failures())
-        return [*unread, *(self.jobs.retry_row(x) for x in self.jobs.values() if x.attempts)]
+        """Return the jobs that have failed and the begun packs, except those with rows on disk."""
+        lanes = (lane for lane in self.lanes.values() if lane.attempts or lane.packs)
+        unread = (row for lane in lanes for row in (*lane.unread_failures(), *lane.unread_packs()))
+        read = (
+            job for job in self.jobs.values() if job.attempts or (job.pack and job.pack.is_begun)
+        )
+        return [*unread, *map(self.jobs.retry_row, read)]
 
     def merge_failures(
         self, failures: Sequence[JobFailure], stored: StoredSlots, now: float
@@ -275,28 +301,51 @@ class GroupMachine:
         """
         name = stored.head.namespace_id
         lane = self.lanes.adopt(stored.head)
-        if news := [each for each in failures if self._is_news(each, now)]:
+        whole = [x for x in failures if x.unfinished is None and self._is_news(x, now)]
+        packs = {x for x, pack in packs_in(failures).items() if self._merge_pack(name, pack, now)}
+        news = [x for x in failures if x.unfinished is not None and x.content_id in packs] + whole
+        if news:
             lane.progress.skip((), stored.checkpoint)
-            lane.reopen((each.row for each in news), ())
+            lane.reopen((each.row for each in whole), ())
             self.lanes.changed.add(name)
             self._schedule.end_sleep(name)
             self.waiting.check_holes(name)
             self._read_later(name)
         return news
 
+    def _merge_pack(self, name: NamespaceId, theirs: SavedPack, now: float) -> bool:
+        """Take what a peer knows of a pack's records; return whether any of it was news."""
+        lane, pack_id = self.lanes[name], theirs.content_id
+        if (job := self.jobs.get(pack_id)) is not None:
+            if job.pack is None and job.lacks_payload:
+                self.jobs.packs.take(job, theirs)
+                return True
+            return job.pack is not None and self.jobs.packs.merge(job.pack, theirs, now)
+        if not self._is_unread((name, theirs.seq), pack_id):
+            return False
+        before = lane.packs.get(pack_id)
+        lane.merge_packs([theirs])
+        return lane.packs[pack_id] is not before
+
+    def _is_unread(self, slot: Slot, content_id: ContentId) -> bool:
+        """Return whether a content is still to be read, and to be made a job then."""
+        name, seq = slot
+        lane = self.lanes[name]
+        is_unread = seq > lane.progress.position or inside(lane.progress.unread, seq)
+        is_wanted = content_id in lane.only.get(seq, [content_id])
+        return is_unread and is_wanted and self.jobs.is_new(content_id)
+
     def _is_news(self, failure: JobFailure, now: float) -> bool:
         """Return whether a peer knows of more attempts; the job is then left to be read again."""
         (name, seq), content_id = failure.slot, failure.content_id
         lane = self.lanes[name]
         if (job := self.jobs.get(content_id)) is None:
-            is_unread = seq > lane.progress.position or inside(lane.progress.unread, seq)
-            is_open = self.jobs.is_new(content_id) and content_id in lane.only.get(
-                seq, [content_id]
-            )
-            return is_unread and is_open and lane.attempts.get(seq, 0) < failure.attempts
+            is_later = lane.attempts.get(seq, 0) < failure.attempts
+            return is_later and self._is_unread(failure.slot, content_id)
         first = lane.current or job
         # The other side of a split takes a member that works here for dead.
-        if job.attempts >= failure.attempts or first.holder in self.dispatcher.members:
+        is_held = any(each.holder in self.dispatcher.members for each in first.parts)
+        if job.attempts >= failure.attempts or is_held:
             return False
         self.jobs.unload(first, now, now)
         return True
@@ -389,9 +438,11 @@ class GroupMachine:
         return self.report_losses(list(map(self.losses.of, gaps)))
 
     def _can_read(self) -> bool:
-        dispatcher = self.dispatcher
-        has_payloads = dispatcher.ready and 2 * dispatcher.kept_bytes >= KEPT_BYTES_MAX
-        return bool(dispatcher.members and self.room and not has_payloads)
+        dispatcher, packs = self.dispatcher, self.jobs.packs
+        has_work = dispatcher.ready or packs.waiting
+        has_payloads = has_work and 2 * (dispatcher.kept_bytes + packs.size_bytes) >= KEPT_BYTES_MAX
+        has_room = self.room and packs.size_bytes < PACKS_BYTES_MAX
+        return bool(dispatcher.members and has_room and not has_payloads)
 
     @property
     def wants_read(self) -> bool:
@@ -577,9 +628,13 @@ class GroupMachine:
 
     def expirable(self) -> list[GroupJob]:
         """Return the jobs that may wait for ever."""
-        waiting = (job for job in self.jobs.values() if job.holder is None)
+        waiting = (job for job in self.jobs.values() if not _is_held(job))
         unattended = not self.dispatcher.members
-        return [x for x in waiting if unattended or x.attempts or x.due or x.message.blob is None]
+        return [
+            job
+            for job in waiting
+            if unattended or job.message.blob is None or any(x.attempts or x.due for x in job.parts)
+        ]
 
     def expire(self, heads: Iterable[NamespaceHead]) -> list[Gap]:
         """Report and return what has left the store unread, up to the floors of some lanes."""
@@ -592,7 +647,7 @@ class GroupMachine:
         """Report and return the loss of jobs that have left the store, unless a member has them."""
         gaps, lost = list[Gap](), list[ContentId]()
         for job, head in gone:
-            if job.content_id in self.jobs and job.holder is None:
+            if job.content_id in self.jobs and not _is_held(job):
                 gaps += self.lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
                 lost.append(job.content_id)
         told = self.tell(gaps)  # first, since a loss may hold its lane
@@ -655,7 +710,7 @@ class GroupMachine:
     # Any thread may call these; a result may be out of date by a batch.
 
     def lag(self, heads: Iterable[NamespaceHead]) -> int:
-        """Return how many of the stored messages of some lanes are not finished."""
+        """Return how many stored messages of some lanes are not finished; a pack is one."""
         return sum(min(head.messages, self._unfinished(head)) for head in heads if head.messages)
 
     def _unfinished(self, head: NamespaceHead) -> int:
@@ -670,6 +725,16 @@ class GroupMachine:
     @property
     def unacknowledged(self) -> int:
         """The jobs that members have, or that have failed before."""
-        jobs, lanes = list(self.jobs.values()), list(self.lanes.values())
+        jobs, lanes = self.jobs.with_records(), list(self.lanes.values())
         not_read = sum(len(lane.attempts) + lane.on_disk.failed for lane in lanes)
+        not_read += sum(len(pack.attempts) for lane in lanes for pack in lane.packs.values())
         return not_read + sum(bool(job.holder or job.attempts) for job in jobs)
+
+
+def _is_held(job: GroupJob) -> bool:
+    return any(each.holder is not None for each in job.parts)
+
+
+def _progress_of(pack: OpenPack) -> JobFailure:
+    job = pack.job
+    return JobFailure((job.order[1], job.seq), job.content_id, 0, unfinished=pack.unfinished)

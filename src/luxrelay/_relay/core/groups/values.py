@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._model.groups import Blocked
+from luxrelay.bus._model.groups import Blocked, id_of_job
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.store import NamespaceHead, StoredMessage
 from luxrelay.store._runs import ReleasedRun, spans
@@ -133,6 +134,13 @@ class JobStatus:
     """The name of the member that has it, empty if that has none; None while the job waits."""
     held_ms: int = 0
     """Since that member got it."""
+    record: int | None = None
+    """Its index, if it is a record of the pack that has the header."""
+
+    @property
+    def content_id(self) -> ContentId:
+        """The id by which members know it."""
+        return id_of_job(self.header.content_id, self.record)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +168,7 @@ class GroupStatus:
     members: int
     """Connected to this relay."""
     lag: int
-    """Stored messages that are not acknowledged yet, including ``unacknowledged``."""
+    """Stored messages and records that are not acknowledged yet, including ``unacknowledged``."""
     unacknowledged: int
     """Messages that members have, or that wait for another attempt."""
     redelivered: int
@@ -246,6 +254,40 @@ class SavedJob(NamedTuple):
     error: str = ""
 
 
+class SavedPack(NamedTuple):
+    """The unfinished records of a pack."""
+
+    seq: int
+    content_id: ContentId
+    unfinished: int
+    """Bit ``i`` stands for the record with index ``i``."""
+    attempts: Mapping[int, int] = {}
+    """Failed attempts, by index."""
+    states: Mapping[int, SavedJob] = {}
+
+    @property
+    def due_ms(self) -> int:
+        """When the first record is due, if all of them wait; else 0."""
+        if len(self.states) < self.unfinished.bit_count():
+            return 0
+        return min((each.due_ms for each in self.states.values()), default=0)
+
+    def merged(self, other: SavedPack) -> SavedPack:
+        """Return what two states of one pack say together; itself if the other adds nothing."""
+        unfinished = self.unfinished & other.unfinished
+        later = {
+            index: count
+            for index, count in other.attempts.items()
+            if count > self.attempts.get(index, 0) and unfinished >> index & 1
+        }
+        if unfinished == self.unfinished and not later:
+            return self
+        attempts = {x: n for x, n in {**self.attempts, **later}.items() if unfinished >> x & 1}
+        states = {x: state for x, state in self.states.items() if unfinished >> x & 1}
+        states |= {x: other.states[x] for x in later.keys() & other.states.keys()}
+        return SavedPack(self.seq, self.content_id, unfinished, attempts, states)
+
+
 class JobId(NamedTuple):
     """The id that a sender has given a job."""
 
@@ -281,10 +323,19 @@ class WaitingRow(NamedTuple):
     error: str = ""
     job_id: JobId | None = None
     is_copy: bool = False
+    pack: SavedPack | None = None
+
+    @property
+    def failed(self) -> int:
+        """How many of the jobs that it stands for have had an attempt."""
+        return max(self.attempts > 0, len(self.pack.attempts) if self.pack else 0)
 
 
 class JobFailure(NamedTuple):
-    """The attempts of an unfinished job, as relays tell each other; see `GroupJob`."""
+    """The attempts of an unfinished job, as relays tell each other; see `GroupJob`.
+
+    With ``unfinished`` it tells of a pack's records, and of the attempts of at most one.
+    """
 
     slot: Slot
     content_id: ContentId
@@ -294,6 +345,22 @@ class JobFailure(NamedTuple):
     suspect: bool = False
     reason: str = ""
     error: str = ""
+    unfinished: int | None = None
+    """As in `SavedPack`."""
+    record: int | None = None
+
+    @classmethod
+    def all_of(cls, row: WaitingRow) -> list[JobFailure]:
+        """Return that of a job that waits, if it has failed, and those of its records."""
+        found = [cls.of(row)] if row.attempts else []
+        if (pack := row.pack) is not None:
+            whole = cls(row.slot, pack.content_id, 0, unfinished=pack.unfinished)
+            found.append(whole)
+            for index, attempts in pack.attempts.items():
+                due_ms, _, *state = pack.states.get(index, SavedJob(suspect=True))
+                failure = *whole[:2], attempts, due_ms, *state, pack.unfinished, index
+                found.append(cls._make(failure))
+        return found
 
     @classmethod
     def of(cls, row: WaitingRow) -> JobFailure:
@@ -308,6 +375,28 @@ class JobFailure(NamedTuple):
         return WaitingRow(self.slot, self.content_id, self.due_ms, 0, *state)
 
 
+def packs_in(failures: Iterable[JobFailure]) -> dict[ContentId, SavedPack]:
+    """Return what failures say of the records of each pack."""
+    heads: dict[ContentId, SavedPack] = {}
+    attempts = defaultdict[ContentId, dict[int, int]](dict)
+    states = defaultdict[ContentId, dict[int, SavedJob]](dict)
+    for each in failures:
+        if each.unfinished is None:
+            continue
+        pack_id = each.content_id
+        head = SavedPack(each.slot[1], pack_id, each.unfinished)
+        heads[pack_id] = heads.get(pack_id, head).merged(head)
+        if (index := each.record) is not None:
+            attempts[pack_id][index] = each.attempts
+            states[pack_id][index] = SavedJob(
+                each.due_ms, "", each.suspect, each.reason, each.error
+            )
+    return {
+        pack_id: head.merged(head._replace(attempts=attempts[pack_id], states=states[pack_id]))
+        for pack_id, head in heads.items()
+    }
+
+
 class OnDisk(NamedTuple):
     """What a lane keeps in memory of its rows in the table of waiting jobs."""
 
@@ -315,7 +404,7 @@ class OnDisk(NamedTuple):
     last: int = 0
     rows: int = 0
     failed: int = 0
-    """Those of them that have had an attempt."""
+    """Their jobs that have had an attempt."""
 
     @property
     def span(self) -> tuple[int, int]:
@@ -364,6 +453,8 @@ class SavedLane(NamedTuple):
     """With rows on disk: what is unfinished besides them."""
     unreported: Sequence[LostJobs] = ()
     """The part of ``lost`` that a peer may still have."""
+    packs: Sequence[SavedPack] = ()
+    """Those in unfinished slots that a member has begun."""
 
 
 class Arrival(NamedTuple):

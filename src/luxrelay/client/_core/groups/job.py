@@ -10,8 +10,8 @@ from luxrelay._base.parsing.text import clean
 from luxrelay.bus import ContentId
 from luxrelay.bus._model.groups import ERROR_CHARS_MAX
 from luxrelay.client._core.activity import Receiving
+from luxrelay.client._core.groups.queued import QueuedJob
 from luxrelay.client._core.message import DONE, BoundMessage
-from luxrelay.client._wire.groups import JobDelivered
 from luxrelay.client.group import milliseconds
 
 
@@ -19,7 +19,7 @@ from luxrelay.client.group import milliseconds
 class Held:
     """A delivery that the application was given."""
 
-    delivered: JobDelivered
+    delivered: QueuedJob
     content_id: ContentId
     receiving: Receiving
     settled: bool = False

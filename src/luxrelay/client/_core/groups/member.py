@@ -35,7 +35,7 @@ from luxrelay.bus import ContentId
 from luxrelay.bus._kzg_blob import unverifiable
 from luxrelay.bus._model.dead_letter import REFUSED_JOB
 from luxrelay.bus._model.events import Missed
-from luxrelay.bus._model.groups import WINDOW_MAX, JoinRequest, member_name
+from luxrelay.bus._model.groups import ERROR_CHARS_MAX, WINDOW_MAX, JoinRequest, member_name
 from luxrelay.bus.answers import Gap
 from luxrelay.client._core.activity import (
     LOG,
@@ -52,6 +52,7 @@ from luxrelay.client._core.firms import RelayMemory
 from luxrelay.client._core.groups.connector import GroupConnector, JoinedStream
 from luxrelay.client._core.groups.job import Held, Job
 from luxrelay.client._core.groups.prefetch import Prefetch
+from luxrelay.client._core.groups.queued import KeptPacks, QueuedJob
 from luxrelay.client._core.groups.reports import FailedJob, Reports, drain
 from luxrelay.client._core.groups.state import MemberPhase, MemberState
 from luxrelay.client._core.message import TopicMessage
@@ -120,7 +121,9 @@ class GroupMember(Activity):
         self._in_flight_max, self._owners = in_flight_max, OwnerCheck(core)
         self._link: JoinedStream | None = None
         self._lost: Disconnection | None = None
-        self._queue: deque[JobDelivered] = deque()
+        self._queue: deque[QueuedJob] = deque()
+        self._packs = KeptPacks()
+        self._records_per_job = 1
         self._held: dict[ContentId, Held] = {}
         self.jobs: WeakValueDictionary[int, Job] = WeakValueDictionary()
         """Those that the application still refers to."""
@@ -211,19 +214,16 @@ class GroupMember(Activity):
             taken = self._queue.popleft()
         except IndexError:
             return None
-        message = taken.message
-        if (payload := message.payload) is None:
+        if (source := taken.source) is None:
             self._queue.appendleft(taken)
             return None
-        topic, held = self._topics.of(message), Held(taken, message.header.content_id, receiving)
-        self._held[held.content_id] = held
+        held = self._held[taken.content_id] = Held(taken, taken.content_id, receiving)
+        self._records_per_job = taken.whole_records or 1
         self.state.returned()
         self._prefetch.start()
         kind = Job if self._in_flight_max else TopicMessage
-        network = self._core.bound_network
-        job = kind._of(  # noqa: SLF001
-            payload, message.header, topic, network, late=message.late, attempt=taken.attempt
-        )
+        index = taken.turn if taken.record is None else taken.record
+        job = source.message(index, kind, taken.message.late, taken.attempt)
         if isinstance(job, Job):
             job.belongs_to(self, held)
             self.jobs[id(job)] = job
@@ -258,17 +258,35 @@ class GroupMember(Activity):
 
     def finish(self, held: Held) -> None:
         """Acknowledge a delivery; that counts also after its timeout."""
-        if not held.settled:
-            reports = self._reports
-            reports.acks.append(held.content_id)  # first, so that a new stream does not release it
-            self._settle(held)
-            # The first starts the wait of `LINGER_S`, and half a window ends it.
-            if self.state.waiting or len(reports.acks) in {1, (reports.window + 1) // 2}:
-                self._wake_from_thread()
+        if held.settled:
+            return
+        if held.delivered.turn + 1 < held.delivered.whole_records:
+            self._queue_next_record(held)
+            return
+        reports = self._reports
+        reports.acks.append(held.content_id)  # first, so that a new stream does not release it
+        self._settle(held)
+        # The first starts the wait of `LINGER_S`, and half a window ends it.
+        if self.state.waiting or len(reports.acks) in {1, (reports.window + 1) // 2}:
+            self._wake_from_thread()
+
+    def _queue_next_record(self, held: Held) -> None:
+        """Go on in a whole pack, unless the relay has taken it back."""
+        if not self._settle(held):
+            return
+        following = replace(held.delivered, turn=held.delivered.turn + 1)
+        if (now := self._runtime.monotonic()) >= following.progress_at + self.ack_wait_s / 4:
+            following.progress_at = now
+            self._reports.progress[held.content_id] = None
+        self._queue.appendleft(following)
+        self._wake_from_thread()
 
     def fail(self, held: Held, delay_ms: int | None, error: str = "") -> None:
         """Have a message delivered again after a delay, or with None made a dead letter."""
         if not held.settled and self._settle(held):
+            if held.delivered.whole_records:
+                which = f"record {held.delivered.turn} failed, and no later one of its pack ran"
+                error = f"{which}: {error}"[:ERROR_CHARS_MAX] if error else which
             self._reports.failures.append(FailedJob(held.content_id, delay_ms, error))
             self._wake_from_thread()
 
@@ -360,13 +378,19 @@ class GroupMember(Activity):
         self._release_queue()
 
     def _release_queue(self) -> None:
-        released = {each.message.header.content_id: 0 for each in drain(self._queue)}
-        self._reports.releases |= released
+        released = self._drain_queue(keep_begun=self.state.phase is not MemberPhase.CLOSING)
+        self._reports.releases |= {each.content_id: 0 for each in released}
+
+    def _drain_queue(self, *, keep_begun: bool) -> list[QueuedJob]:
+        """Remove and return the queued jobs; a whole pack that went back would begin again."""
+        jobs = list(drain(self._queue))
+        self._queue.extend(each for each in jobs if keep_begun and each.turn)
+        return [each for each in jobs if not (keep_begun and each.turn)]
 
     def _wanted_window(self) -> int:
         if not self.state.wants_messages:
             return 0
-        ahead = self._prefetch.ahead
+        ahead = self._prefetch.ahead // self._records_per_job
         if self._in_flight_max:
             ahead = min(self._in_flight_max, len(self._held) + max(ahead, self.state.waiting))
         return max(1, ahead)
@@ -375,7 +399,8 @@ class GroupMember(Activity):
 
     def _holding(self) -> list[ContentId]:
         failed = [each.content_id for each in list(self._reports.failures)]
-        return list(dict.fromkeys([*list(self._held), *failed]))[:WINDOW_MAX]
+        begun = [each.content_id for each in list(self._queue) if each.turn]
+        return list(dict.fromkeys([*list(self._held), *begun, *failed]))[:WINDOW_MAX]
 
     async def _run(self) -> None:
         link = await self._connector.connect()
@@ -406,7 +431,8 @@ class GroupMember(Activity):
             self._lost = Disconnection(
                 self._runtime.wall_ms(), f"it is rejoining the group {self._name}"
             )
-            self._queue.clear()
+            self._drain_queue(keep_begun=True)
+            self._packs = KeptPacks()
             self._reports.stream_ended()
 
     async def _read(self, link: JoinedStream) -> NoReturn:
@@ -440,23 +466,24 @@ class GroupMember(Activity):
         await self._owners.settle([message], arrived_at)
         # One that the application has from an earlier delivery is the application's to settle.
         refused = self._owners.refusal(message)
-        if refused is None or refused.content_id in self._held:
+        if refused is None or job.content_id in self._held:
             return False
         if len(self._reports.failures) > 2 * WINDOW_MAX:
             raise ClientRemoteError("more messages than were asked for", where=self._name)
         error = f"{REFUSED_JOB}{refused.reason}"
-        self._reports.failures.append(FailedJob(refused.content_id, None, error))
-        self._on_event(refused)
+        self._reports.failures.append(FailedJob(job.content_id, None, error))
+        self._on_event(replace(refused, content_id=job.content_id))
         return True
 
     def _apply(self, event: StreamEvent) -> None:
         if isinstance(event, JobDelivered):
             if len(self._queue) > 2 * WINDOW_MAX:
                 raise ClientRemoteError("more messages than were asked for", where=self._name)
-            self._topics.of(event.message)  # raises here, where the relay can still be left
+            job = QueuedJob(event.message, event.attempt, event.content_id, event.record)
+            self._supply(job)  # raises here, where the relay can still be left
             # The application may still have it from an earlier delivery, and settles both.
-            if event.message.header.content_id not in self._held:
-                self._queue.append(event)
+            if job.content_id not in self._held:
+                self._queue.append(job)
         elif isinstance(event, Saved):
             self._reports.saved(event.report_id)
         elif isinstance(event, Revoked):
@@ -464,17 +491,20 @@ class GroupMember(Activity):
         elif isinstance(event, GroupStalled):
             self._on_event(event.blocked)
 
+    def _supply(self, job: QueuedJob) -> None:
+        self._packs.supply(job, self._topics.of(job.message), self._core.bound_network)
+
     def _revoke(self, ids: frozenset[ContentId] | None) -> None:
         queued = list(drain(self._queue))
         if ids is not None:
-            self._queue.extend(x for x in queued if x.message.header.content_id not in ids)
+            self._queue.extend(x for x in queued if x.content_id not in ids)
             for content_id in ids:
                 self._held.pop(content_id, None)
         self._reports.window = 0
 
     async def _write(self, link: JoinedStream) -> NoReturn:
         state, reports = self.state, self._reports
-        reports.stream_began()
+        reports.stream_began(records=link.joined.records)
         linger_until = math.inf
         while True:
             now = self._runtime.monotonic()
@@ -507,8 +537,12 @@ class GroupMember(Activity):
                 first = self._queue[0]
             except IndexError:
                 first = None
-            if first is None or first.message.blob is not None:
+            if first is None or first.source is not None:
                 await self._changes.wait()
+                continue
+            self._supply(first)  # an earlier record of its pack may have fetched that
+            if first.source is not None:
+                self._changes.notify()
                 continue
             header = first.message.header
             if unverifiable(header):
@@ -518,15 +552,16 @@ class GroupMember(Activity):
                 )
                 with suppress(ValueError):
                     self._queue.remove(first)
-                    self._reports.failures.append(FailedJob(header.content_id, _FETCH_RETRY_MS))
+                    self._reports.failures.append(FailedJob(first.content_id, _FETCH_RETRY_MS))
                 self._due.notify()
                 self._changes.notify()
                 continue
             if (blob := await self._connector.payload(link, header)) is None:
                 with suppress(ValueError):  # it was revoked or released meanwhile
                     self._queue.remove(first)
-                    self._reports.releases[header.content_id] = _FETCH_RETRY_MS
+                    self._reports.releases[first.content_id] = _FETCH_RETRY_MS
                 self._due.notify()
             else:
                 first.message = replace(first.message, blob=blob)
+                self._supply(first)
             self._changes.notify()

@@ -51,6 +51,7 @@ class Reports:
         self._last_id = self._saved_id = 0
         self._sync = False
         """The next report asks the relay to save at once."""
+        self._asks_for_records = False
 
     @property
     def unconfirmed_acks(self) -> int:
@@ -78,8 +79,9 @@ class Reports:
             while sent and sent[0][0] <= self._saved_id:
                 sent.popleft()
 
-    def stream_began(self) -> None:
-        """Prepare the first report of a stream."""
+    def stream_began(self, *, records: bool) -> None:
+        """Prepare the first report of a stream; with ``records`` it asks for them as jobs."""
+        self._asks_for_records = records
         self.returned.clear()
         self.releases.clear()  # the relay itself releases what the join has not named
         self.acks.extendleft(reversed([content_id for _, content_id in drain(self._sent_acks)]))
@@ -109,9 +111,11 @@ class Reports:
             reject=[x.content_id for x in rejections],
             errors={x.content_id: x.error for x in failures if x.error},
             progress=progress,
+            records=self._asks_for_records,
         )
         frame = report_frame(report, report_id, sync=self._sync)
         self.releases, self.window, self._sync = {}, window, False
+        self._asks_for_records = False
         return frame
 
 

@@ -584,7 +584,7 @@ def test_what_blocks_a_lane_is_reported_until_it_ends() -> None:
     assert [(x.seq, x.reason) for x in member.drain().blocked] == [(1, "payload")]
     assert (earlier.drain().blocked, member.jobs) == ([], {})
     (job,) = dispatcher.lacking
-    world.group.jobs.supply(job, b"x", None, world.now)
+    world.group.jobs.supply(job, message(A, job.seq), None, world.now)
     world.run()
     world.report(member, nak={job.content_id: 0})
     world.group.dead_lettered(job, world.now, fault="not a writer")

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -15,6 +15,7 @@ import trio
 from luxrelay._relay.core.groups import reading
 from luxrelay._relay.core.groups.census import JobCensus
 from luxrelay._relay.core.groups.lane_table import gone_up_to
+from luxrelay._relay.core.groups.open_packs import records_in
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.state import READ_MAX, GroupMachine
 from luxrelay._relay.core.groups.values import (
@@ -25,9 +26,11 @@ from luxrelay._relay.core.groups.values import (
     JobFailure,
     JobId,
     JobMarks,
+    SavedPack,
     Slot,
     TableVersion,
     WaitingRow,
+    packs_in,
 )
 from luxrelay._relay.core.groups.waiting.finished_slots import FinishedSlots
 from luxrelay._relay.core.groups.waiting.ids import marks_of, since_ms
@@ -151,13 +154,22 @@ class WaitingDriver:
         return ()
 
     def _dated(self, rows: Sequence[WaitingRow]) -> list[WaitingRow]:
-        """Give the rows of unread slots their age, which shows whether they are delayed; blocks."""
+        """Give the rows of unread slots their age and their records, for the census; blocks."""
         store, now_ms, times = self._parts.store, self._parts.clock_ms(), dict[Slot, int]()
+        packs: dict[Slot, SavedPack] = {}
         for name, own in by_lane(row for row in rows if not row.content_id).items():
             messages = reading.messages_in(store, name, of_seqs(x.slot[1] for x in own), now_ms)
             with suppress(StoreError):  # a read of the jobs will report it
-                times |= {(name, each.seq): since_ms(each, now_ms) for each in messages}
-        return [x if x.content_id else x._replace(since_ms=times.get(x.slot, 0)) for x in rows]
+                for each in messages:
+                    times[name, each.seq] = since_ms(each, now_ms)
+                    if records := records_in(each):
+                        packs[name, each.seq] = SavedPack(each.seq, each.header.content_id, records)
+
+        def dated(row: WaitingRow) -> WaitingRow:
+            pack = row.pack or packs.get(row.slot)
+            return row._replace(since_ms=times.get(row.slot, 0), pack=pack)
+
+        return [row if row.content_id else dated(row) for row in rows]
 
     async def _bring_back(self) -> Sequence[Gap]:
         state, now_ms = self._state, self._parts.clock_ms()
@@ -225,11 +237,10 @@ class WaitingDriver:
 
         return await self._work.wait_and_run(read)
 
-    async def supply(self, job: GroupJob, blob: bytes) -> None:
-        """Give a job the payload that it has lacked."""
-        message = replace(job.message, blob=blob)
+    async def supply(self, job: GroupJob, message: StoredMessage) -> None:
+        """Give a job its message with the payload that it has lacked."""
         marks = await self._work.wait_and_run(partial(self._marks, [message]))
-        self._state.jobs.supply(job, blob, marks.get(job.content_id), trio.current_time())
+        self._state.jobs.supply(job, message, marks.get(job.content_id), trio.current_time())
 
     def _marked(self, page: GroupPage) -> GroupPage:
         return page._replace(marks=marks) if (marks := self._marks(page.messages)) else page
@@ -292,8 +303,19 @@ class WaitingDriver:
         """Return those that no row has yet, so that a repeated offer moves no rows."""
         if not self.table.exists:
             return failures
-        attempts = self.table.attempts
-        return await self._try(lambda: [x for x in failures if attempts(x.slot) < x.attempts]) or ()
+        rows_of, packs = cache(self.table.rows), packs_in(failures)
+
+        @cache
+        def has_pack(slot: Slot, pack_id: ContentId) -> bool:
+            known = (x.pack for x in rows_of(slot) if x.pack and x.pack.content_id == pack_id)
+            return any(each.merged(packs[pack_id]) is each for each in known)
+
+        def is_known(failure: JobFailure) -> bool:
+            if failure.unfinished is not None:
+                return has_pack(failure.slot, failure.content_id)
+            return any(row.attempts >= failure.attempts for row in rows_of(failure.slot))
+
+        return await self._try(lambda: [each for each in failures if not is_known(each)]) or ()
 
     async def describe(
         self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]]

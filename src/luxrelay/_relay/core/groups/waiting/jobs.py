@@ -8,6 +8,8 @@ A relay that only follows a peer's progress has not read the jobs that wait ther
 holes among the finished sequences, or as the peer's failed attempts, and makes rows of both when a
 lane has many.
 
+A pack is one row, so it leaves memory only when all its unfinished records wait.
+
 An ordered group needs no rows: a waiting job is its lane's next one, so the whole lane sleeps.
 """
 
@@ -30,6 +32,8 @@ HOLES_MAX: Final = 64
 """Unread ranges of a lane at which all but the newest half become rows; or its unread failures."""
 HOLE_ROWS_MAX: Final = 4096
 """Rows that are made of holes in one step; a longer hole stays a range, which is cheaper."""
+LATEST_PACKS: Final = 2
+"""Of an unread lane whose packs become rows: the latest, in which a peer is still at work."""
 DEAD_LETTER_RETRY_S: Final = 30.0
 """For dead letters that cannot be stored, once they are so many that they leave memory."""
 _Row = TypeVar("_Row", WaitingRow, JobFailure)
@@ -52,6 +56,22 @@ class WaitingJobs:
         delayed = dispatcher.delayed
         return sum(map(self._weight, delayed)) if dispatcher.settings.ordered else len(delayed)
 
+    def _movable(self) -> dict[GroupJob, list[GroupJob]]:
+        """Return the messages that can leave memory, each with its delayed jobs."""
+        dispatcher = self._jobs.dispatcher
+        found = defaultdict[GroupJob, list[GroupJob]](list)
+        for job in dispatcher.delayed:
+            found[job if job.pack is None else job.pack.job].append(job)
+        if dispatcher.settings.ordered:
+            return found
+        return {job: own for job, own in found.items() if own[0] is job or len(own) == job.size}
+
+    def _are_many(self) -> bool:
+        """Return whether enough of the delayed jobs can leave memory."""
+        if not self._jobs.packs:
+            return True
+        return sum(self._weight(x) * len(own) for x, own in self._movable().items()) > IN_MEMORY_MAX
+
     @property
     def uncounted(self) -> int:
         """The jobs in memory that take no place; bounded, in case the disk refuses them."""
@@ -60,32 +80,41 @@ class WaitingJobs:
     @property
     def has_surplus(self) -> bool:
         """Whether `surplus` is due."""
-        return bool(self._fragmented or self._jobs.doubted) or self._delayed() > IN_MEMORY_MAX
+        if self._fragmented or self._jobs.doubted:
+            return True
+        return self._delayed() > IN_MEMORY_MAX and self._are_many()
 
     def check_holes(self, name: NamespaceId) -> None:
         """Learn that a lane may have more unread ranges."""
         lane = self._jobs.lanes[name]
         many = max(len(lane.progress.unread), len(lane.attempts)) > HOLES_MAX
-        if many and not self._jobs.dispatcher.settings.ordered:
+        if (many or _has_many_packs(lane)) and not self._jobs.dispatcher.settings.ordered:
             self._fragmented.add(name)
 
     def surplus(self, now: float) -> list[WaitingRow]:
         """Free what needs no rows, and return the others; `moved` or `not_moved` must follow."""
         jobs, dispatcher = self._jobs, self._jobs.dispatcher
         jobs.read_doubted_again(now)
-        rows, left = self._holes(), self._delayed()
+        rows, movable = self._holes(), self._movable()
+        left = sum(self._weight(job) * len(own) for job, own in movable.items())
         if left <= IN_MEMORY_MAX:
             return rows
-        # Blocked jobs go last, since only those in memory show on the health page.
-        by_due = sorted(dispatcher.delayed, key=lambda x: (x not in dispatcher.blocked, x.due))
+
+        def rank(job: GroupJob) -> tuple[bool, float]:
+            # Blocked jobs go last, since only those in memory show on the health page.
+            return min((each not in dispatcher.blocked, each.due) for each in movable[job])
+
+        by_due = sorted(movable, key=rank)
         while left > IN_MEMORY_MAX // 2:
-            left -= self._weight(job := by_due.pop())
-            due = max(job.due, now + DEAD_LETTER_RETRY_S) if job.reason else job.due
+            own = movable[job := by_due.pop()]
+            left -= self._weight(job) * len(own)
+            due = min(max(x.due, now + DEAD_LETTER_RETRY_S) if x.reason else x.due for x in own)
             if dispatcher.settings.ordered:
                 jobs.unload(job, due, now)
-            else:
-                del dispatcher.delayed[job]  # it must not be delivered while its row is written
-                rows.append(jobs.row_of(job, due))
+                continue
+            for each in own:
+                del dispatcher.delayed[each]  # it must not be delivered while its row is written
+            rows.append(jobs.row_of(job, due))
         return rows
 
     def _holes(self) -> list[WaitingRow]:
@@ -93,9 +122,9 @@ class WaitingJobs:
         while self._fragmented and len(rows) < HOLE_ROWS_MAX:
             if (lane := self._jobs.lanes.get(name := self._fragmented.pop())) is None:
                 continue
-            if len(lane.attempts) > HOLES_MAX:
-                rows += (x for x in lane.unread_failures() if _is_plain(lane, x.slot[1]))
-            known = of_seqs((*lane.only, *lane.attempts, *lane.saved_jobs))
+            rows += _unread_rows(lane)
+            packs = (pack.seq for pack in lane.packs.values())
+            known = of_seqs((*lane.only, *lane.attempts, *lane.saved_jobs, *packs))
             for first, last in minus(lane.progress.unread[: -(HOLES_MAX // 2)], known):
                 if len(rows) >= HOLE_ROWS_MAX:
                     self._fragmented.add(name)
@@ -104,10 +133,10 @@ class WaitingJobs:
                     rows += (WaitingRow((name, seq)) for seq in range(first, last + 1))
         return rows
 
-    def _job_of(self, row: WaitingRow) -> GroupJob | None:
-        """Return a row's job, unless a member has finished or claimed it during the write."""
+    def _waiting_of(self, row: WaitingRow) -> list[GroupJob]:
+        """Return a row's jobs, except those that a member has finished or claimed meanwhile."""
         job = self._jobs.get(row.content_id)
-        return job if job is not None and job.due and job.holder is None else None
+        return [x for x in job.parts if x.due and x.holder is None] if job is not None else []
 
     def moved(self, rows: Sequence[WaitingRow], now: float) -> None:
         """Free the memory of rows that the table has."""
@@ -121,13 +150,19 @@ class WaitingJobs:
             lane.progress.unread = minus(lane.progress.unread, holes)
             lane.forget_read()
             lanes.changed.add(name)
-        for job in filter(None, map(self._job_of, rows)):
-            self._jobs.drop(job, now)
+        for row in rows:
+            if waiting := self._waiting_of(row):
+                job = self._jobs[row.content_id]
+                if waiting[0] is job or len(waiting) == job.size:
+                    self._jobs.drop(job, now)
+                else:
+                    self.not_moved([row], now)
 
     def not_moved(self, rows: Iterable[WaitingRow], now: float) -> None:
         """Keep the jobs whose rows could not be written."""
-        for job in filter(None, map(self._job_of, rows)):
-            self._jobs.dispatcher.add(job, now)
+        for row in rows:
+            for job in self._waiting_of(row):
+                self._jobs.dispatcher.add(job, now)
 
     def taken(
         self, rows: Iterable[WaitingRow], spans: Mapping[NamespaceId, tuple[int, int]]
@@ -157,6 +192,24 @@ def by_lane(rows: Iterable[_Row]) -> dict[NamespaceId, list[_Row]]:
     return found
 
 
+def _has_many_packs(lane: GroupLaneState) -> bool:
+    failed = sum(len(pack.attempts) for pack in lane.packs.values())
+    return len(lane.packs) > HOLES_MAX or failed > IN_MEMORY_MAX
+
+
+def _unread_rows(lane: GroupLaneState) -> list[WaitingRow]:
+    """Return one row for each failed slot and begun pack of a lane that has many of them."""
+    packs = {row.slot: row for row in sorted(lane.unread_packs(), key=lambda row: row.slot)}
+    failures = {row.slot: row for row in lane.unread_failures()}
+    slots = set(failures if len(failures) > HOLES_MAX else ())
+    slots.update(list(packs)[:-LATEST_PACKS] if _has_many_packs(lane) else ())
+    rows = []
+    for slot in sorted(each for each in slots if _is_plain(lane, each[1])):
+        row = failures.get(slot) or packs[slot]
+        rows.append(row._replace(pack=packs[slot].pack) if slot in packs else row)
+    return rows
+
+
 def _is_plain(lane: GroupLaneState, seq: int) -> bool:
     """Return whether a row without a content can stand for an unread slot."""
     is_reserved = seq in lane.saved_jobs and lane.saved_jobs[seq].holder
@@ -164,4 +217,4 @@ def _is_plain(lane: GroupLaneState, seq: int) -> bool:
 
 
 def _failed(rows: Iterable[WaitingRow]) -> int:
-    return sum(row.attempts > 0 for row in rows)
+    return sum(row.failed for row in rows)

@@ -12,6 +12,7 @@ none. A group creates its table only when it has something to put there.
 from __future__ import annotations
 
 import errno
+import json
 import os
 import sqlite3
 import threading
@@ -22,6 +23,7 @@ from typing import Any, Final
 
 from luxrelay._base.os.files import make_folder, sync_folder
 from luxrelay._base.os.system import open_file
+from luxrelay._relay.core.groups.saved_jobs import pack_json, pack_of
 from luxrelay._relay.core.groups.values import (
     FinishedMessage,
     JobId,
@@ -57,8 +59,13 @@ _SCHEMA: Final = (
     # Rows are deleted in the order of their arrival, so their rowids have no holes.
     "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
 )
+_PACK_COLUMNS: Final = (
+    "ALTER TABLE jobs ADD COLUMN pack",
+    "ALTER TABLE jobs ADD COLUMN records DEFAULT 1",
+)
+"""The state of a pack as JSON, and its unfinished records; a table without them gets them."""
 _ROWS: Final = (
-    "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error FROM jobs"
+    "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack FROM jobs"
     " WHERE taken = 0 AND "
 )
 _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? ORDER BY slot "
@@ -94,11 +101,9 @@ class WaitingTable:
 
     def add(self, rows: Iterable[WaitingRow], number: int) -> None:
         """Add rows in a new version."""
-        values = (
-            (_key(x.slot), *x[1:8], *(x.job_id or (None, None)), x.is_copy, number, 0) for x in rows
-        )
+        values = (_values(row, number) for row in rows)
         with self._changing() as database:
-            database.executemany("INSERT INTO jobs VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?)", values)
+            database.executemany("INSERT INTO jobs VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)", values)
             database.execute("UPDATE version SET newest = ?", [number])
 
     def due(self, now_ms: int, limit: int) -> list[Slot]:
@@ -140,15 +145,18 @@ class WaitingTable:
         return [_slot(key)[1] for (key,) in found]
 
     def failed(self, after: Slot, limit: int) -> list[WaitingRow]:
-        """Return the lowest rows above a slot that have had an attempt."""
-        query = _ROWS + "slot > ? AND attempts > 0 ORDER BY slot LIMIT ?"
-        return list(map(_row, self._select(query, _key(after), limit)))
+        """Return the lowest rows above a slot that are packs or have failed, up to a weight."""
+        query = _ROWS + "slot > ? AND (attempts > 0 OR pack IS NOT NULL) ORDER BY slot LIMIT ?"
+        rows = []
+        for row in map(_row, self._select(query, _key(after), limit)):
+            rows.append(row)
+            if (limit := limit - max(1, row.failed)) <= 0:
+                break
+        return rows
 
-    def attempts(self, slot: Slot) -> int:
-        """Return the most attempts of a slot's rows."""
-        return max(
-            (_row(x).attempts for x in self._select(_ROWS + "slot = ?", _key(slot))), default=0
-        )
+    def rows(self, slot: Slot) -> list[WaitingRow]:
+        """Return the rows of a slot."""
+        return list(map(_row, self._select(_ROWS + "slot = ?", _key(slot))))
 
     def oldest_due(self, now_ms: int) -> WaitingRow | None:
         """Return the row with the lowest ``since_ms`` among those that are due."""
@@ -159,9 +167,14 @@ class WaitingTable:
         return _row(found[0]) if found else None
 
     def count_delayed(self, now_ms: int) -> int:
-        """Return how many rows are not due; one never read has its delay in ``since_ms``."""
-        query = "SELECT count(*) FROM jobs WHERE taken = 0 AND max(due_ms, since_ms) > ?"
-        return sum(count for (count,) in self._select(query + " AND reason = ''", now_ms))
+        """Return how many jobs are not due; a row never read has its delay in ``since_ms``."""
+        query = "SELECT sum(records) FROM jobs WHERE taken = 0 AND max(due_ms, since_ms) > ?"
+        return sum(count or 0 for (count,) in self._select(query + " AND reason = ''", now_ms))
+
+    def count_further_records(self) -> int:
+        """Return how many records the rows have beyond one each."""
+        query = "SELECT sum(records - 1) FROM jobs WHERE taken = 0 AND pack IS NOT NULL"
+        return sum(count or 0 for (count,) in self._select(query))
 
     # Ids.
 
@@ -315,6 +328,11 @@ class WaitingTable:
             with database:
                 database.execute("BEGIN")
                 (self._return_to_version if self.exists else self._create)(database)
+                if "pack" not in (
+                    x[1] for x in database.execute("PRAGMA table_info(jobs)").fetchall()
+                ):
+                    for statement in _PACK_COLUMNS:
+                        database.execute(statement)
                 next_due_ms = _next_due_ms(database)
         except BaseException:
             database.close()
@@ -354,8 +372,17 @@ def _slot(key: bytes) -> Slot:
     return NamespaceId(key[:NAMESPACE_BYTES]), int.from_bytes(key[NAMESPACE_BYTES:])
 
 
+def _values(row: WaitingRow, number: int) -> tuple[object, ...]:
+    job = _key(row.slot), *row[1:8], *(row.job_id or (None, None)), row.is_copy, number, 0
+    if row.pack is None:
+        return *job, None, 1
+    return *job, json.dumps(pack_json(row.pack)), row.pack.unfinished.bit_count()
+
+
 def _row(values: Sequence[Any]) -> WaitingRow:
-    key, content_id, due_ms, since_ms, attempts, suspect, reason, error = values
-    return WaitingRow(
-        _slot(key), content_id, due_ms, since_ms, attempts, bool(suspect), reason, error
-    )
+    key, content_id, due_ms, since_ms, attempts, suspect, reason, error, text = values
+    pack = None
+    with suppress(ValueError, TypeError, AttributeError):  # without it the records are repeated
+        pack = None if text is None else pack_of(json.loads(text))
+    state = attempts, bool(suspect), reason, error
+    return WaitingRow(_slot(key), content_id, due_ms, since_ms, *state, pack=pack)
