@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import Row, decode_attributes, record_id, rows_of
+from luxrelay.bus._model.stored_records import rows_by_index
+from luxrelay.bus._pack import Row, decode_attributes, record_id
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.messages import WireMessage
 
@@ -118,15 +118,10 @@ class ArchivedMessage:
 
     def _records(self, *, descending: bool = False) -> Iterator[ArchivedMessage]:
         """Yield the records of a signed message; a plain one is its own."""
-        header = MsgHeader.decode(self.header)
-        if self.excerpt is not None:
-            rows = Excerpt.decode(header, self.excerpt).rows
-        elif found := rows_of((self.blob or b"")[: header.blob_len]):
-            rows = dict(enumerate(found))
-        else:
+        rows = rows_by_index(MsgHeader.decode(self.header), self.blob, self.excerpt or b"")
+        if not rows:
             yield self
-            return
-        for index in reversed(rows) if descending else rows:
+        for index in sorted(rows, reverse=descending):
             place = self.place._replace(content_id=record_id(self.place.content_id, index))
             yield replace(self, place=place, index=index, _row=rows[index])
 

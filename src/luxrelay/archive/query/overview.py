@@ -1,7 +1,7 @@
 """The archive's page for `report`, from its tables, without Spark.
 
 Volumes and latencies by minute, the largest namespaces and senders, gaps and how old they are,
-and what retention will remove in the coming days: all from the derived tables.
+and what retention will remove in the coming days: mostly from the derived tables.
 """
 
 from __future__ import annotations
@@ -55,10 +55,13 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     minutes = _read(folder, MINUTES).sort_by("minute")
     namespaces = _read(folder, NAMESPACES)
     messages = _sum(namespaces, "messages")
+    packs, is_counted = _packs(folder)
+    records = _sum(_with_records(namespaces, packs), "records")
+    counted = "in packs and alone" if is_counted else "at least; some packs have no count"
     copies, rejected = _sum(minutes, "copies"), _sum(minutes, "rejected")
     tiles = (
         Tile(label="Messages", value=f"{messages:,}", note=_span_note(namespaces)),
-        *_records(folder),
+        *([Tile(label="Records", value=f"{records:,}", note=counted)] if packs.num_rows else ()),
         Tile(label="Payloads", value=size_text(_sum(namespaces, "blob_bytes"))),
         Tile(
             label="Duplicates",
@@ -81,18 +84,28 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
         tiles=tiles,
         throughput=_lines(minutes),
         audit=audit,
-        tables=tuple(_tables(folder, namespaces, minutes, now)),
+        tables=tuple(_tables(folder, namespaces, minutes, packs, now)),
         namespace_labels=namespace_labels(folder, listed),
     )
 
 
-def _records(folder: ArchiveFolder) -> Iterable[Tile]:
-    """Yield the tile of records, if packs make them more than the messages."""
-    counts = TableSnapshot(folder).rows(["records"]).column(0)
-    records = (pc.sum(counts).as_py() or 0) + counts.null_count
-    if records > len(counts):
-        note = "at least; some rows have no count" if counts.null_count else "in packs and alone"
-        yield Tile(label="Records", value=f"{records:,}", note=note)
+def _packs(folder: ArchiveFolder) -> tuple[pa.Table, bool]:
+    """Return each pack with its ``records`` beyond one, and whether every row has a count."""
+    snapshot = TableSnapshot(folder)
+    counts = snapshot.rows(["records"]).column(0)
+    if not pc.any(pc.greater(counts, 1)).as_py():
+        return pa.table({}), not counts.null_count
+    packs = snapshot.rows(
+        ["namespace_id", "sender_pub_key", "sender_address", "records"], pc.field("records") > 1
+    )
+    further = pc.subtract(packs["records"].cast(pa.int64()), 1)
+    return packs.drop_columns("records").append_column("records", further), not counts.null_count
+
+
+def _with_records(summaries: pa.Table, packs: pa.Table) -> pa.Table:
+    """Return rows whose column ``records`` adds up to the records of the summaries' messages."""
+    rows = summaries.append_column("records", summaries["messages"])
+    return pa.concat_tables([rows, packs], promote_options="default")
 
 
 def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
@@ -110,24 +123,25 @@ def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
 
 
 def _tables(
-    folder: ArchiveFolder, namespaces: pa.Table, minutes: pa.Table, now_ms: int
+    folder: ArchiveFolder, namespaces: pa.Table, minutes: pa.Table, packs: pa.Table, now_ms: int
 ) -> Iterable[ReportTable]:
     if minutes.num_rows:
         yield _latencies(minutes)
     if namespaces.num_rows:
+        records = (("records", "Records"),) if packs.num_rows else ()
         largest = _top(
             "Largest namespaces",
-            namespaces,
+            _with_records(namespaces, packs),
             ("namespace_id",),
-            (("messages", "Messages"), ("slots", "Slots"), ("blob_bytes", "Payload")),
+            (*records, ("messages", "Messages"), ("slots", "Slots"), ("blob_bytes", "Payload")),
         )
         shown = {bytes.fromhex(row[0]) for row in largest.rows}
         yield replace(largest, labels=namespace_labels(folder, shown))
         busiest = _top(
             "Busiest senders",
-            _read(folder, SENDERS),
+            _with_records(_read(folder, SENDERS), packs),
             ("sender_pub_key", "sender_address"),
-            (("messages", "Messages"), ("blob_bytes", "Payload")),
+            (*records, ("messages", "Messages"), ("blob_bytes", "Payload")),
         )
         people = sender_labels(folder)
         if labels := {row[0]: people[row[0]] for row in busiest.rows if row[0] in people}:
@@ -175,7 +189,7 @@ def _top(
     cells = []
     for row in ordered.slice(0, TOP).to_pylist():
         shown = row[names[-1]] or row[names[0]]
-        amounts = [row[f"{column}_sum"] for column, _ in sums]
+        amounts = [row[f"{column}_sum"] or 0 for column, _ in sums]
         cells.append(
             (
                 shown.hex()[:40],

@@ -18,6 +18,7 @@ from luxrelay.archive.query.reporting import render
 from luxrelay.archive.rows.schema import GAPS, MINUTES, NAMESPACES, SENDERS, TOPICS, Table
 from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport, Behind
 from luxrelay.bus import SigningKey, lane, sender_address, topic_namespace
+from luxrelay.bus._pack import pack
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
 from luxrelay.sync.messages import WireMessage
@@ -93,6 +94,19 @@ def test_numbers_at_the_top(archive: Path) -> None:
     assert shown["Duplicates"] == ("33.33 %", "9 copies served by relays")
     assert shown["Invalid"] == ("10.00 %", "1 rows")
     assert shown["Missing"] == ("3", "1 gaps")
+
+
+def test_packs_are_counted_by_their_records(archive, archive_of, forge):
+    archive_of(archive, [forge(B, 2, blob=pack([(b"x", b"")] * 10))], roots=False)
+    day = {"date": date(2024, 1, 1), "namespace_id": B, "first_seq": 2, "last_seq": 2}
+    counts = dict.fromkeys(("messages", "slots", "senders", "copies", "blob_bytes"), 1)
+    _write(archive, NAMESPACES, day | counts)
+
+    page = overview(archive, now_ms=T0)
+
+    assert {x.label: x.value for x in page.tiles}.items() >= {("Messages", "7"), ("Records", "16")}
+    (largest,) = (each for each in page.tables if each.title == "Largest namespaces")
+    assert [row[:3] for row in largest.rows] == [(B.hex(), "11", "2"), (A.hex(), "5", "5")]
 
 
 def test_tables_and_forecast(archive: Path) -> None:
