@@ -202,9 +202,11 @@ class _Search:
         named = [each for each, _ in originals(blob, found.parent)]
         reached = b"" if found.named is found.header else found.named.content_id[INDEX_BYTES:]
         for first in [each for each in named if isinstance(each, Original)][:1] or named[-1:]:
-            is_named = first.content_id in self._targets or first.message_id in self._targets
-            if not is_named and first.content_id[INDEX_BYTES:] != reached:
-                self.preview.originals[first.content_id] = None
+            shared = first.content_id[INDEX_BYTES:]
+            # The job is a record if one is named after its pack.
+            ids = [x.content_id for x in named if x.content_id[INDEX_BYTES:] == shared]
+            if shared != reached and not any(x in self._targets for x in (*ids, first.message_id)):
+                self.preview.originals[ids[-1]] = None
 
     def _cover(self, named: Subject, topic: bytes) -> None:
         scope, preview = self._scope, self.preview

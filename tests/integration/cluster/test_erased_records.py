@@ -14,6 +14,7 @@ from forked import run_command
 from packed import id_of, payloads_of, signed_pack
 from releases import source_of
 
+from luxrelay import Client
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Query
 from luxrelay.sync import RelaySyncClient
@@ -82,6 +83,11 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
     for number in relays.numbers:
         assert served(relays, number, signer) == [b"first", b"a", b"c", b"last"]
     assert files_with_secret(relays) == []
+    with Client(relays.relay(2)) as client, client.subscribe(ROOM) as reader:
+        read = [reader.receive(WAIT_S) for _ in range(4)]
+        assert [each.payload for each in client.history(ROOM)] == [b"first", b"a", b"c", b"last"]
+    assert [each.payload for each in read] == [b"first", b"a", b"c", b"last"]
+    assert read[2].header.content_id.hex() == id_of(records, 2)
     with RelaySyncClient(relays.at(2).sync) as sync:
         events = sync.subscribe(SubscribeWanted(namespaces=[signer.parent], after=0))
         followed = list(islice((x.message for x in events if isinstance(x, Followed)), 3))
