@@ -8,6 +8,7 @@ Source: docs/reference/subscribing.md.
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
@@ -36,6 +37,7 @@ from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored
 from luxrelay.client._core.subscriptions.subscription import ClientSubscription
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._core.unnamed_topic import all_named
+from luxrelay.client._io.forks import THIS_THREAD
 from luxrelay.client._io.references import alias
 from luxrelay.client._io.tasks import running_task
 from luxrelay.client._part import ClientPart, PartOwner
@@ -49,6 +51,8 @@ from luxrelay.errors import ClientArgumentError
 IN_FLIGHT: Final = 64
 """Jobs that an application with explicit acknowledgements may hold, by default."""
 _TOPICS_SHOWN: Final = 5
+_TURN_S: Final = 0.001
+"""How long a task takes the records of a pack before other tasks get a turn."""
 _Taken = TypeVar("_Taken", bound=TopicMessage | None)
 
 
@@ -195,6 +199,9 @@ class AsyncSubscriber(ClientPart):
         """Each job is settled by itself."""
         self._last: tuple[Callable[[], object], TopicMessage] | None = None
         """With explicit acknowledgements, the last job and the task that received it."""
+        self._subscription = self._reader if isinstance(self._reader, ClientSubscription) else None
+        self._turn: tuple[object, float] = None, 0.0
+        """The thread that has last passed the checks of ``_receive``, and when its turn ends."""
 
     @property
     def ack_wait_s(self) -> float | None:
@@ -205,7 +212,9 @@ class AsyncSubscriber(ClientPart):
         return self
 
     async def __anext__(self) -> TopicMessage:
-        return await self._receive(self._take_in_task, None, stop_async_iteration)
+        pack, take = self._own_pack(), self._take_in_task
+        stop = stop_async_iteration
+        return (pack and pack.take(RETURNED)) or await self._receive(take, None, stop)
 
     async def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
         """Return the next message; None after ``timeout_s`` seconds, or when it is closed.
@@ -218,12 +227,22 @@ class AsyncSubscriber(ClientPart):
             ClientRemoteError: the relay sent a message that fails verification.
             ClientFileError: the position cannot be saved.
         """
-        return await self._receive(self._take_in_task, timeout_s, lambda: None)
+        pack, take = self._own_pack(), self._take_in_task
+        return (pack and pack.take(RETURNED)) or await self._receive(take, timeout_s, lambda: None)
+
+    def _own_pack(self) -> OpenPack | None:
+        """Return the open pack, if this task has received last and its turn lasts."""
+        subscription, (thread, until) = self._subscription, self._turn
+        if subscription is None or (pack := subscription.open_pack) is None:
+            return None
+        is_in_turn = thread is THIS_THREAD.token and time.monotonic() < until
+        return pack if is_in_turn and self._receiver() is running_task() else None
 
     async def _take_in_task(
         self, timeout_s: float | None, receiving: Receiving
     ) -> TopicMessage | None:
         taken = await self._take(timeout_s, receiving)
+        self._turn = THIS_THREAD.token, time.monotonic() + _TURN_S
         if self._explicit and taken is not None:
             self._last = weakref.ref(running_task()), taken
         return taken
@@ -345,9 +364,9 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         super().__init__(inner, thread)
         reader, self._explicit = inner._reader, inner._explicit  # noqa: SLF001
         self._last = threading.local()
-        self._subscription = reader if isinstance(reader, ClientSubscription) else None
-        self._taker = 0
-        """The system's id of the thread that has last received; in a forked child none has it."""
+        self._subscription = inner._subscription  # noqa: SLF001
+        self._taker: object = None
+        """The thread that has last passed the checks of `_next`."""
         if settler := _settler(reader):
             settler.block_on = alias(self)._call  # noqa: SLF001
 
@@ -375,16 +394,16 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         return (pack and pack.take(RETURNED)) or self._next(timeout_s, lambda: None)
 
     def _own_pack(self) -> OpenPack | None:
-        """Return the open pack, if this thread has passed the checks of `_next` last."""
+        """Return the open pack, if this thread has received last."""
         subscription = self._subscription
         pack = None if subscription is None else subscription.open_pack
-        return pack if pack and self._taker == threading.get_native_id() else None
+        return pack if pack and self._taker is THIS_THREAD.token else None
 
     def _next(
         self, timeout_s: float | None, otherwise: Callable[[], _Taken]
     ) -> TopicMessage | _Taken:
         inner = self._inner
-        self._taker = threading.get_native_id()
+        self._taker = THIS_THREAD.token
         take, take_here = inner._take_batch, inner._reader.take_here  # noqa: SLF001
         if self._explicit:
             return self._noted(self._receive(take, timeout_s, otherwise, take_here))

@@ -181,7 +181,7 @@ def test_a_record_costs_a_few_calls_and_no_write(relay, topic, tmp_path, monkeyp
         finally:
             sys.setprofile(None)
         assert not writes
-    assert len(calls) <= 6 * 1000
+    assert len(calls) <= 5.1 * 1000
 
 
 @pytest.mark.parametrize("count", [1, 4, 5, 6, 9, 50])

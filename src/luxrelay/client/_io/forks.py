@@ -1,4 +1,4 @@
-"""Keeps a forked child from holding the parent's connections open.
+"""Keeps a forked child from holding the parent's connections open, or passing for its thread.
 
 A relay learns that a worker has died when its connection ends, and TCP ends it only with the last
 copy of the descriptor.
@@ -8,11 +8,21 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import weakref
 from contextlib import suppress
 from typing import Final
 
 _SOCKETS: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.token = object()
+
+
+THIS_THREAD: Final = _Thread()
+"""Its ``token`` differs in each thread and in a forked child, and costs no system call."""
 
 
 def keep_from_children(connection: socket.socket) -> socket.socket:
@@ -29,6 +39,7 @@ def _drop_inherited() -> None:
             for each in descriptors:
                 os.dup2(nothing.fileno(), each, inheritable=False)
     _SOCKETS.clear()
+    THIS_THREAD.token = object()
 
 
 if hasattr(os, "register_at_fork"):

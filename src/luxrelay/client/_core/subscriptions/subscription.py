@@ -76,8 +76,6 @@ _RETENTION_S: Final = 600.0
 """Unless the relay names another."""
 _OVERTAKEN_S: Final = 60.0
 """How long a message may stay unacknowledged without a warning while later ones are."""
-_SHARE_S: Final = 0.001
-"""How long a task takes the records of a pack before other tasks get a turn."""
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
@@ -149,7 +147,6 @@ class ClientSubscription(Activity):
         """The call that took it, or its records."""
         self.open_pack: OpenPack | None = None
         """The pack whose records may be taken without the loop; perhaps a finished one."""
-        self._shared_at = -math.inf
         self._excerpts = HandledRecords()
         """What this run has delivered of excerpts; the position may wait for acknowledgements."""
         self._handover: ThreadHandover | None = None
@@ -302,9 +299,6 @@ class ClientSubscription(Activity):
 
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:
         """Count the previous message as handled and return the next; None after the timeout."""
-        now, pack = self._runtime.now(), self.open_pack
-        if pack and now < self._shared_at + _SHARE_S and (taken := pack.take(receiving)):
-            return taken
         self.handled()
         if len(self.position.lanes) > 2 * self._lanes_max:  # the horizon may be far behind
             self._prune()
@@ -312,8 +306,7 @@ class ClientSubscription(Activity):
             await self._log.compact()
         if self._queue or self._in_hand or self.closed or self.failure:
             await self._runtime.share()
-        self._shared_at = self._runtime.now()
-        until = math.inf if timeout_s is None else self._shared_at + timeout_s
+        until = math.inf if timeout_s is None else self._runtime.now() + timeout_s
         return await self._next(receiving, until)
 
     def hand_over(self, receiving: Receiving) -> None:
