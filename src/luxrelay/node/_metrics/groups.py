@@ -13,7 +13,7 @@ from luxrelay._relay.core.groups.values import GroupStatus, is_visitor
 from luxrelay.node._metrics.families import Families, counter_family, gauge_family
 
 _METRICS: Final = (
-    (gauge_family, "lag", "Stored messages that a consumer group has not acknowledged yet."),
+    (gauge_family, "lag", "Stored jobs that a consumer group has not acknowledged yet."),
     (gauge_family, "due", "Jobs of a group that wait only for a member."),
     (gauge_family, "delayed", "Jobs of a group that wait for a delay, a retry or such a job."),
     (gauge_family, "running", "Jobs that a group's members have."),
@@ -29,7 +29,7 @@ _METRICS: Final = (
 # All are gauges: a sum falls when a group is deleted, which Prometheus takes for a counter's reset.
 _SUMS: Final = (
     ("members", "Connected members of all groups that JWTs have created."),
-    ("lag", "Stored messages that the groups of JWTs have not acknowledged yet."),
+    ("lag", "Stored jobs that the groups of JWTs have not acknowledged yet."),
     ("dead_lettered", "Messages that the existing groups of JWTs have given up as dead letters."),
     ("expired", "Messages that left the store before an existing group of a JWT had handled them."),
 )
