@@ -229,6 +229,15 @@ class Erasures:
         rest = held.without(indexes)
         return rest.encode() if rest.rows else b""
 
+    def unordered(self, header: MsgHeader, excerpt: bytes) -> list[int]:
+        """Return the records that an excerpt omits although no order names them.
+
+        Raises:
+            ProofError: the header's sender has not signed the excerpt.
+        """
+        indexes = self.records_of(header.content_id)
+        return [each for each in Excerpt.decode(header, excerpt).omitted if each not in indexes]
+
     def justifies(self, header: MsgHeader, excerpt: bytes) -> bool:
         """Return whether a peer's excerpt is genuine, and omits just records that orders name."""
         if not (indexes := self.records_of(header.content_id)):

@@ -107,7 +107,9 @@ def base_of(
 ) -> BaseParts:
     """Return the parts on an open store; raises `LuxRelayError` if a file cannot be read."""
     path = config.consortium.roster
-    roster = path and RosterFiles(path, config.data_dir, config.consortium.share, config.keys_dir)
+    roster = None
+    if path is not None:
+        roster = RosterFiles(path, config.data_dir, config.consortium.share, config.keys_dir)
     offered = None if roster is None else config.consortium.share
     membership = PeerMembership(
         peer_id_of(identity.public_field[1:]),

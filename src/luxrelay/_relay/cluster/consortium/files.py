@@ -86,7 +86,8 @@ class RosterFiles:
         """What all files say together."""
         self.saved = self._read_saved(self._path)
         """What the data folder has of this steward."""
-        for each in filter(None, (self._spare and self._read_saved(self._spare), self.saved)):
+        spare = None if self._spare is None else self._read_saved(self._spare)
+        for each in filter(None, (spare, self.saved)):
             self.at_start = each.joined(self.at_start.versions)
 
     def _read_saved(self, path: Path) -> RosterBranches | None:

@@ -26,11 +26,10 @@ from luxrelay._relay.core.commit.batch import Batch, Commit
 from luxrelay._relay.core.resolved.outlook import marked_ms
 from luxrelay._relay.core.resolved.values import MarkSource, TopicCover
 from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, topic_namespace
-from luxrelay.bus._erasure import omitted_by
 from luxrelay.bus._pack import record_id
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.signed_policy import SignedPolicy, check_first
-from luxrelay.errors import PolicyError
+from luxrelay.errors import PolicyError, ProofError
 
 _NAMED_MAX: Final = 3
 """Records in one warning."""
@@ -95,8 +94,10 @@ class PartnerReceiver(Receiver):
     def _erased_there(self, header: MsgHeader, excerpt: bytes) -> str:
         """Return which records the partner has left out of a pack, and no order here names."""
         self._peer.charge(Price.SIGNATURE + price_of_bytes(len(excerpt)))
-        ordered = self._parts.store.erasures.records_of(header.content_id)
-        others = [each for each in omitted_by(header, excerpt) if each not in ordered]
+        try:
+            others = self._parts.store.erasures.unordered(header, excerpt)
+        except ProofError:
+            return "they came with a forged excerpt"
         ids = ", ".join(record_id(header.content_id, x).hex() for x in others[:_NAMED_MAX])
         return ids and f"they are the rest of a pack, in which it has erased {ids}"
 
