@@ -79,7 +79,6 @@ def archive(names: Mapping[str, str], out: Path, progress: ProgressDisplay) -> A
         )
         progress.step("auditing the archive")
         found = audit(session, out=folder, relays=addresses)
-    by_name = {names.get(x, x): count for x, count in found.messages_by_relay.items()}
     return ArchivingAct(
         ArchiveOutcome(
             rows=found.rows,
@@ -88,6 +87,21 @@ def archive(names: Mapping[str, str], out: Path, progress: ProgressDisplay) -> A
             gaps=len(found.gaps) + len(found.behind),
             copies=found.copies,
         ),
-        # A day is judged and sealed only after its end, which the run does not wait for.
-        replace(found, days=(), messages_by_relay=dict(sorted(by_name.items()))),
+        audit_for_page(found, names),
+    )
+
+
+def audit_for_page(found: AuditReport, names: Mapping[str, str]) -> AuditReport:
+    """Return an audit that names the relays as the rest of the page does, and has no days.
+
+    A day is judged and sealed only after its end, which the run does not wait for.
+    """
+    by_name = {names.get(x, x): count for x, count in found.messages_by_relay.items()}
+    gaps = (replace(x, held_by=tuple(names.get(y, y) for y in x.held_by)) for x in found.gaps)
+    return replace(
+        found,
+        days=(),
+        gaps=tuple(gaps),
+        messages_by_relay=dict(sorted(by_name.items())),
+        unreachable=tuple(names.get(x, x) for x in found.unreachable),
     )

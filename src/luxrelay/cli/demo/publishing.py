@@ -19,6 +19,7 @@ from luxrelay.bus import (
     topic_namespace,
     unpack_stamp,
 )
+from luxrelay.bus._pack import record_count
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.demo.traffic import DemoMessage
 from luxrelay.errors import DemoError
@@ -114,6 +115,10 @@ class DemoPublisher:
         self._rate = rate
         self._seconds = seconds
         self.published: list[Published] = []
+
+    def record_counts(self) -> dict[bytes, int]:
+        """Return the number of records of each accepted message, by the digest of its header."""
+        return {bytes(x.header.digest): record_count(x.item.blob) for x in self.published}
 
     def publish(self, messages: Sequence[DemoMessage], on_batch: Callable[[], None]) -> None:
         """Publish all; ``on_batch`` is called after each batch.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 
 from luxrelay.cli.demo.outcome import SubscriberOutcome
 from luxrelay.cli.demo.relays import START_IDLE_S, RelayProcess
@@ -19,22 +19,37 @@ class DemoSubscriber:
         tokens = {each.runtime.gateway: each.token for each in relays}
         self._client = Client(connect(tokens, connect_s=START_IDLE_S), lazy=True)
         self._topics = topics
-        self._counts: Counter[bytes] = Counter()
+        self._counts: Counter[tuple[bytes, int]] = Counter()
+        """By the digest of the header, and the index in a pack."""
         self._error: LuxRelayError | None = None
         self._subscribed, self._stop = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._read, name="subscriber", daemon=True)
         self._thread.start()
 
-    def received(self) -> int:
-        """Return how many different messages it has verified; raise `DemoError` if it failed."""
+    def received(self, published: Mapping[bytes, int]) -> int:
+        """Return of how many messages it has verified every record.
+
+        Args:
+            published: The number of records of each, by the digest of its header.
+
+        Raises:
+            DemoError: it has failed.
+
+        """
         if self._error is not None:
             raise DemoError(f"the subscriber failed: {self._error}", where="demo")
-        return len(self._counts)
+        return sum(self._records(digest, count) == count for digest, count in published.items())
 
-    def outcome(self, published: Collection[bytes]) -> SubscriberOutcome:
-        """Compare what it has read with the digests of the published headers; after `close`."""
-        received = sum(digest in self._counts for digest in published)
-        return SubscriberOutcome(received=received, surplus=self._counts.total() - received)
+    def outcome(self, published: Mapping[bytes, int]) -> SubscriberOutcome:
+        """Compare what it has read with what `received` takes; after `close`."""
+        found = [(self._records(digest, count), count) for digest, count in published.items()]
+        return SubscriberOutcome(
+            received=sum(records == count for records, count in found),
+            surplus=self._counts.total() - sum(records for records, _ in found),
+        )
+
+    def _records(self, digest: bytes, count: int) -> int:
+        return sum((digest, index) in self._counts for index in range(count))
 
     def close(self) -> None:
         """Stop reading; a subscription that is still opening must not delay an interrupt."""
@@ -48,6 +63,6 @@ class DemoSubscriber:
                 self._subscribed.set()
                 while not self._stop.is_set():
                     if (message := subscriber.receive(0.2)) is not None:
-                        self._counts[bytes(message.header.digest)] += 1
+                        self._counts[bytes(message.header.digest), message.index] += 1
         except LuxRelayError as error:
             self._error = error

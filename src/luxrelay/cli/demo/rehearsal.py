@@ -247,7 +247,7 @@ class Rehearsal:
             publish_s = time.monotonic() - began
             self._progress.step(f"accounting for {self._plan.corrupt:,} invalid messages")
             rogue.join(self._progress)
-            self._wait_caught_up(reader)
+            self._wait_caught_up(reader, publisher.record_counts())
         return self._read_back(publisher, signer, sampler, (rogue, reader), publish_s)
 
     def _start(self) -> None:
@@ -310,7 +310,7 @@ class Rehearsal:
             self._absence = absence
         return rogue
 
-    def _wait_caught_up(self, reader: DemoSubscriber) -> None:
+    def _wait_caught_up(self, reader: DemoSubscriber, published: dict[bytes, int]) -> None:
         total = len(self._plan.messages)
         self._progress.step("waiting until the relays and the subscriber have every message")
         patience, held = DemoPatience(IDLE_S), [0]
@@ -318,7 +318,7 @@ class Rehearsal:
             self._require_alive()
             states = [relay.status() for relay in self.relays]
             held = [0 if s is None else int(s["store"]["messages"]) for s in states]
-            held.append(reader.received())
+            held.append(reader.received(published))
             if all(count >= total for count in held):
                 return
             shown = ", ".join(f"{count:,}" for count in held)
@@ -365,7 +365,7 @@ class Rehearsal:
             outage=None if self._absence is None else self._absence.span(),
             latencies_ms=latencies_ms(reached, digests, missed),
             relays=tuple(outcomes),
-            subscriber=reader.outcome(digests),
+            subscriber=reader.outcome(publisher.record_counts()),
             corrupt=rogue.outcome(held),
             senders=len({message.sender for message in self._plan.messages}),
             namespaces=len(signer.lanes),
