@@ -13,6 +13,7 @@ CLIENT = Path(__file__).resolve().parents[2] / "clients/js"
 TESTS = {
     "payload": ("subscriber", "a changed payload is rejected"),
     "signature": ("subscriber", "a changed header is rejected"),
+    "excerpt": ("records", "a forged excerpt is rejected"),
     "lane": ("subscriber", "a message of another topic is rejected"),
     "pattern": ("patterns", "a name that does not match is rejected"),
     "omission": ("subscriber", "a message that the stream omits"),

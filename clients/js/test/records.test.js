@@ -1,11 +1,15 @@
 // Every reader gives one message for each record of a pack.
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { dirname, join } from "node:path";
 import { test } from "node:test";
+import { promisify } from "node:util";
 
 import { memoryStore } from "../dist/index.js";
 import { Client } from "../dist/node.js";
-import { a, b, direct, eventually, excerptWithout, frameOf, keyNumber, Network, numbered } from "./support.js";
-import { openSubscriber, put, signed, signedPack, take, topicOf } from "./support.js";
+import { PYTHON } from "./dev-relay.js";
+import { a, b, direct, excerptWithout, frameOf, keyNumber, Network, numbered } from "./support.js";
+import { openSubscriber, put, signed, signedPack, take, topicOf, untilEvent } from "./support.js";
 
 const EXCERPT = 64;
 const texts = numbered(11);
@@ -85,6 +89,13 @@ test("pages have so many records, and each record's cursor leads to the ones bef
   }
 });
 
+test("a start with the last records is inside a pack, also for the next run", async (t) => {
+  await stored(t, a);
+  const options = { store: memoryStore(), start: { last: 8 } };
+  await (await openSubscriber(t, options)).close();
+  assert.deepEqual(await take(await openSubscriber(t, options), 8), texts.slice(3));
+});
+
 /** Returns a network in which some relays have these excerpts in place of a pack. */
 function erasing(pack, excerpts) {
   const network = new Network();
@@ -138,7 +149,7 @@ for (const [what, atA, atB, erased] of [
   });
 }
 
-test("an excerpt waits for a relay that is away, and a forged one is rejected", async (t) => {
+test("an excerpt waits for a relay that is away", async (t) => {
   const [pack] = await stored(t, a, b);
   const excerpt = excerptWithout(pack, 1);
   const network = erasing(pack, new Map([[a, excerpt]]));
@@ -149,11 +160,63 @@ test("an excerpt waits for a relay that is away, and a forged one is rejected", 
   assert.ok((await new Client(relay).history(topicOf(t))).incomplete);
   network.down.clear();
   assert.deepEqual(await take(subscriber, 5), texts.slice(0, 5));
+});
 
+test("a forged excerpt is rejected", async (t) => {
+  const [pack] = await stored(t, a);
+  const excerpt = excerptWithout(pack, 1);
   excerpt[excerpt.length - 1] ^= 1;
-  const fooled = await openSubscriber(t, { relay: network.connect([a]) });
-  await eventually(async () => !(await fooled.receive(0)) && fooled.eventsOf("rejected").length);
+  const fooled = await openSubscriber(t, { relay: erasing(pack, new Map([[a, excerpt]])).connect([a]) });
+  await untilEvent(fooled, "rejected");
   assert.match(fooled.eventsOf("rejected")[0].error.message, /has not signed this excerpt/);
+});
+
+test("a record that this client has sent is erased alone", async (t) => {
+  const client = new Client(direct(a), { pack: true });
+  t.after(() => client.close());
+  await Promise.all([...texts.map((text) => client.send(topicOf(t), text)), client.flush(topicOf(t))]);
+  const { header, index } = (await client.history(topicOf(t))).messages[7];
+  const files = ["--config", a.config, "--key", join(dirname(a.config), "erase.key")];
+  await promisify(execFile)(PYTHON, [
+    "-m",
+    "luxrelay",
+    "node",
+    "erase",
+    ...files,
+    "--message",
+    header.contentId,
+    "--yes",
+  ]);
+  const left = texts.filter((_, place) => place !== 7);
+  const gaps = [[header.seq, header.seq, "evicted", true, [index]]];
+
+  for (const topic of [topicOf(t), { pattern: topicOf(t) }]) {
+    const subscriber = await openSubscriber(t, {}, topic);
+    assert.deepEqual([await take(subscriber, 10), erasedIn(subscriber.eventsOf("gap"))], [left, gaps]);
+  }
+  const page = await client.history(topicOf(t));
+  assert.deepEqual([page.messages.map(({ text }) => text), erasedIn(page.gaps)], [left, gaps]);
+  const member = await client.subscribe(topicOf(t), { group: "g" });
+  for (const text of left) {
+    const job = await member.receive(60_000);
+    assert.equal(job.text, text);
+    await job.ack();
+  }
+});
+
+test("a record of a pack is retried alone", async (t) => {
+  await stored(t, a);
+  const client = new Client(direct(a));
+  t.after(() => client.close());
+  const member = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 4 });
+  const runs = [];
+  while (runs.length <= texts.length) {
+    const job = await member.receive(60_000);
+    runs.push(`${job.text}/${job.attempt}`);
+    await (runs.at(-1) === `${texts[2]}/1` ? job.nak() : job.ack());
+  }
+  assert.deepEqual(runs.sort(), [...texts.map((text) => `${text}/1`), `${texts[2]}/2`].sort());
+  assert.equal(await member.receive(100), undefined);
 });
 
 test("a pack that is one job is acknowledged only after its last record", async (t) => {
