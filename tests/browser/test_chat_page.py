@@ -32,11 +32,14 @@ from tests.integration.gateway.end_users import Issuer
 
 import luxrelay
 from luxrelay import Client
+from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.node.folder import DataFolder
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient
+
+from .conftest import SHOTS
 
 pytestmark = pytest.mark.usefixtures("open_relays")
 
@@ -204,7 +207,6 @@ def test_two_tabs_and_python_chat_through_a_restart(reader: Reader, browser: Any
         )
         assert tab.evaluate("document.images.length") == 0
     assert reader.begin(SUB).stdout.readline().strip()
-    tabs[1].picture("browser-chat")
 
     with altering_proxy(reader.gateway, b"pay 10 to bob", b"pay 99 to eve") as proxy:
         victim = open_chat(browser.new_tab(), reader.address(proxy))
@@ -243,6 +245,33 @@ def test_the_page_waits_for_its_relay_and_shows_waiting_lines_and_packs(
     reader.start_relay()
     assert "notice" not in dict(shown(browser, "is anybody there?"))
     browser.until(f"!{waiting}")
+
+
+@pytest.mark.skipif(not SHOTS.name, reason="it only makes a picture")
+def test_the_picture_of_the_tutorial(reader: Reader, browser: Any, new_node: Any) -> None:
+    """At a relay of its own, since the other tests leave their lines in the room."""
+    node = new_node("picture")
+    node.topics = ["/chat/1/room"]
+    origins = [f"http://localhost:{reader.port}"]
+    node.sections["gateway"] = {
+        "listen": "127.0.0.1:0",
+        "admin_listen": "",
+        "cors_origins": origins,
+    }
+    gateway = node.start().gateway
+    token, _ = TokenFile(node.folder / "data", 10).new("chat", ["read", "publish"], 1)
+    open_chat(browser, f"http://localhost:{reader.port}/#token={token}&relay={gateway}")
+    write(browser, "hello from the first tab", "and from the second")
+    shown(browser, "and from the second")
+    with Client(gateway, token) as client:
+        client.publish("/chat/1/room", "hello from a shell")
+    first, second, third = (sender for sender, _ in shown(browser, "hello from a shell"))
+    node.kill()
+    write(browser, "is anybody there?")
+
+    assert first == second != third
+    browser.shape(720, 300, dark=False)
+    browser.picture("browser-chat", whole=False)
 
 
 def fill_room(folder: Path, count: int, senders: int) -> list[LaneSigner]:
@@ -337,8 +366,8 @@ def test_the_package_runs_and_has_types_outside_the_checkout(reader: Reader) -> 
 
     first, second = (reader.type(BOT).splitlines() for _ in range(2))
 
-    assert first[-1] == second[-1] == "hello from Node"
-    assert second.count("hello from Node") == 1
+    assert first[-1] == "hello from Node"
+    assert f"```text\n{''.join(second)}\n```" in TUTORIAL
     (site / "bot.mts").write_text(
         f"{program}\n// @ts-expect-error\nawait client.publish('a', 7);\n"
     )
