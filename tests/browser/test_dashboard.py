@@ -297,6 +297,7 @@ def test_payloads_are_only_for_those_who_may_read_them(node: Any, browser: Brows
 
     unlock(browser, writer)
     browser.until(f"{says('door-text', 'refused')} && {says('door-text', 'read')}")
+    assert browser.evaluate(says("door", "--config FILE --scope read NAME"))
     unlock(browser, limited)
     browser.until(says("history-note", "does not allow this topic"))
     click(browser, "#topic-rows a")
@@ -526,12 +527,55 @@ def test_binary_payloads_and_packs_are_shown_and_found(node: Any, browser: Brows
     browser.until(says("history", binary[0]))
     assert browser.evaluate(texts("#history .text.mono")) == binary[::-1]
 
+    browser.until(f"{texts('#topic-rows td:nth-child(2)')}.join() === '5,000,2'")
     browser.evaluate(f"location.hash = 'topic={TOPICS[1]}'")
-    browser.until(says("history-note", "the 5,000 records of all"))
-    browser.until(says("topic-rows", "with packs"))
+    browser.until(says("history", "station 4999"))
+    click(browser, "#older")
+    browser.until(says("history", "station 4900"))
+    assert browser.evaluate(texts("#history .text")) == [
+        f"station {number}" for number in range(4999, 4899, -1)
+    ]
     type_into(browser, "find", "station 12")
-    browser.until(says("history-note", "111 found in the 5,000 records"))
+    for found in (50, 100):
+        browser.until(says("history-note", f"{found} found"))
+        click(browser, "#older")
+    browser.until(says("history-note", "111 found in all 5,000 stored messages"))
     pictures(browser, "packs")
+    assert browser.errors == []
+
+
+def test_a_record_is_shown_as_dead_as_the_oldest_job_and_as_erased(
+    dev: dict[str, str], browser: Browser, tmp_path: Path
+) -> None:
+    with Client(dev["gateway"], dev["token"], pack=True) as client:
+        for number in range(200):
+            client.send(ORDERS, f"A-{number}", attributes={"n": str(number)})
+        client.flush()
+        member = client.subscribe(ORDERS, group="billing")
+        for _ in range(150):
+            job = member.receive(60)
+            job.reject("no card") if job.text == "A-140" else job.ack()
+        assert job.packed
+    browser.open(dev["dashboard"], dark=False)
+    browser.until(f"{shows('A-199')} && {shows('n=199')}")
+
+    click(browser, "#group-rows td.warn a")
+    browser.until(says("history", "no card"))
+    assert browser.evaluate(texts("#history :is(.envelope, .text)")) == ["n=140", "A-140"]
+    click(browser, "#group-rows .job a")
+    browser.until(f"{texts('#history .marked .text')}.join() === 'A-150'")
+
+    config = next(tmp_path.glob("DATA/**/relay.toml"))
+    files = "--config", str(config), "--key", str(config.with_name("erase.key"))
+    done = run_command("node", "erase", *files, "--message", job.header.content_id.hex(), "--yes")
+    assert done.returncode == 0, done.stderr
+    browser.until(f"{texts('#topic-rows td:nth-child(2)')}.includes('199')")
+    click(browser, "#newest")
+    click(browser, "#older:not([hidden])")
+    browser.until(says("history", "A-148"))
+    rows = browser.evaluate(texts("#history .text"))
+    assert rows[49:52] == ["A-150", "This record was erased.", "A-148"]
+    pictures(browser, "erased")
     assert browser.errors == []
 
 
@@ -620,14 +664,26 @@ def test_no_token_locks_the_tab_and_a_limited_one_notices_an_outage(
     assert browser.errors == []
 
 
-def test_a_peer_that_is_away_is_counted_and_named(node: Any, browser: Browser) -> None:
-    port = held_port()
+def test_a_peer_that_is_away_is_counted_and_named(
+    node: Any, new_node: Any, browser: Browser
+) -> None:
+    """By its address alone if it has never been heard of."""
+    other, port, unheard_port = new_node("ferry"), held_port(), held_port()
+    own_id, other_id = (peer_id_of(DataFolder(x.folder / "data").identity()) for x in (node, other))
+    other.sections["gossip"]["listen"] = [f"/ip4/127.0.0.1/tcp/{port}"]
+    other.sections["gossip"]["peers"] = [f"/ip4/127.0.0.1/tcp/{held_port()}/p2p/{own_id}"]
     node.sections["gossip"]["peers"] = [
-        f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_id_of(SigningKey.generate())}"
+        f"/ip4/127.0.0.1/tcp/{port}/p2p/{other_id}",
+        f"/ip4/127.0.0.1/tcp/{unheard_port}/p2p/{peer_id_of(SigningKey.generate())}",
     ]
+    other.start()
     browser.open(f"http://{node.start().gateway}/", dark=False)
-    browser.until(f"{says('peers', '0 of 1')} && {says('peers-note', f'127.0.0.1:{port}')}")
-    browser.until(says("alarm-list", f"connection to 127.0.0.1:{port} (12D3Ko…"), seconds=60)
+    browser.until(f"{says('peers', '1 of 2')} && {says('peer-rows', 'ferry')}", seconds=60)
+    assert browser.evaluate(says("peers-note", f"not connected: 127.0.0.1:{unheard_port}"))
+
+    other.kill()
+    browser.until(f"{says('peers', '0 of 2')} && {says('peers-note', 'ferry')}")
+    browser.until(says("alarm-list", f"ferry at 127.0.0.1:{port} (12D3Ko…"), seconds=60)
     pictures(browser, "peer-away")
     assert browser.errors == []
 

@@ -8,7 +8,7 @@ known of a peer that is silent, carries other topics, has no gateway, does not n
 declines the protocol.
 
 It also knows which of them it reaches. Messages go round a broken link, so nothing else shows one.
-The first question on a stream also asks how much the peer keeps (`retention.py`).
+The first question on a stream also asks the peer's name, and how much it keeps (`retention.py`).
 
 Source: docs/reference/wire-formats.md.
 """
@@ -16,6 +16,7 @@ Source: docs/reference/wire-formats.md.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -53,6 +54,7 @@ UNREACHED_S: Final = 15.0
 """A peer without a connection for this long is reported; a restart takes less."""
 _ANSWER_S: Final = 120.0
 _TIME_MAX_MS: Final = 2**53
+_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 def topics_digest(config: NodeConfig) -> str:
@@ -73,6 +75,7 @@ class PeerFitness:
         retention: This relay's.
         names: Of its topics, by their ids in hex.
         hello_of: Returns what a connected peer has said of itself.
+        name: This relay's ``node.name``.
 
     """
 
@@ -86,7 +89,10 @@ class PeerFitness:
         retention: Retention,
         names: Mapping[str, str],
         hello_of: Callable[[PeerId], Hello | None],
+        name: str = "",
     ) -> None:
+        self._name = name
+        self._peer_names: dict[str, str] = {}
         self._hello_of = hello_of
         self._retention, self._names = retention, names
         self._differences: dict[PeerId, str] = {}
@@ -105,6 +111,10 @@ class PeerFitness:
     def offered(self) -> Offers:
         """Return the services that some peer can give in full."""
         return self._offered
+
+    def peer_names(self) -> dict[str, str]:
+        """Return what each peer has last called itself, by its id; also of those that are away."""
+        return self._peer_names.copy()
 
     def reaches(self, peer_id: bytes) -> bool:
         """Return whether a peer is configured and connected."""
@@ -163,7 +173,10 @@ class PeerFitness:
                 asked_ms = self._host.steady_ms()
                 with trio.fail_after(_ANSWER_S):
                     await stream.send_all(encode_frame(question))
-                    time_ms, topics, offers, retention = _decode(await read_frame(stream, most))
+                    frame = await read_frame(stream, most)
+                time_ms, topics, offers, retention, name = _decode(frame)
+                if name:
+                    self._peer_names[peer_text(peer)] = name
                 if retention is not None:
                     self._differences[peer] = difference(self._retention, retention, self._names)
                 question, most = b"{}", FRAME_BYTES_MAX
@@ -190,18 +203,21 @@ class PeerFitness:
                 with trio.fail_after(_ANSWER_S):
                     question = await read_frame(stream, FRAME_BYTES_MAX)
                     said = {"time": self._host.wall_ms(), "topics": self._topics, "offers": own()}
-                    said |= {"retention": self._retention} if question == _ASK_RETENTION else {}
+                    if question == _ASK_RETENTION:
+                        said |= {"retention": self._retention, "name": self._name}
                     await stream.send_all(encode_frame(json.dumps(said).encode()))
                 await trio.sleep(ASK_S / 2)
 
 
-def _decode(frame: bytes) -> tuple[int, str, frozenset[Service], Retention | None]:
-    """Return the time, digest, offers and retention of an answer; raises `FrameError`."""
+def _decode(frame: bytes) -> tuple[int, str, frozenset[Service], Retention | None, str]:
+    """Return the time, digest, offers, retention and name of an answer; raises `FrameError`."""
     with suppress(ValueError):
         match parse_json(frame):
             case {"time": int(time_ms), "topics": str(topics), "offers": list(offers), **rest} if (
                 0 < time_ms < _TIME_MAX_MS
             ):
                 services = frozenset(each for each in Service if each in offers)
-                return time_ms, topics, services, retention_in(rest.get("retention"))
+                name = rest.get("name")
+                name = name if isinstance(name, str) and _NAME.fullmatch(name) else ""
+                return time_ms, topics, services, retention_in(rest.get("retention")), name
     raise FrameError("the frame is malformed", where="fitness of a peer")

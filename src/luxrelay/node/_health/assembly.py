@@ -54,6 +54,7 @@ def health_parts_of(base: BaseParts) -> HealthParts:
         retention=retention_of(config, store.config),
         names={x.namespace_id.hex(): x.content_topic for x in config.namespaces},
         hello_of=base.gossip.hello_of,
+        name=config.name,
     )
     health.add(peers.problems)
     fitness = FitnessMonitor(

@@ -110,6 +110,7 @@ def gateway_of(config: NodeConfig, node: Parts, views: Views, relay: Relay) -> G
         clock_ms=node.clock_ms,
         info=relay.parts.info,
         listed_peers=config.gossip_peers,
+        peer_names=node.peer_fitness.peer_names,
     )
     serving = serving_of(config, node.store.config)
     dashboard = Dashboard(sources, relay)

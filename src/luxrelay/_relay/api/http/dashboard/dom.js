@@ -67,6 +67,9 @@ export function swatch(text) {
 
 export const counted = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
 
+/** Returns a message's place in its lane, with that of a record in its pack. */
+export const placeOf = (seq, index) => `message ${whole.format(seq)}${index === undefined ? "" : `, record ${whole.format(index)}`}`;
+
 export const numberCell = (value, warn) => make("td", warn ? "n warn" : "n", whole.format(value));
 
 /** Shows control characters and changes of direction as escapes, so that no text can pose as another. */

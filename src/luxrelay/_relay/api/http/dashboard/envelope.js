@@ -1,10 +1,13 @@
-// A message's attributes, id and delay: docs/reference/wire-formats.md, "The message envelope".
+// What a blob holds: its envelope, and the records of a pack or an excerpt. docs/reference/wire-formats.md has the formats.
 
-import { counted, make, span, visible } from "./dom.js";
+import { make, span, visible } from "./dom.js";
 
 const MARKER = "\xfflux.envelope.1\0";
 const PACK_MARKER = "\xfflux.pack.1\0", RECORDS_MAX = 4096;
+const EXCERPT_MARKER = "\xfflux.excerpt.1\0", FAN_OUT = 64, SALT_BYTES = 16, HASH_BYTES = 32;
 const ENVELOPE_BYTES_MAX = 16_384, ATTRIBUTES_MAX = 64, DELAY_MS_MAX = 315_360_000_000;
+/** Where a header has the length of its key, which the key and the length of the signature follow. */
+const KEY_AT = 106;
 /** Dead letters, requests and replies have their envelope after this line. */
 const FIRST_LINE = /^(?:\{"deadLetter": |RE[QP]1 )[^\n]*\n/;
 
@@ -13,6 +16,8 @@ const bytesOf = (raw) => {
   for (let i = 0; i < raw.length; i += 1) bytes[i] = raw.charCodeAt(i);
   return bytes;
 };
+
+const numberOf = (raw) => bytesOf(raw).reduce((sum, byte) => sum * 256 + byte, 0);
 
 /** Returns the envelope at the start of a binary string, with its `size`; undefined unless it is well-formed. */
 function envelopeOf(raw) {
@@ -48,19 +53,42 @@ function payloadOf(raw) {
   }
 }
 
-/** Returns the records of a pack, each with a label that has its index and attributes; undefined unless it is well-formed. */
-function recordsOf(raw) {
+/** Returns each record's payload and attributes; undefined unless the pack is well-formed. */
+function rowsOfPack(raw) {
   const endsAt = PACK_MARKER.length + 3;
-  const number = (at, count) => bytesOf(raw.slice(at, at + count)).reduce((sum, byte) => sum * 256 + byte, 0);
+  const number = (at, count) => numberOf(raw.slice(at, at + count));
   const count = number(endsAt - 3, 2), columns = number(endsAt - 1, 1), dataAt = endsAt + 4 * count * columns;
   if (!raw.startsWith(PACK_MARKER) || !count || count > RECORDS_MAX || ![1, 2].includes(columns)) return undefined;
   const ends = [dataAt, ...Array.from({ length: count * columns }, (_, i) => dataAt + number(endsAt + 4 * i, 4))];
   if (ends.at(-1) !== raw.length || ends.some((end, i) => end < ends[i - 1])) return undefined;
   const cell = (i) => (i < count * columns ? raw.slice(ends[i], ends[i + 1]) : "");
-  return Array.from({ length: count }, (_, i) => {
-    const attributes = cell(count + i) && envelopeOf(MARKER + "\0".repeat(10) + cell(count + i))?.attributes;
-    return { label: `[${i}] ${attributes?.length ? `${JSON.stringify(Object.fromEntries(attributes))} ` : ""}`, ...payloadOf(cell(i)) };
-  });
+  return Array.from({ length: count }, (_, i) => [cell(i), cell(count + i)]);
+}
+
+/** The same for an excerpt, with undefined for each record that it leaves out. The page verifies no signature. */
+function rowsOfExcerpt(raw, signatureBytes) {
+  let at = EXCERPT_MARKER.length;
+  const take = (count) => raw.slice(at, (at += count));
+  const count = numberOf(take(2)), rows = [];
+  if (!raw.startsWith(EXCERPT_MARKER) || count > RECORDS_MAX) return undefined;
+  at += signatureBytes;
+  while (rows.length < count) {
+    const shown = bytesOf(take(8)).reverse(), showsAny = shown.some(Boolean);
+    if (!showsAny) at += HASH_BYTES;
+    for (let bit = 0; bit < FAN_OUT && rows.length < count; bit += 1) {
+      const isShown = (shown[bit >> 3] >> bit % 8) & 1;
+      at += isShown ? SALT_BYTES : showsAny ? HASH_BYTES : 0;
+      const lengths = isShown ? [take(4), take(4)] : undefined;
+      rows.push(lengths?.map((each) => take(numberOf(each))).reverse());
+    }
+  }
+  return at === raw.length ? rows : undefined;
+}
+
+/** Returns the length of the signature in a header that is given in hex. */
+function signatureBytesOf(header) {
+  const number = (at) => parseInt(String(header).slice(2 + 2 * at, 6 + 2 * at), 16);
+  return number(KEY_AT + 2 + number(KEY_AT));
 }
 
 /** Returns what the first line of a dead letter says; undefined for another line. */
@@ -73,24 +101,30 @@ function letterOf(line) {
   }
 }
 
-/** Returns a stored message's dead `letter`, its `envelope`, and its `records`: those of a pack, or its one payload. */
-export function contentOf({ blob, header }) {
+/**
+ * Returns what a stored message's sender has sent, in order: the records of a pack, or one payload. Each may have a dead
+ * `letter` and an `envelope`; a record has its `index`, and if it was erased nothing else.
+ */
+export function recordsOf({ blob, excerpt, header }) {
   const raw = atob(blob ?? "").slice(0, header.blobLen);
   const line = FIRST_LINE.exec(raw)?.[0] ?? "", letter = letterOf(line), envelope = envelopeOf(raw.slice(line.length));
   const payload = raw.slice(line.length + (envelope?.size ?? 0));
-  const records = envelope?.pack && recordsOf(payload);
-  if (records) return { letter, envelope: { ...envelope, records: records.length }, records };
-  return { letter, envelope, records: [{ label: "", ...payloadOf(letter ? payload : line + payload) }] };
+  const recordOf = ([data, cell]) => ({ letter, envelope: cell ? envelopeOf(MARKER + "\0".repeat(10) + cell) : undefined, ...payloadOf(data) });
+  const failed = letter?.record === "excerpt" && rowsOfExcerpt(payload, signatureBytesOf(letter.header))?.[letter.index];
+  if (failed) return [recordOf(failed)];
+  const rows = excerpt ? rowsOfExcerpt(atob(excerpt), header.signature.length / 2 - 1) : envelope?.pack && rowsOfPack(payload);
+  if (rows) return rows.map((row, index) => (row ? { index, ...recordOf(row) } : { index, isErased: true, text: "" }));
+  return [{ letter, envelope, ...payloadOf(letter ? payload : line + payload) }];
 }
 
 /** Returns the parts of an envelope as they are shown and searched. */
 export function envelopeTexts(envelope) {
   if (!envelope) return [];
-  const { id, delayMs, retry, records, attributes } = envelope;
+  const { id, delayMs, retry, attributes } = envelope;
   // A retry lists its cluster and its originals behind its groups, which is too long to show.
   const shown = ([name, value]) => `${name}=${retry && name === "luxrelay.groups" ? value.replace(/,\w+:.*/s, "") : value}`;
   const delay = delayMs < 1000 ? `${delayMs} ms` : span(delayMs / 1000);
-  return [records && `pack of ${counted(records, "record")}`, id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map(shown)].filter(Boolean);
+  return [id && `id ${id}`, delayMs && `delay ${delay}`, retry && "retried", ...attributes.map(shown)].filter(Boolean);
 }
 
 /** Each part has a box of its own, so that no value can pose as a further attribute. */

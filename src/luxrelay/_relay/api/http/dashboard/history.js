@@ -1,8 +1,8 @@
 // One topic, with its history and its senders.
 
 import { afterTyping, get, oneAtATime } from "./api.js";
-import { ago, at, counted, make, numberCell, say, short, size, swatch, update, visible, whole } from "./dom.js";
-import { contentOf, envelopeNodes, envelopeTexts } from "./envelope.js";
+import { ago, at, counted, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
+import { envelopeNodes, envelopeTexts, recordsOf } from "./envelope.js";
 
 const PAGE_MESSAGES = 50;
 const SEARCH_PAGE_MESSAGES = 500;
@@ -11,7 +11,8 @@ const SEARCHED_MAX = 20_000, SEARCHED_BYTES_MAX = 64 * 2 ** 20;
 const SHOWN_MAX = 500;
 const EXCERPT_CHARS = 600, PAYLOAD_CHARS_MAX = 65_536;
 const SENDERS_MAX = 100;
-const RECORDS_SHOWN_MAX = 200;
+/** A record's cursor is that of its pack, and four digits for its index. */
+const CURSOR_CHARS = 136;
 
 const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
@@ -19,8 +20,8 @@ const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle:
 let opened;
 /** The cursor of the message that a link has pointed at. */
 let marked = "";
-/** Where the history that is shown goes on, and the messages, records and matches up to there. */
-let reached = { cursor: "", count: 0, records: 0, matches: 0 };
+/** How many messages were looked at and have matched; `unread` has the next ones, and the relay's pages go on at `cursor`. */
+let reached = { cursor: "", unread: [], count: 0, matches: 0 };
 /** The content id of the newest message when the history was read from its top; undefined while it is being read. */
 let newest;
 /** The addresses of the lanes in that history. */
@@ -29,6 +30,17 @@ const senders = new Map();
 function cursorOf({ header, contentId }) {
   const hex = (number) => number.toString(16).padStart(16, "0");
   return hex(header.timestamp) + header.namespaceId.slice(2) + hex(header.seq) + contentId.slice(2);
+}
+
+const hex16 = (number) => number.toString(16).padStart(4, "0");
+
+/** Returns a stored message's records or its one payload, each with its own `id` and `cursor`. */
+function entriesOf(message) {
+  const { contentId } = message, cursor = cursorOf(message);
+  // A dead letter may hold a whole pack, whose records have no ids in this topic.
+  return recordsOf(message).map((each) => each.index === undefined || each.letter
+    ? { ...each, message, id: contentId, cursor }
+    : { ...each, message, id: `0x${hex16(parseInt(contentId.slice(2, 6), 16) ^ (each.index + 1))}${contentId.slice(6)}`, cursor: cursor + hex16(each.index) });
 }
 
 /** A page holds what is below its cursor, so this is the cursor of the page that begins with a message. */
@@ -52,21 +64,10 @@ async function markRetried(signal) {
   }
 }
 
-/** Returns a record as it is shown: as text, or if it is binary as hex. */
-const shownText = ({ label, text, hex }) => label + (hex ?? text);
-
-const matches = (record, wanted) => wanted.test(shownText(record)) || wanted.test(record.text);
-
-function recordNodes(records, wanted) {
-  const matching = wanted ? records.filter((each) => matches(each, wanted)) : [];
-  const shown = matching.length ? matching : records;
-  const nodes = payloadNodes(shown.slice(0, RECORDS_SHOWN_MAX).map(shownText).join("\n"), wanted);
-  const notes = [
-    shown.length < records.length && `Found in ${counted(shown.length, "record")}.`,
-    shown.length > RECORDS_SHOWN_MAX && `The first ${RECORDS_SHOWN_MAX} records are shown; search for others.`,
-    shown.some(({ hex }) => hex) && "Binary data is shown as hex.",
-  ].filter(Boolean);
-  return notes.length ? [...nodes, make("p", "text none", notes.join(" "))] : nodes;
+/** A search finds a part of the payload or of what is shown beside it, or a whole address or id. */
+function matches({ message, id, letter, envelope, text, hex = "" }, typed, wanted) {
+  const texts = [text, hex, ...envelopeTexts(envelope), letter ? letterText(letter) : ""];
+  return texts.some((each) => wanted.test(each)) || [message.sender, message.contentId, id].includes(typed);
 }
 
 function payloadNodes(text, wanted) {
@@ -80,14 +81,13 @@ function payloadNodes(text, wanted) {
   return [excerpt, make("details", "", make("summary", "", label), make("p", "text mono", visible(text.slice(0, PAYLOAD_CHARS_MAX))))];
 }
 
-function historyRow(message, { letter, envelope, records }, wanted) {
-  const { header, sender, contentId } = message;
-  const by = make("span", "by", `${short(sender)} · message ${whole.format(header.seq)} · ${size(header.blobLen)}`);
-  by.title = `sender ${sender}\ncontent id ${contentId}`;
+function historyRow({ message: { header, sender }, id, cursor, index, letter, envelope, text, hex, isErased }, wanted) {
+  const by = make("span", "by", `${short(sender)} · ${placeOf(header.seq, index)}`);
+  by.title = `sender ${sender}\ncontent id ${id}`;
   const time = make("time", "", dated.format(header.timestamp));
   time.dateTime = new Date(header.timestamp).toISOString();
   const row = make("li", "", swatch(sender), by, time);
-  if (cursorOf(message) === marked) {
+  if (marked && cursor.startsWith(marked)) {
     row.className = "marked";
     row.append(make("p", "label", "The job that you chose"));
   }
@@ -97,8 +97,10 @@ function historyRow(message, { letter, envelope, records }, wanted) {
     row.append(label);
   }
   row.append(...envelopeNodes(envelope));
-  if (records.some(shownText)) row.append(...recordNodes(records, wanted));
-  else row.append(make("p", "text none", header.blobLen && !envelope && !letter ? "The payload has not reached this relay." : "(empty)"));
+  const isAbsent = header.blobLen && !envelope && !letter && index === undefined;
+  if (text) row.append(...payloadNodes(hex ?? text, wanted));
+  else row.append(make("p", "text none", isErased ? "This record was erased." : isAbsent ? "The payload has not reached this relay." : "(empty)"));
+  if (hex) row.append(make("p", "text none", "Binary data is shown as hex."));
   return row;
 }
 
@@ -109,49 +111,42 @@ const showHistory = oneAtATime("history-note", async (signal, before = "", more 
   const wanted = text ? new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu") : undefined;
   if (!more) {
     list.replaceChildren();
-    reached = { cursor: before, count: 0, records: 0, matches: 0 };
+    reached = { cursor: before, unread: [], count: 0, matches: 0 };
     newest = undefined;
     say("newer", "");
   }
   at("older").hidden = true;
   say("history-note", "Reading…");
   let [found, read, readBytes, impaired] = [0, 0, 0, false];
+  const hasMore = () => Boolean(reached.cursor || reached.unread.length);
   do {
-    const page = await get("v1/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
-    [reached.cursor, impaired] = [page.nextCursor, impaired || Boolean(page.impaired?.history)];
-    if (!before && !more) newest ??= page.messages.at(-1)?.contentId ?? "";
-    for (const message of page.messages.reverse()) {
-      const content = contentOf(message), { letter, envelope, records } = content;
-      [read, readBytes] = [read + 1, readBytes + message.header.blobLen];
-      reached.count += 1;
-      reached.records += records.length;
-      if (wanted) {
-        const about = [...envelopeTexts(envelope), ...(letter ? [letterText(letter)] : [])];
-        const isAll = about.some((each) => wanted.test(each)) || [message.sender, message.contentId].includes(text);
-        const count = isAll ? records.length : records.filter((each) => matches(each, wanted)).length;
-        if (!count) continue;
-        reached.matches += count;
-      }
-      senders.set(message.header.namespaceId, message.sender);
-      list.append(historyRow(message, content, wanted));
+    if (!reached.unread.length) {
+      const page = await get("v1/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
+      [reached.cursor, impaired] = [page.nextCursor, impaired || Boolean(page.impaired?.history)];
+      if (!before && !more) newest ??= page.messages.at(-1)?.contentId ?? "";
+      // The chosen job may be inside a pack.
+      reached.unread = page.messages.flatMap(entriesOf).filter(({ cursor }) => !before || cursor.slice(0, marked.length) <= marked);
+      readBytes += page.messages.reduce((sum, { header }) => sum + header.blobLen, 0);
+    }
+    for (let entry; found < PAGE_MESSAGES && (entry = reached.unread.pop());) {
+      read += 1;
+      if (!entry.isErased) reached.count += 1;
+      if (wanted && (entry.isErased || !matches(entry, text, wanted))) continue;
+      found += 1;
+      reached.matches += 1;
+      senders.set(entry.message.header.namespaceId, entry.message.sender);
+      list.append(historyRow(entry, wanted));
       if (list.children.length > SHOWN_MAX) list.firstElementChild.remove();
-      if ((found += 1) === PAGE_MESSAGES && message !== page.messages.at(-1)) {
-        reached.cursor = cursorOf(message);
-        break;
-      }
     }
     if (wanted) say("history-note", `Searching… ${counted(reached.count, "message")} so far.`);
-  } while (reached.cursor && (wanted || !found) && found < PAGE_MESSAGES && read < SEARCHED_MAX && readBytes < SEARCHED_BYTES_MAX);
-  at("older").hidden = !reached.cursor;
+  } while (reached.cursor && found < PAGE_MESSAGES && read < SEARCHED_MAX && readBytes < SEARCHED_BYTES_MAX);
+  at("older").hidden = !hasMore();
   say("older", wanted ? "Search older messages" : "Older messages");
-  const hasPacks = reached.records > reached.count;
-  const messages = `${reached.cursor ? "the last" : "all"} ${counted(reached.count, "stored message")}`;
-  const scope = hasPacks ? `the ${counted(reached.records, "record")} of ${messages}` : messages;
+  const scope = `${hasMore() ? "the last" : "all"} ${counted(reached.count, "stored message")}`;
   const notes = [
     before && !more && !list.querySelector(".marked") && "The job that you chose is no longer stored.",
     wanted && `${reached.matches ? whole.format(reached.matches) : "None"} found in ${scope}.`,
-    !wanted && hasPacks && `These are ${scope}.`,
-    !wanted && !reached.cursor && (reached.count ? "Nothing older is stored." : "No message is stored."),
+    !wanted && !hasMore() && (reached.count ? "Nothing older is stored." : "No message is stored."),
     impaired && "This relay may lack messages at present.",
   ];
   say("history-note", notes.filter(Boolean).join(" "));
@@ -194,13 +189,13 @@ export function openTopic() {
   const values = new URLSearchParams(location.hash.slice(1));
   const [topic, namespace] = [values.get("topic"), values.get("namespace")];
   opened = topic ? { topic } : namespace ? { namespace } : undefined;
-  marked = /^[0-9a-f]{136}$/.test(values.get("at")) ? values.get("at") : "";
+  marked = /^[0-9a-f]{136}([0-9a-f]{4})?$/.test(values.get("at")) ? values.get("at") : "";
   at("topic").hidden = !opened;
   at("live").hidden = Boolean(opened);
   at("find").value = "";
   at("senders").open = false;
   senders.clear();
-  showHistory(marked && above(marked));
+  showHistory(marked && above(marked.slice(0, CURSOR_CHARS)));
   if (!opened) return;
   say("topic-title", visible(topic ?? namespace));
   at("topic-title").focus();

@@ -1,20 +1,17 @@
 // The live view of the messages that the relay stores, of all topics.
 
-import { at, clock, make, say, short, size, swatch, topicLink, visible, whole } from "./dom.js";
+import { at, clock, make, placeOf, say, short, size, swatch, topicLink, visible } from "./dom.js";
 import { envelopeNodes, envelopeTexts } from "./envelope.js";
 
 const MESSAGES_MAX = 200;
-const PACKED_TOPICS_MAX = 10_000;
 
 let messages = [];
 let paused = false;
-/** The ids of the topics in which this view has seen a pack. */
-export const packedTopics = new Set();
 
 function messageRow(message) {
   const row = make("li", "new");
   const by = make("span", "by");
-  by.append(topicLink(message.topic, message.topicId), ` · ${short(message.sender)} · ${whole.format(message.seq)} · ${message.door === "sync" ? "replicated" : message.door}`);
+  by.append(topicLink(message.topic, message.topicId), ` · ${short(message.sender)} · ${placeOf(message.seq, message.index)} · ${message.door === "sync" ? "replicated" : message.door}`);
   const time = make("time", "", clock.format(message.storedAt));
   time.dateTime = new Date(message.storedAt).toISOString();
   let text = make("p", "text", visible(message.text ?? ""));
@@ -26,8 +23,6 @@ function messageRow(message) {
 export function showMessages({ messages: fresh, first }) {
   if (first) messages = [];
   for (const message of fresh) messages.unshift(message);
-  if (packedTopics.size > PACKED_TOPICS_MAX) packedTopics.clear();
-  for (const { envelope, topicId } of fresh) if (envelope?.records) packedTopics.add(topicId);
   messages.length = Math.min(messages.length, MESSAGES_MAX);
   if (!paused) drawMessages(first ? undefined : fresh);
 }

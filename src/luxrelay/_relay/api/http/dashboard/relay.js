@@ -155,7 +155,7 @@ export function showRelay(state) {
   say("peers-note", lacking.length ? `not connected: ${lacking.map((id) => net.listed[id]).join(", ")}` : net.connected ? `${counted(meshes.length, "topic")}, ${whole.format(net.pending)} in validation` : "");
   for (const each of document.querySelectorAll(".of-peers")) each.hidden = !net.connected;
   say("stored", amount(store.messages));
-  say("stored-max", store.messages === 1 ? "message" : "messages");
+  say("stored-max", store.messages === 1 ? "signed message" : "signed messages");
   const used = Math.min(100, 100 * store.sizeBytes / store.maxBytes);
   const meter = at("store-meter");
   meter.setAttribute("aria-valuenow", used.toFixed(1));
@@ -201,7 +201,7 @@ const TERMS = [["credit", "credit", 1], ["topic_penalty", "penalties", -1], ["ap
 
 const shortPeer = (peerId) => `${peerId.slice(0, 6)}…${peerId.slice(-6)}`;
 
-/** Returns a text in which the configured peers have their addresses in place of their ids. */
+/** Returns a text in which the configured peers have their names or addresses in place of their ids. */
 export function withPeerNames(text, listed) {
   return text.replace(/\b12D3KooW\w{44}\b/g, (id) => (listed[id] ? `${listed[id]} (${shortPeer(id)})` : id));
 }

@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from luxrelay._base.parsing.wire import to_hex
+from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay._relay.api.http.dashboard.record_counts import RecordCounts
 from luxrelay._relay.api.http.dashboard.troubles import troubles
 from luxrelay._relay.api.http.group_routes import group_json
 from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
@@ -33,7 +34,7 @@ from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, read_envelope
 from luxrelay.bus._pack import decode_attributes, first_record, rows_of
 from luxrelay.gossip import PeerId
-from luxrelay.store import RelayStore
+from luxrelay.store import NamespaceHead, RelayStore
 
 SAMPLES_MAX: Final = 180
 """Samples kept: three minutes."""
@@ -74,6 +75,8 @@ class DashboardSources:
     info: Mapping[str, Any]
     listed_peers: Sequence[str] = ()
     """The multiaddresses of ``gossip.peers``."""
+    peer_names: Callable[[], Mapping[str, str]] = dict
+    """What those call themselves, by their ids."""
 
 
 class Samples:
@@ -125,16 +128,20 @@ def network_state(sources: DashboardSources) -> dict[str, Any]:
 
 
 def _listed_peers(sources: DashboardSources) -> dict[str, str]:
-    """Return host and port of each configured peer, by its id; relays do not exchange names."""
+    """Return host and port of each configured peer, by its id, after its name if it gave one."""
     found = {}
+    names = sources.peer_names()
     for address in sources.listed_peers[:PEERS_MAX]:
         place, _, peer_id = address.rpartition("/p2p/")
         if peer_id != sources.info.get("peerId"):
-            found[peer_id] = ":".join(place.split("/")[2:5:2])
+            where = ":".join(place.split("/")[2:5:2])
+            found[peer_id] = f"{names[peer_id]} at {where}" if peer_id in names else where
     return found
 
 
-def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str, Any]:
+def stored_state(
+    sources: DashboardSources, net: Mapping[str, Any], counts: RecordCounts
+) -> dict[str, Any]:
     """Return the state, given the result of `network_state`; called in a worker thread."""
     now_ms = sources.clock_ms()
     store = sources.store.stats()
@@ -179,11 +186,20 @@ def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str,
     }
     listed = [each._asdict() for each in troubles(health, state)]
     total = max(len(topics), status.get("topics", {}).get("named", 0))
-    return state | {"troubles": listed, "topics": topics[:TOPICS_MAX], "topicsTotal": total}
+    shown = topics[:TOPICS_MAX]
+    lanes = (_heads(sources.store, NamespaceId(from_hex(each["id"])))[0] for each in shown)
+    for topic, count in zip(shown, counts.count(lanes, now_ms), strict=True):
+        topic["records"] = count.records
+        topic["more"] |= not count.is_complete
+    return state | {"troubles": listed, "topics": shown, "topicsTotal": total}
+
+
+def _heads(store: RelayStore, topic: NamespaceId) -> tuple[Sequence[NamespaceHead], bytes]:
+    return store.heads(topic, b"", LANES_READ_MAX)
 
 
 def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
-    heads, cursor = store.heads(hosted.namespace_id, b"", LANES_READ_MAX)
+    heads, cursor = _heads(store, hosted.namespace_id)
     incomplete = (each for each in heads if each.latest_seq > each.contiguous_seq)
     gaps = (gap for each in incomplete for gap in store.expected(each.namespace_id, GAPS_MAX))
     return {
@@ -234,7 +250,7 @@ def _open_letters(
         runs_of[run.lane].append(run)
     found = dict.fromkeys(topics, 0)
     for topic in topics:
-        for head in store.heads(topic_namespace(topic), b"", LANES_READ_MAX)[0]:
+        for head in _heads(store, topic_namespace(topic))[0]:
             count = head.messages
             reached = head.earliest_seq - 1  # runs may overlap
             for run in runs_of[head.namespace_id]:

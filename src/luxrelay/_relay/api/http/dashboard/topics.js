@@ -2,7 +2,6 @@
 
 import { afterTyping, get, oneAtATime } from "./api.js";
 import { ago, at, counted, make, say, topicLink, update, whole } from "./dom.js";
-import { packedTopics } from "./messages.js";
 
 const FOUND_MAX = 50;
 
@@ -18,11 +17,11 @@ function showList(topics, now) {
   update(at("topic-rows"), topics.map((each) => {
     const name = make("td", "name", topicLink(each.topic, idOf(each)));
     if (each.missing) name.append(make("small", "warn", `${whole.format(each.missing)} missing`));
-    const count = make("td", "n", whole.format(each.messages) + (each.more ? "+" : ""));
-    // A relay counts messages; only reading a pack shows its records.
-    if (packedTopics.has(idOf(each))) count.append(make("small", "", "with packs"));
+    const count = make("td", "n", whole.format(each.records ?? each.messages) + (each.more ? "+" : ""));
     return make("tr", "", name, count, make("td", "n", ago(each.lastTimestamp, now)));
   }));
+  // Only reading a pack shows its records, and the relay does that only for the topics written last.
+  say("topic-count", topics.some((each) => each.records === undefined) ? "Signed messages" : "Messages");
   at("topic-table").hidden = !topics.length;
 }
 
