@@ -48,6 +48,8 @@ export interface Limits {
   readonly positionsMax: number;
   /** How many relays must have a message unless the application has chosen. */
   readonly defaultReplicas: number;
+  /** It stores nothing behind a message that has lost its slot; 0.7.0 does. */
+  readonly keepsOrder: boolean;
 }
 
 /** What a publisher needs of a topic's policies. */
@@ -222,6 +224,7 @@ export class Gateway {
         hasArchive: value["archive"] !== "",
         positionsMax: integer(value["positionsMax"]),
         defaultReplicas: defaultReplicas(value, others),
+        keepsOrder: "defaultReplicas" in value,
       };
     });
   }

@@ -358,7 +358,7 @@ export class LaneWriter {
     const { disputed } = this.outbox;
     const offer = async (): Promise<number> => {
       // It must have the slots too, or it would store a rival for them.
-      const taken = disputed.filter(({ slot, vacancy }) => isExcused(slot) && !vacancy).at(-1)?.header.seq ?? 0;
+      const taken = this.outbox.lastDisputedSlot;
       const until = performance.now() + Math.min(GOSSIP_MS, relays.failoverMs / 2);
       while (taken && (await gateway.head(this.lane)).latestSeq < taken && performance.now() < until) {
         await sleep(GOSSIP_PAUSE_MS, relays.signal);
@@ -612,6 +612,7 @@ export class LaneWriter {
     this.#limits = limits;
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
+    outbox.keepingOrder[limits.keepsOrder ? "add" : "delete"](gateway.http.url);
     this.#policy = await gateway.policy();
     let head = await gateway.head(this.lane);
     const slots = refused.length && outbox.slotsToRead(refused, head, await gateway.holes(head));

@@ -213,6 +213,8 @@ export class Outbox {
   twins = 0;
   /** Relays that must have signed for a stored message; with fewer it is sent again. */
   signersMin = 0;
+  /** The relays that store nothing behind a message that has lost its slot. */
+  readonly keepingOrder = new Set<string>();
   /** The size of the largest payload that was stored. */
   largestStored = -1;
   /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
@@ -308,6 +310,16 @@ export class Outbox {
   /** The messages that a relay has refused without proof. */
   get disputed(): Signed[] {
     return this.entries.filter(isSigned).filter(({ asked, outcome }) => asked.size && !outcome);
+  }
+
+  /** The highest sequence for which a relay has refused a message without proof. */
+  get lastDisputedSlot(): number {
+    const { disputed } = this;
+    const taken = disputed.filter(({ slot, vacancy }) => isExcused(slot) && !vacancy).at(-1)?.header.seq ?? 0;
+    // Another writer may have the slot below, with a later date. A relay that lacks that slot would store this message
+    // ahead of the one that was sent for it from here.
+    const first = this.shared === false ? undefined : disputed[0]?.header;
+    return Math.max(taken, first && first.timestamp < this.#headMs ? first.seq - 1 : 0);
   }
 
   /** The relays to which the first message has yet to be offered, after a refusal. */
@@ -503,7 +515,10 @@ export class Outbox {
     for (const entry of this.entries.slice(this.entries.indexOf(displaced) + 1)) {
       const isOwn = entry.slot === "own" && refused.includes(entry);
       const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
-      const mayBeHeld = [...entry.holders].some((each) => each !== relay || !isDenied);
+      // Within one run no request has had it without the displaced one, which no relay has.
+      const wasBehind = [displaced, entry].every((each) => (each.parts?.[0] ?? each).number);
+      const lacks = (each: string): boolean => (each === relay && isDenied) || (wasBehind && this.keepingOrder.has(each));
+      const mayBeHeld = ![...entry.holders].every(lacks);
       if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
       if (displaced.slot !== "other" && isSigned(entry)) entry.unproven++;
       this.#unsign(entry);

@@ -152,6 +152,15 @@ class IncomingMessage:
             )
 
 
+class PeerMessage(IncomingMessage):
+    """A message that another relay may have acknowledged, so it is kept if it loses its slot.
+
+    That is done in the batch that stores its neighbours, which a reader would otherwise get first.
+    """
+
+    __slots__ = ()
+
+
 class ClientMessage(IncomingMessage):
     """A message that a client publishes, which loses a slot that its sender has used already.
 

@@ -1,12 +1,14 @@
 """When a sender signs a sequence twice, every reader gets both messages, and each once."""
 
 import json
+import random
 from contextlib import closing
 from itertools import permutations
 
 import pytest
 
-from luxrelay.bus import MsgHeader, SigningKey
+from luxrelay import Group
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey
 from luxrelay.client import Client, Gap, LaneSigner
 from luxrelay.store.displaced import limits
 from luxrelay.sync.messages import WireMessage
@@ -134,6 +136,61 @@ def test_a_payload_that_comes_after_its_header_is_waited_for(stand, late):
         assert so_far(stand, reader) == []
         slot.bring(second)
         assert so_far(stand, reader) == [(second.blob, True)]
+
+
+def rival_runs(rng):
+    """Return what three processes with one key have stored at three relays, in batches."""
+    key, runs = SigningKey.from_seed(SignatureScheme.ED25519, rng.randbytes(32)), []
+    for name, count in zip((b"a", b"b", b"c"), rng.sample([20, 150, 300], 3), strict=True):
+        signer, signed_at = LaneSigner(key, PARENT), now_ms() - 2000 + rng.randint(0, 999)
+        sent = [signer.sign(b"%s %03d" % (name, n), signed_at + n) for n in range(count)]
+        runs.append([sent[at : at + 64] for at in range(0, count, 64)])
+    batches = []
+    while runs := [each for each in runs if each]:
+        batches.append([WireMessage(x.header, x.blob) for x in rng.choice(runs).pop(0)])
+    return batches
+
+
+def by_process(payloads):
+    return sorted(payloads, key=lambda each: each[:1])
+
+
+@pytest.mark.parametrize("reads", ["live", "later", "resuming"])
+@pytest.mark.parametrize("group", [None, Group("workers", ordered=True)], ids=["alone", "group"])
+def test_each_process_of_a_shared_key_keeps_its_order(stand, tmp_path, reads, group):
+    batches = rival_runs(random.Random(reads))
+    sent = sorted(each.blob for batch in batches for each in batch)
+    options = {"group": group} if group else {"position": tmp_path / "position"}
+    found = []
+
+    def bring(part):
+        for batch in part:
+            stand.ingest.history(PARENT, batch)
+
+    def read(reader, count):
+        found.extend(reader.receive(30).payload for _ in range(count))
+
+    if reads == "resuming":
+        bring(batches[:2])
+        with subscriber(stand, **options) as reader:
+            read(reader, 30)
+            reader.ack()
+    if reads != "live":
+        bring(batches)
+    with subscriber(stand, **options) as reader:
+        bring(batches)
+        read(reader, len(sent) - len(found))
+        assert so_far(stand, reader) == []
+    assert by_process(found) == sent
+
+
+def test_history_keeps_the_order_of_each_process_too(stand):
+    batches = rival_runs(random.Random(1))
+    for batch in batches:
+        stand.ingest.history(PARENT, batch)
+    with Client(f"http://{stand.address}", stand.token("read")) as client:
+        found = [each.payload for each in client.history(TOPIC, limit=1000)]
+    assert by_process(found) == sorted(each.blob for batch in batches for each in batch)
 
 
 def test_latest_leaves_out_both_also_on_a_later_run(stand, tmp_path):

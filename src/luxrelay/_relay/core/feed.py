@@ -119,9 +119,7 @@ class CommitFeed:
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
-        if commit.displaced.headers:
-            notices = _notices(commit.displaced, blob=True)
-            self._enqueue([replace(each, displaced=True) for each in notices])
+        losers = [replace(x, displaced=True) for x in _notices(commit.displaced, blob=True)]
         if commit.completed.headers:
             self._arrived(commit.completed, blob=True)
         if count := len((stored := commit.stored).headers):
@@ -138,18 +136,23 @@ class CommitFeed:
                             commit.origin,
                         )
                     )
-            self._arrived(stored)
+            # Together, or a group could give out a loser ahead of its process's earlier winner.
+            self._arrived(stored, ahead=losers)
+        elif losers:
+            self._enqueue(losers)
 
     def lost(self, losses: Sequence[DisplacedLoss]) -> None:
         """Wake the listeners of lanes whose displaced messages a peer has dropped; any thread."""
         none = partial(CommitNotice, seq=0, content_id=ContentId(b""), blob=True, displaced=True)
         self._enqueue([none(namespace_id=x.namespace_id, parent=x.parent) for x in losses])
 
-    def _arrived(self, batch: Batch, *, blob: bool = False) -> None:
+    def _arrived(
+        self, batch: Batch, *, blob: bool = False, ahead: Sequence[CommitNotice] = ()
+    ) -> None:
         self._credit(len(batch.headers), sum(map(len, filter(None, batch.blobs))))
         # Whoever begins to follow after this look reads the store, which has the messages.
         if self._listeners:
-            self._enqueue(_notices(batch, blob=blob))
+            self._enqueue([*ahead, *_notices(batch, blob=blob)])
 
     def lacking(self, ends: Sequence[ClaimedTail]) -> None:
         """Report the ends of lanes that catch-up could not fetch, each once; any thread.

@@ -180,6 +180,11 @@ def client_ingest_of(
     def yields() -> bool:
         return any(x.linked and peer < base.host.peer_id for peer, x in base.links.inbound.items())
 
+    def owes(up_to_ms: int) -> bool:
+        peers = (x for x in base.links.backlogs.values() if x.attached and not x.is_partner)
+        dates = (each.owed.lag(base.clock.now_ms())[1] for each in peers)
+        return any(each is not None and each <= up_to_ms for each in dates)
+
     return ClientIngest(
         ingest,
         barrier=barrier,
@@ -197,7 +202,7 @@ def client_ingest_of(
         hosted=base.hosted,
         clock_ms=base.clock.now_ms,
         only_copies=only_copies,
-        shared=ContestedLanes(base.store, yields, base.clock.now_ms),
+        shared=ContestedLanes(base.store, yields, base.clock.now_ms, owes),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 
 from luxrelay.bus import ContentId, MessageId, NamespaceId
 from luxrelay.bus._erasure import Erasures
@@ -104,6 +105,10 @@ class DisplacedChanges:
     def removed(self) -> list[Displacement]:
         """Return the messages that the batch deletes; call `stage` first."""
         return [each for each in self._gone.values() if isinstance(each, Displacement)]
+
+    def publishing(self) -> AbstractContextManager[object]:
+        """Enclose the write and `publish`, so that who has read a winner finds its losers."""
+        return self._index.lock if self._new else nullcontext()
 
     def publish(self) -> dict[NamespaceId, NamespaceId]:
         """Change the index, once the batch is written; return the parent of each lane with news."""

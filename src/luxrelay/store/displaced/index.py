@@ -51,7 +51,7 @@ class DisplacedIndex:
         """The displaced messages that refer to a blob or sidecar, by its commitment."""
         self._slots: dict[bytes, dict[ContentId, Displacement]] = {}
         self.size_bytes = 0
-        self._lock = threading.Lock()
+        self.lock = threading.RLock()
 
     def load(self, database: Database) -> None:
         """Read what a database has."""
@@ -90,18 +90,18 @@ class DisplacedIndex:
 
     def holders(self, commitment: bytes) -> list[Displacement]:
         """Return the entries that have a blob or sidecar, expired or not."""
-        with self._lock:
+        with self.lock:
             return list(self._holders.get(commitment, {}).values())
 
     def named(self, name: bytes) -> list[Displacement]:
         """Return the entries that have a content id or a message id, expired or not."""
-        with self._lock:
+        with self.lock:
             own = self.message(ContentId(name))
             return [own] if own else list(self._slots.get(name, {}).values())
 
     def last_mark(self, scope: NamespaceId | None) -> int:
         """Return the mark of the latest change of a topic or lane; 0 if it has no records."""
-        with self._lock:
+        with self.lock:
             log = self._logs.get(scope)
             return log.items[-1][0] if log else 0
 
@@ -113,7 +113,7 @@ class DisplacedIndex:
         If there are ``limit`` of them, the mark is that of the last.
         """
         found: list[Record] = []
-        with self._lock:
+        with self.lock:
             items = self._logs[scope].items if scope in self._logs else []
             for at in range(bisect_right(items, mark, key=itemgetter(0)), len(items)):
                 if self._is_current(items[at]):
@@ -128,7 +128,7 @@ class DisplacedIndex:
 
     def apply(self, gone: Iterable[bytes], new: Iterable[Record]) -> None:
         """Apply what a batch has written; a new record replaces one with the same key."""
-        with self._lock:
+        with self.lock:
             for key in gone:
                 self._remove(key)
             for record in new:

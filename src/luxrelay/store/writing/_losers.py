@@ -10,7 +10,7 @@ from luxrelay.store.writing.batch import PendingWrite, is_final
 
 
 class LoserGroup(PendingWrite):
-    """Adds to the displaced messages, and changes no slot."""
+    """Can also add to the displaced messages, which changes no slot."""
 
     def keep(self, message: IncomingMessage, now_ms: int) -> bool:
         """Keep a message whose slot has another content; False if nothing of it is new."""

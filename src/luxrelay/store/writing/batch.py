@@ -514,7 +514,7 @@ class PendingWrite:
             return False
         marks = ledger.horizons.stage(self._database, self._batch, self._forgotten)
         deleted = self._stage_deletions()
-        with ledger.lock:
+        with ledger.lock, self.displaced.publishing():
             ledger.returning = revived
             self._database.write(self._batch)
             # Before the lanes go, so that a reader that does not find them finds the marks.

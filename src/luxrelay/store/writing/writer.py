@@ -40,7 +40,7 @@ from luxrelay.store.durability.sync import Durable
 from luxrelay.store.erasure.letters import LetterIndex
 from luxrelay.store.layout import split_slot
 from luxrelay.store.ledger import Ledger
-from luxrelay.store.messages import IncomingMessage, PutOutcome
+from luxrelay.store.messages import IncomingMessage, PeerMessage, PutOutcome
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
 from luxrelay.store.writing._blob_cache import BlobCapacity, BlobGroup
@@ -290,6 +290,8 @@ class StoreWriter:
                 group, outcome = self._evict_and_place(group, message, now_ms)
             if outcome is PutOutcome.LOST_SLOT and message.request:
                 stopped.add(run)
+            elif outcome is PutOutcome.LOST_SLOT and isinstance(message, PeerMessage):
+                group.keep(message, now_ms)
             decided.append(outcome)
         self._commit(group)
         self._limit_listing()
@@ -577,9 +579,9 @@ class StoreWriter:
                 self._ledger.raise_time_hint()
         return WriterRun(looked_at, removed, frozenset(namespaces), run.done)
 
-    def _begin(self) -> PendingWrite:
+    def _begin(self) -> LoserGroup:
         self._require_changeable()
-        return PendingWrite(self._database, self._ledger, self._config, self._queues)
+        return LoserGroup(self._database, self._ledger, self._config, self._queues)
 
     def _begin_release(self) -> ReleaseGroup:
         self._require_changeable()
@@ -607,8 +609,8 @@ class StoreWriter:
         self.recent.wrote(changed)
 
     def _evict_and_place(
-        self, group: PendingWrite, message: IncomingMessage, now_ms: int
-    ) -> tuple[PendingWrite, PutOutcome]:
+        self, group: LoserGroup, message: IncomingMessage, now_ms: int
+    ) -> tuple[LoserGroup, PutOutcome]:
         """Evict for a message that did not fit, and place it again.
 
         Earlier decisions are committed first, because an eviction must not depend on them.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import compress
 from typing import Final, Protocol
 
 from luxrelay._base.observers import Observers
@@ -35,7 +34,9 @@ from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import StoreError
 from luxrelay.store import IncomingMessage, PutOutcome
 from luxrelay.store._routes import UNKNOWN, Provenance
-from luxrelay.store.messages import ClientMessage, OwnMessage
+from luxrelay.store.displaced.index import key_of
+from luxrelay.store.displaced.reading import DisplacedMessages
+from luxrelay.store.messages import ClientMessage, OwnMessage, PeerMessage
 
 log = field_log(logging.getLogger("luxrelay.node.ingress"))
 
@@ -55,6 +56,10 @@ class IngestStore(Protocol):
     """What ingest needs of a store."""
 
     @property
+    def losers(self) -> DisplacedMessages:
+        """The displaced messages."""
+
+    @property
     def erasures(self) -> Erasures:
         """The orders that it obeys."""
 
@@ -65,9 +70,6 @@ class IngestStore(Protocol):
         self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance
     ) -> list[PutOutcome]:
         """Do the same, and count the lanes against a member of a consortium."""
-
-    def keep_losers(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[bool]:
-        """Keep messages that have lost their slot; return of which anything was new."""
 
     def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
         """Return the positions of those messages that are whole, once they are on the disk."""
@@ -260,7 +262,7 @@ class Ingest:
     def _put(self, checked: Checked, verdicts: list[Verdict], now_ms: int) -> Batch:
         """Store the accepted rows, and make their verdicts final; return the displaced ones."""
         batch, replicated = checked.batch, checked.origin is not Origin.CLIENT
-        kind = IncomingMessage if replicated else _kind_of(batch)
+        kind = PeerMessage if replicated else _kind_of(batch)
         requests = (
             [0] * len(batch) if replicated or batch.own else checked.parts or [1] * len(batch)
         )
@@ -283,18 +285,13 @@ class Ingest:
                 incoming.append(message)
         if not rows:
             return NO_MESSAGES
-        displaced = NO_MESSAGES
+        mark = self._store.losers.mark
         try:
             if not replicated or self._is_shared is None:
                 outcomes = self._store.put_many(incoming, now_ms)
             else:
                 provenance = _provenance(batch, self._is_shared)
                 outcomes = self._store._put_routed(incoming, now_ms, provenance)  # noqa: SLF001
-            # Another relay may have acknowledged a loser. A refused client signs it again.
-            if replicated and PutOutcome.LOST_SLOT in outcomes:
-                lost = [at for at, each in enumerate(outcomes) if each is PutOutcome.LOST_SLOT]
-                kept = self._store.keep_losers([incoming[at] for at in lost], now_ms)
-                displaced = batch.select([rows[at] for at in compress(lost, kept)])
         except StoreError as error:
             for row in rows:
                 verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))  # not the sender's fault
@@ -302,7 +299,13 @@ class Ingest:
         if outcomes.count(PutOutcome.STORED) < len(rows):
             for row, verdict in zip(rows, self._verdicts(incoming, outcomes), strict=True):
                 verdicts[row] = verdict
-        return displaced
+        if not (replicated and PutOutcome.LOST_SLOT in outcomes):
+            return NO_MESSAGES
+        # One that was dropped at once for lack of room is news of its lane.
+        news = set(map(key_of, self._store.losers.since(mark, 0)[1]))
+        lost = (row for row, x in zip(rows, outcomes, strict=True) if x is PutOutcome.LOST_SLOT)
+        names = ((x, {batch.headers[x].content_id, batch.headers[x].namespace_id}) for x in lost)
+        return batch.select([row for row, own in names if own & news])
 
     def _verdicts(
         self, messages: Sequence[IncomingMessage], outcomes: Sequence[PutOutcome]

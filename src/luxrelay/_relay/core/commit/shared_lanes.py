@@ -8,13 +8,15 @@ sign them all again in order. The store does that for the refusals that it makes
 moved again by then. So one that keeps losing gets a turn, in which the others have to wait. It is
 known by its first payload, which it sends until that is stored.
 *One relay*: two relays can each acknowledge a message for one slot. After such a contest the lane
-is left to the linked relay with the lowest id for a while, and clients move there.
+is left to the linked relay with the lowest id for a while, and clients move there. They are sent
+there only once the peers have their earlier messages, which the next ones would otherwise pass.
 
 Only signed messages that have passed validation can start a turn or a contest.
 """
 
 from __future__ import annotations
 
+import hashlib
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -22,6 +24,7 @@ from typing import Final
 
 from luxrelay._relay.core.commit.batch import Batch, Checked, Commit
 from luxrelay.bus import Code, NamespaceId, Verdict, VerdictKind
+from luxrelay.bus._envelope import read_envelope
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.verdict import ignore
 from luxrelay.store import RelayStore
@@ -30,6 +33,8 @@ from luxrelay.store.displaced.rows import Displacement
 TURN_MS: Final = 500
 """How long a process loses before it gets a turn, and the longest that it keeps the lane then."""
 CONTESTED_MS: Final = 3000
+_HAND_OVER_MS: Final = 2000
+"""How long after a contest a client waits for peers to get its earlier messages."""
 _ABSENT_MS: Final = 1500
 """After so long without a request a process has given up; a turn is not held open longer either."""
 _LANES_MAX: Final = 1024
@@ -39,6 +44,7 @@ BEHIND_REFUSED: Final = ignore(
     Code.SEQUENCE_GAP, "an earlier message of its lane in the request was refused; sign it again"
 )
 _ANOTHERS_TURN: Final = ignore(Code.RATE_LIMITED, "another process with this key has its turn", 50)
+_HANDING_OVER: Final = ignore(Code.RATE_LIMITED, "this key is moving to another relay", 50)
 _ELSEWHERE: Final = ignore(
     Code.CATCHING_UP, "this key is in use at several relays, so another takes its messages now", 250
 )
@@ -49,7 +55,7 @@ class _Turns:
     """Of one lane; times are Unix milliseconds."""
 
     waiters: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    """When a payload was first and last refused, by its commitment; the longest wait first."""
+    """When a payload was first and last refused, by `_payload_id`; the longest wait first."""
     free_until: int = 0
     """No turn begins before."""
     began: int = 0
@@ -88,11 +94,17 @@ class ContestedLanes:
         store: Knows what is stored, and what has been displaced.
         yields: Whether a relay with a lower id is linked.
         clock_ms: The wall clock, Unix milliseconds.
+        owes: Whether a linked peer lacks a message that is dated up to a time.
     """
 
     def __init__(
-        self, store: RelayStore, yields: Callable[[], bool], clock_ms: Callable[[], int]
+        self,
+        store: RelayStore,
+        yields: Callable[[], bool],
+        clock_ms: Callable[[], int],
+        owes: Callable[[int], bool],
     ) -> None:
+        self._owes = owes
         self._store, self._yields, self._clock_ms = store, yields, clock_ms
         self._lock = threading.Lock()
         self._turns: dict[NamespaceId, _Turns] = {}
@@ -112,9 +124,8 @@ class ContestedLanes:
         with self._lock:
             self._note_contests(now_ms := self._clock_ms())
             for lane, rows in _rows_by_lane(batch).items():
-                first = batch.headers[rows[0]].blob_commitment
                 is_valid = any(verdicts[row].accepted for row in rows)
-                if is_valid and (refusal := self._refusal(lane, first, now_ms)):
+                if is_valid and (refusal := self._refusal(lane, batch, rows[0], now_ms)):
                     for row in rows:
                         if _is_open(verdicts[row]):
                             verdicts[row] = refusal
@@ -128,13 +139,12 @@ class ContestedLanes:
             for part in parts:
                 for lane, (row, *_) in _rows_by_lane(part.batch).items():
                     verdict = commit.verdicts[start + row]
-                    payload = part.batch.headers[row].blob_commitment
                     if verdict.accepted and lane in self._turns:
-                        self._turns[lane].stored(payload, now_ms)
+                        self._turns[lane].stored(_payload_id(part.batch, row), now_ms)
                     elif verdict.code is Code.CONTENTION and part.verdicts[row].accepted:
                         # Moved to the end, so that the lanes whose processes have left come first.
                         self._turns[lane] = self._turns.pop(lane, _Turns())
-                        self._turns[lane].refused(payload, now_ms)
+                        self._turns[lane].refused(_payload_id(part.batch, row), now_ms)
                 start += len(part.verdicts)
             for lane in list(self._turns)[: max(1, len(self._turns) - _LANES_MAX)]:
                 last_ms = max((x for _, x in self._turns[lane].waiters.values()), default=0)
@@ -160,13 +170,25 @@ class ContestedLanes:
         contests = self._contested.items()
         self._contested = {lane: at for lane, at in contests if abs(now_ms - at) < CONTESTED_MS}
 
-    def _refusal(self, lane: NamespaceId, payload: bytes, now_ms: int) -> Verdict | None:
+    def _refusal(self, lane: NamespaceId, batch: Batch, row: int, now_ms: int) -> Verdict | None:
         if lane in self._contested and self._yields():
-            return _ELSEWHERE
-        if (turns := self._turns.get(lane)) is None or turns.holder(now_ms) in {None, payload}:
+            may_wait = now_ms - self._contested[lane] < _HAND_OVER_MS
+            is_early = may_wait and self._owes(batch.headers[row].timestamp)
+            return _HANDING_OVER if is_early else _ELSEWHERE
+        if (turns := self._turns.get(lane)) is None or (holder := turns.holder(now_ms)) is None:
+            return None
+        if (payload := _payload_id(batch, row)) == holder:
             return None
         turns.refused(payload, now_ms)
         return _ANOTHERS_TURN
+
+
+def _payload_id(batch: Batch, row: int) -> bytes:
+    """Return what stays when a message is signed again; the envelope of a pack does not."""
+    blob = batch.blobs[row] or b""
+    if (found := read_envelope(blob)) is not None and found[0].pack:
+        return hashlib.sha3_256(blob[found[1] :]).digest()
+    return batch.headers[row].blob_commitment
 
 
 def _is_open(verdict: Verdict) -> bool:

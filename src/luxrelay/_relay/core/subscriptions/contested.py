@@ -1,7 +1,8 @@
 """Finds the contents of contested slots that a subscriber may lack.
 
 A slot is *contested* when a displaced message names it. Reading a lane brings only the winner, and
-only if it had won by then; everything else is sent from here, marked late, once the lanes are read.
+only if it had won by then; everything else is sent from here, marked late. It goes ahead of
+the lane's higher sequences, because a process that shares its key has sent its messages in order.
 
 The relay cannot know which content a client had from an earlier subscription or another relay. A
 client that drops repeats says so with ``handled``, and gets every content that it has not named.
@@ -12,7 +13,9 @@ what arrives while it is connected.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from heapq import heappop, heappush
+from itertools import count
 from typing import Final, NamedTuple
 
 from luxrelay._relay.core.subscriptions.reading import READ_BYTES
@@ -32,6 +35,17 @@ class Contested(NamedTuple):
     message: StoredMessage
     parent: NamespaceId
     winner: bool
+
+
+class _Owed(NamedTuple):
+    """A displaced message that has yet to be read."""
+
+    seq: int
+    number: int
+    """Counts them as they are found."""
+    entry: Displacement
+    earlier: bool
+    """It is from before the subscription's start."""
 
 
 class ContestedCursor:
@@ -58,6 +72,9 @@ class ContestedCursor:
         topics: Sequence[NamespaceId | None] = request.namespaces if selects is None else [None]
         first = self._started_mark if from_now else 0
         self._marks = dict.fromkeys(() if request.ordered else topics, first)
+        self._numbers = count()
+        self.owed: dict[NamespaceId, list[_Owed]] = {}
+        """A heap for each lane. The entries are the store's own, whose limit so bounds them."""
 
     def add(self, topic: NamespaceId) -> None:
         """Rescan the records of a topic that was not selected when they were first passed."""
@@ -66,34 +83,54 @@ class ContestedCursor:
 
     @property
     def due(self) -> bool:
-        """Whether `read` may return something."""
+        """Whether `collect` may find something."""
         losers = self._store.losers
-        marks = list(self._marks.items())  # a worker may be in `read`
+        marks = list(self._marks.items())  # a worker may be in `collect`
         return bool(self._added) or any(losers.has_changed(topic, mark) for topic, mark in marks)
 
-    def read(self, now_ms: int) -> list[Contested | DisplacedLoss]:
-        """Return the next contents and losses; blocks."""
-        found: list[Contested | DisplacedLoss] = []
-        slots, size_bytes, losers = READ_MAX, READ_BYTES, self._store.losers
+    def collect(self, now_ms: int) -> tuple[list[Displacement], list[DisplacedLoss]]:
+        """Add the store's news to ``owed``; return each lane's last contest, and the losses."""
+        latest: dict[NamespaceId, Displacement] = {}
+        losses: list[DisplacedLoss] = []
         while self._added:  # `add` runs on the loop meanwhile, so it leaves the marks alone
             self._marks[self._added.popleft()] = 0
+        losers = self._store.losers
         for topic in list(self._marks):
             added = self._selects is not None and topic is not None
-            while slots and size_bytes > 0 and losers.has_changed(topic, self._marks[topic]):
+            while losers.has_changed(topic, self._marks[topic]):
                 mark, records = losers.since(self._marks[topic], now_ms, topic, limit=1)
                 self._marks[topic], earlier = mark, mark <= self._started_mark
-                slots -= 1
                 for record in records:
                     if not (added or self._applies(record, earlier=earlier)):
                         continue
                     if isinstance(record, DisplacedLoss):
-                        found.append(record)
+                        losses.append(record)
                         continue
-                    contents = self._contents(record, now_ms, earlier=earlier)
-                    size_bytes -= sum(len(each.message.blob or b"") for each in contents)
-                    found += contents
-            if added and not losers.has_changed(topic, self._marks[topic]):
+                    owed = _Owed(record.seq, next(self._numbers), record, earlier)
+                    heappush(self.owed.setdefault(record.namespace_id, []), owed)
+                    if not (earlier or added):
+                        latest[record.namespace_id] = record
+            if added:
                 del self._marks[topic]
+        return list(latest.values()), losses
+
+    def owes(self, lane: NamespaceId, last: int) -> bool:
+        """Return whether a content of a lane is unread, at a sequence up to ``last``."""
+        return lane in self.owed and self.owed[lane][0].seq <= last
+
+    def read(self, lanes: Iterable[tuple[NamespaceId, int]], now_ms: int) -> list[Contested]:
+        """Return the lowest contents of lanes, each up to a sequence; blocks."""
+        found: list[Contested] = []
+        slots, size_bytes = READ_MAX, READ_BYTES
+        for lane, last in lanes:
+            while slots and size_bytes > 0 and self.owes(lane, last):
+                owed = heappop(self.owed[lane])
+                if not self.owed[lane]:
+                    del self.owed[lane]
+                contents = self._contents(owed.entry, now_ms, earlier=owed.earlier)
+                size_bytes -= sum(len(each.message.blob or b"") for each in contents)
+                slots -= 1
+                found += contents
         return found
 
     def _applies(self, record: Displacement | DisplacedLoss, *, earlier: bool) -> bool:

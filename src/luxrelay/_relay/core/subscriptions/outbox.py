@@ -64,6 +64,11 @@ class SubscriberOutbox:
         self._rate = wanted.max_rate
         self._bucket = TokenBucket.full(wanted.max_rate, wanted.max_rate)
 
+    def take(self) -> list[Event | RunEvent]:
+        """Remove and return the events."""
+        events, self.events = self.events, []
+        return events
+
     def add_message(
         self,
         message: StoredMessage,

@@ -50,6 +50,7 @@ from dataclasses import replace
 from heapq import merge
 from itertools import pairwise
 
+from luxrelay._relay.core.subscriptions import slot_order
 from luxrelay._relay.core.subscriptions.contested import Contested
 from luxrelay._relay.core.subscriptions.gaps import ReportedGaps
 from luxrelay._relay.core.subscriptions.lane_cursor import LaneCursor
@@ -74,6 +75,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._model.events import Beyond, Displaced, Live, Progress, Waiting
 from luxrelay.bus._model.requests import PATTERN_LANES_MAX
 from luxrelay.bus.answers import DisplacedLoss, Gap
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.store import StoredMessage
 from luxrelay.store.reading.merge import MergeKey
@@ -211,17 +213,37 @@ class SubscriptionMachine:
         """Forward the displacements of messages that the subscriber may have received."""
         self._outbox.events += [each for each in events if self._may_have_received(each)]
 
-    def contested(self, found: Iterable[Contested | DisplacedLoss], *, drops_repeats: bool) -> None:
-        """Send the contents of contested slots, and report the lost ones."""
+    def lost(self, losses: Sequence[DisplacedLoss], *, drops_repeats: bool) -> None:
+        """Report the displaced messages that were dropped."""
+        if drops_repeats:
+            self._outbox.events += [each.gap for each in losses]
+        else:  # such a client passes over a gap below its position
+            self._losses.late += len(losses)
+
+    def contested(self, found: Iterable[Contested], *, drops_repeats: bool) -> None:
+        """Send the contents of contested slots, each ahead of its lane's higher sequences."""
+        outbox = self._outbox
+        waiting = outbox.take()
         for each in found:
-            if isinstance(each, DisplacedLoss):
-                if drops_repeats:
-                    self._outbox.events.append(each.gap)
-                else:  # such a client passes over a gap below its position
-                    self._losses.late += 1
-            elif self._may_lack(each, drops_repeats=drops_repeats):
-                self._outbox.add_message(each.message, each.parent, late=True, contested=True)
-                self._outbox.recent.add(each.message.header)
+            if self._may_lack(each, drops_repeats=drops_repeats):
+                outbox.add_message(each.message, each.parent, late=True, contested=True)
+                outbox.recent.add(each.message.header)
+        outbox.events = slot_order.merged(waiting, outbox.take())
+
+    def next_slots(self) -> list[tuple[NamespaceId, int]]:
+        """Return each lane that has messages to send, with their highest sequence."""
+        return slot_order.last_slots(self._outbox.events)
+
+    def drain_ahead(self, owes: Callable[[NamespaceId, int], bool]) -> list[Event | RunEvent]:
+        """Remove and return the events ahead of the first message that has to wait for a slot."""
+        ahead, self._outbox.events = slot_order.split(self._outbox.take(), owes)
+        return ahead
+
+    def passed(self, name: NamespaceId) -> int:
+        """Return the sequence above which a lane is still to be read."""
+        lane = self.lanes.cursors.get(name)
+        is_unread = name in self.lanes.backlog or (lane is not None and lane.waits_until)
+        return self.lanes.position(name) if is_unread or self.searching else MAX_U64
 
     def _may_lack(self, contested: Contested, *, drops_repeats: bool) -> bool:
         message = contested.message

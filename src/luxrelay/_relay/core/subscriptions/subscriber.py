@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -546,20 +546,55 @@ class SubscriptionDriver:
                     await self._send()
 
     async def _send_contested(self) -> None:
-        """Send the contested slots' contents, after the winners that the lanes have brought."""
-        state, drops_repeats = self._state, self._request.handled is not None
-        while self._contested.due and not (state.replaying and state.lanes.backlog):
+        """Send the contents of contested slots that no higher sequence has taken along."""
+        state, contested = self._state, self._contested
+        await self._collect_contested()
+        await self._send_displaced()  # the event precedes the winner
+        while (lanes := self._owing((x, state.passed(x)) for x in contested.owed)) and not (
+            state.replaying and state.lanes.backlog
+        ):
             async with self._sink.turn():
-                read = partial(self._contested.read, self._shared.clock_ms())
-                state.contested(await self._read(read), drops_repeats=drops_repeats)
-                await self._send()
+                await self._read_contested(lanes)
+                await self._send_pending()
             if state.lanes.backlog:  # in turns, so that one sender's list delays no other lane
                 self._wake.set()
                 break
-        state.replaying &= self._contested.due
+        if state.replaying:
+            state.replaying = bool(self._owing((x, state.passed(x)) for x in contested.owed))
+
+    async def _collect_contested(self) -> None:
+        if not self._contested.due:
+            return
+        state, collect = self._state, partial(self._contested.collect, self._shared.clock_ms())
+        contests, losses = await self._read(collect)
+        state.lost(losses, drops_repeats=self._request.handled is not None)
+        for each in contests:  # their notices come only after a sync
+            if each.seq > state.lanes.position(each.namespace_id):
+                state.note(each.namespace_id, each.parent, each.seq, each.winner)
+        self._wake.set()
+
+    def _owing(self, lanes: Iterable[tuple[NamespaceId, int]]) -> list[tuple[NamespaceId, int]]:
+        return [each for each in lanes if self._contested.owes(*each)]
+
+    async def _read_contested(self, lanes: Sequence[tuple[NamespaceId, int]]) -> None:
+        found = await self._read(partial(self._contested.read, lanes, self._shared.clock_ms()))
+        self._state.contested(found, drops_repeats=self._request.handled is not None)
 
     async def _send(self, cache: EncodingCache | None = None) -> bool:
-        """Send the pending events; return False when there are none."""
+        """Send the pending events, with their lanes' contested slots; False when there are none."""
+        state, contested = self._state, self._contested
+        # After the page was read, so that the store has listed all that lost to its messages.
+        await self._collect_contested()
+        lanes = self._owing(state.next_slots()) if contested.owed else []
+        while lanes:
+            await self._read_contested(lanes)
+            if (lanes := self._owing(lanes)) and (ahead := state.drain_ahead(contested.owes)):
+                await self._sink.send(ahead, {}, last=False)
+        sending = self._send_pending(cache)
+        del cache  # as there
+        return await sending
+
+    async def _send_pending(self, cache: EncodingCache | None = None) -> bool:
         events = self._state.drain()
         if self._missed:
             events, self._missed = [*self._missed.values(), *events], {}

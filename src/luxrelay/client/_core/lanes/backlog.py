@@ -89,8 +89,31 @@ class PublishBacklog(SigningQueue):
         """Messages that relays have called duplicates of another process's."""
         self.signers_min = 0
         """Relays that must have signed for a stored message; with fewer it is sent again."""
-        self.relay_keeps_order = False
-        """The relay in use stores nothing behind a message that has lost its slot; 0.7.0 does."""
+        self._keeping_order: set[int] = set()
+        """The relays that store nothing behind a message that has lost its slot; 0.7.0 does."""
+
+    def sign_with(self, signer: LaneSigner) -> None:
+        """Replace the signer, before anything is signed."""
+        self.signer = signer
+
+    def follow_policy(self, policy_hash: bytes) -> None:
+        """Name a policy in the next headers."""
+        self.signer.policy_hash = policy_hash
+
+    def follow_relay(self, relay: int, *, signers_min: int, keeps_order: bool) -> None:
+        """Take the terms of the relay that gets the next batch."""
+        self.signers_min = signers_min
+        (self._keeping_order.add if keeps_order else self._keeping_order.discard)(relay)
+
+    def continue_after(self, seq: int) -> None:
+        """Sign no new message at or below a sequence."""
+        self.signer.next_seq = max(self.signer.next_seq, seq + 1)
+
+    def unanswered(self, batch: Sequence[QueuedMessage], relay: int) -> None:
+        """Note that a relay may have stored a batch without saying so."""
+        for message in batch:
+            message.in_doubt = True
+            message.holders.add(relay)
 
     def answered(
         self, batch: Sequence[QueuedMessage], receipts: Sequence[Receipt], relay: int = 0
@@ -193,9 +216,30 @@ class PublishBacklog(SigningQueue):
         asked = self.signed[0].asked if self.signed else None
         return [each for each in range(self._relays) if each not in asked] if asked else []
 
+    def count_as_asked(self, relay: int, batch: Sequence[QueuedMessage] = ()) -> None:
+        """Offer the disputed messages of a batch, or all, to a relay no more."""
+        for message in batch or self.signed:
+            if message.asked:
+                message.asked |= {relay}
+
+    def end_dispute(self) -> None:
+        """Forget who has refused the messages, because another relay takes them."""
+        for message in self.signed:
+            message.asked = frozenset()
+
     def disputed(self) -> list[QueuedMessage]:
         """Return the messages that a relay has refused without proof."""
         return [each for each in self.signed if each.asked]
+
+    def last_disputed_slot(self) -> int:
+        """Return the highest sequence for which a relay has refused a message without proof."""
+        seqs = [x.seq for x in self.disputed() if x.slot in EXCUSED and not x.vacancy]
+        # Another process may have the slot below, with a later date. A relay that lacks that slot
+        # would store this message ahead of the one that was sent for it from here.
+        first = next(iter(self.disputed()), None) if self.shared is not False else None
+        if first is not None and MsgHeader.decode(first.header).timestamp < self._head_ms:
+            seqs.append(first.seq - 1)
+        return max(seqs, default=0)
 
     def is_unanimous(self, message: QueuedMessage, relay: int) -> bool:
         """Return whether a relay's refusal is the last word: all were asked, and it repeats it."""
@@ -247,12 +291,16 @@ class PublishBacklog(SigningQueue):
         if not is_lost or self.shared is False:
             return False
         behind, answered = self.signed[self.signed.index(first) + 1 :], set(refused)
+        # A relay that lacks the first has stored nothing behind it, whatever answer was lost.
+        lacking = self._keeping_order - (first.holders - {relay})
         for message in behind:
             # Within one run, no request has had it without the first.
             was_behind = message.number and first.number and message.slot is not ShownSlot.OWN
             is_gap = message.receipt is not None and message.receipt.code == Code.SEQUENCE_GAP
-            if self.relay_keeps_order and (was_behind or (is_gap and message in answered)):
-                message.holders.discard(relay)
+            if was_behind:
+                message.holders -= lacking
+            elif is_gap and message in answered:
+                message.holders -= lacking & {relay}
         if any(x.holders or x.slot in {ShownSlot.OWN, ShownSlot.TWIN} for x in behind):
             return False
         if not self._is_overtaken(first, now_ms, relay):
@@ -356,6 +404,8 @@ class PublishBacklog(SigningQueue):
         aged = message.sendings > 1 or abs(now_ms - header.timestamp) > AGED_MS
         # A head that is dated about as far ahead as relays allow is refused only for a few seconds.
         aged |= abs(self._head_ms - now_ms - LIVE_TOLERANCE_MS) <= AGED_MS
+        # The head may have been known since a move, and have come after the signature all the same.
+        moved |= header.timestamp < self._head_ms <= now_ms + LIVE_TOLERANCE_MS
         return message.receipt.code in {Code.TIMESTAMP_INVALID, Code.EXPIRED} and (aged or moved)
 
     def _shrinks(self, message: QueuedMessage) -> bool:
@@ -384,6 +434,10 @@ class PublishBacklog(SigningQueue):
                     # Without a budget it may be a limit on one message, which smaller packs pass.
                     self._refuse_unsigned(receipt, message.size_bytes, packs_too=bool(got.budget))
                 return  # the later ones were refused for this one, and not for their own size
+
+    def forget_returned(self) -> None:
+        """Drop the failed messages that the application has back."""
+        self.failed = [each for each in self.failed if not each.returned]
 
     def park(self, away: set[int]) -> list[QueuedMessage]:
         """Set aside the messages of earlier runs that wait only for relays that are away."""

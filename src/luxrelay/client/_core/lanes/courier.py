@@ -36,7 +36,6 @@ from typing import Any, Final
 from luxrelay.bus import Code, MsgHeader, NamespaceId
 from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.policy import default_policy_hash
-from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.backoff import patiently
@@ -61,7 +60,6 @@ _OVERLOAD_MAX_S: Final = 15.0
 """So that the next relay still accepts the timestamps, and a caller still waits."""
 _GOSSIP_S: Final = 2.0
 """How long a visited relay may take to get the message that is said to have a slot."""
-_GOSSIP_POLL_S: Final = 0.05
 _LOSER_PAUSE_S: Final = (0.02, 0.1)
 """The range of the pause of a lane that keeps losing its slots to another process."""
 
@@ -150,9 +148,8 @@ class Courier:
         if self._start is StartStep.NEW:
             sender, parent = self._sender, self.backlog.signer.parent
             bound = sender.bound_network or self._core.bound_network
-            self.backlog.signer = LaneSigner(
-                sender.key, parent, bound_network=bound, fee=sender.fee
-            )
+            signer = LaneSigner(sender.key, parent, bound_network=bound, fee=sender.fee)
+            self.backlog.sign_with(signer)
             self.recorder.open(self._core.network)
             self.end.read_mark()
             self._start = StartStep.JOINED
@@ -199,7 +196,7 @@ class Courier:
         relay, clients = self._attempts.next_relay(), self.relays.clients
         for index in self.backlog.unasked():
             if self.relays.is_silent(clients[index]):
-                self._count_as_asked(index)
+                self.backlog.count_as_asked(index)
         unasked = self.backlog.unasked()
         self._visiting = bool(unasked) and self.relays.index(relay) not in unasked
         self._relay = clients[unasked[0]] if self._visiting else relay
@@ -210,19 +207,10 @@ class Courier:
         """Return False also while the lane goes from relay to relay anyway, to find a holder."""
         return bool(self.backlog.unasked()) and not self.backlog.signed[0].refusals
 
-    def _count_as_asked(self, index: int, batch: Sequence[QueuedMessage] = ()) -> None:
-        for message in batch or self.backlog.signed:
-            if message.asked:
-                message.asked |= {index}
-
     async def _await_gossip(self) -> None:
         """Wait until a visited relay has the slots too, or it would store a rival for them."""
-        taken = [x.seq for x in self.backlog.disputed() if x.slot in EXCUSED and not x.vacancy]
         with self._runtime.timeout(min(_GOSSIP_S, self.relays.failover_s / 2)):
-            while self.end.claims.get(self._index, 0) < max(taken, default=0):
-                await self._runtime.sleep(_GOSSIP_POLL_S)
-                head, _ = await self._relay.head_and_readiness(self._lane)
-                self.end.claims[self._index] = head.latest_seq
+            await self.end.await_claim(self._relay, self.backlog.last_disputed_slot())
 
     async def review_any(self) -> None:
         """Review the lane at the first relay that answers."""
@@ -342,7 +330,7 @@ class Courier:
             return await self._send_batch()
         except FAULTS as fault:
             if self._visiting:
-                self._count_as_asked(self._index)
+                self.backlog.count_as_asked(self._index)
                 self._failing.add(self._index)
                 return None
             if self._is_retried and isinstance(fault, ClientRefusedError) and is_busy(fault):
@@ -401,7 +389,7 @@ class Courier:
             if not backlog.signed:
                 await self.recorder.take_over()
             # Another process with the key may have gone further.
-            backlog.signer.next_seq = max(backlog.signer.next_seq, self.recorder.remembered() + 1)
+            backlog.continue_after(self.recorder.remembered())
         if mode := self._encryption:
             parent = backlog.signer.parent
             self._sender.encrypted.check(self._topic, parent, mode, backlog.unfinished())
@@ -442,7 +430,7 @@ class Courier:
         if taken:
             self.state.confirmed(self._relay)
             self._has_stored, self._has_lost = True, False
-            self.end.claims.clear()
+            self.end.forget_claims()
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
             self.state.refuted()
@@ -462,7 +450,7 @@ class Courier:
         if all([each.outcome for each in batch]) or self._park():  # noqa: C419  one call in all
             return None
         if self._visiting:
-            self._count_as_asked(self._index, batch)
+            self.backlog.count_as_asked(self._index, batch)
         if self._visiting or (unclear and self._visit_is_due()):
             return None
         answer = self.backlog.needs_another_relay(batch) if self.relays.several else None
@@ -489,8 +477,7 @@ class Courier:
         reason = f"it refused what another relay stores: {self.trouble}"
         self.relays.leave(self.relays.current, reason, to=self._relay)
         self._visiting = False
-        for message in self.backlog.signed:
-            message.asked = frozenset()
+        self.backlog.end_dispute()
 
     # The review.
 
@@ -501,12 +488,12 @@ class Courier:
         status = await ask(partial(relay.lane_status, backlog.signer.parent, self._lane))
         self._encryption = status.encryption or self._encryption  # a relay may lack the policy
         if refused or not self._sender.quotas_followed:
-            await self._follow_quotas()
+            await self._sender.follow_quotas(relay)
         await self._core.compare_clocks(self.relays, relay, self._sender.config.clock_ms)
         self._follow_limits(limits, status.rate)
         if not self.state.was_known:
             plain = status.policy_hash == default_policy_hash(backlog.signer.parent)
-            self._sender.lanes_were_new = plain and not status.head.latest_seq
+            self._sender.note_lane(is_new=plain and not status.head.latest_seq)
         if self.state.first_batch_is_void(status.head):
             backlog.unsign()
         if seqs := backlog.slots_to_read(refused, status.head, status.holes):
@@ -519,7 +506,7 @@ class Courier:
         ):
             head = self.end.believed(head)
         self.state.confirmed(relay)
-        backlog.signer.policy_hash = self._sender.policy_hash or status.policy_hash
+        backlog.follow_policy(self._sender.policy_hash or status.policy_hash)
         twins = backlog.twins
         has_lost = backlog.review(refused, head, self.timestamps.now_ms(), self._index)
         # Two twins and no other sign of a second process: no other relay can disprove them.
@@ -531,20 +518,19 @@ class Courier:
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))
         self._pace.follow(limits, policy_rate)
-        self.backlog.relay_keeps_order = limits.default_replicas is not None  # both since 0.8.0
         announced = self._core.announced_replicas(self._index)
         self.submitter.follow(limits, announced)
-        self.backlog.signers_min = self._sender.signers_where(announced)
-
-    async def _follow_quotas(self) -> None:
-        if isinstance(fee := self._sender.fee, PrepaidPayer):
-            for quota in fee.quotas:
-                with suppress(ClientRefusedError):  # the token may not read it
-                    use = await self._relay.quota(quota.account)
-                    fee.follow(quota.account, use.messages_used, use.bytes_used)
-        self._sender.quotas_followed = True
+        self.backlog.follow_relay(
+            self._index,
+            signers_min=self._sender.signers_where(announced),
+            keeps_order=limits.default_replicas is not None,  # both since 0.8.0
+        )
 
     # Outcomes.
+
+    def count_retry(self) -> None:
+        """Count an attempt that the caller repeats."""
+        self.retries += 1
 
     def withdraw(self, message: QueuedMessage) -> bool:
         """Drop a message for good; False if a relay may have it, or is being given it."""
@@ -564,15 +550,16 @@ class Courier:
         self._settle(worked=False)
 
     def _settle(self, *, worked: bool = True) -> None:
-        ended, spent_seq, end = self.backlog.drain(), 0, self.end
+        ended, spent_seq = self.backlog.drain(), 0
         for message in ended:
             if message.outcome != "refused":
                 spent_seq = max(spent_seq, message.seq)
             if message.outcome == "stored":
-                end.last_seq = max(end.last_seq, message.seq)
+                self.end.note_stored(message.seq)
         self.recorder.settled(spent_seq)
         if ended:
-            self.progress_at = self._sender.progress_at = self._runtime.now()
+            self.progress_at = self._runtime.now()
+            self._sender.note_progress(self.progress_at)
             self._overloaded = None
             if worked and not self._visiting:
                 self._attempts.worked(self._relay)

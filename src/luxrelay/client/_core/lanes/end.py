@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 _OTHER_HEADS_S: Final = 2.0
 """Seconds that a new lane waits for the heads of the other relays."""
+_CLAIM_POLL_S: Final = 0.05
 _SLOW_S: Final = 60.0
 """Seconds for which a relay that gave no head in that time holds up no further lane."""
 
@@ -68,6 +69,22 @@ class LaneEnd:
         """Read `first_mark`, once the network is known."""
         if self._sender.config.remember:
             self.first_mark = self._recorder.mark(self._core.network).read()
+
+    def note_stored(self, seq: int) -> None:
+        """Note that a relay has acknowledged a sequence."""
+        self.last_seq = max(self.last_seq, seq)
+
+    def forget_claims(self) -> None:
+        """Drop the relays' heads, which a stored message has outdated."""
+        self.claims.clear()
+
+    async def await_claim(self, relay: LaneRelay, seq: int) -> None:
+        """Return once a relay says that it has a sequence; the caller sets the deadline."""
+        index = self._relays.index(relay)
+        while self.claims.get(index, 0) < seq:
+            await self._core.runtime.sleep(_CLAIM_POLL_S)
+            head, _ = await relay.head_and_readiness(self._backlog.signer.namespace_id)
+            self.claims[index] = head.latest_seq
 
     async def proven_headers(
         self, relay: LaneRelay, first: int, last: int
@@ -144,7 +161,7 @@ class LaneEnd:
             prompt = [x for x in others if sender.slow_until.get(relays.index(x), began) <= began]
             with runtime.timeout(_OTHER_HEADS_S):
                 await poll.ask_once([own] * guarded + prompt)
-            sender.slow_until |= {relays.index(each): began + _SLOW_S for each in poll.unanswered}
+            sender.note_slow(map(relays.index, poll.unanswered), until=began + _SLOW_S)
         if sender.config.remember:
             await self._recorder.remember(self._core.network, record=guarded)
         must_hear = guarded and not sender.key_is_new and not self._recorder.knows_last_run()
@@ -197,13 +214,12 @@ class LaneEnd:
 
     def _warn_of_unknown_end(self, heard: int, needed: int) -> None:
         LOG.log(
-            logging.DEBUG if self._sender.warned_of_unknown_end else logging.WARNING,
+            logging.WARNING if self._sender.note_unknown_end() else logging.DEBUG,
             "%d of the %d ready relays that are needed have said where lane %s ends, and "
             "there is no record of it here: a sequence may be signed twice (further lanes "
             "are logged at level DEBUG)",
             *(heard, needed, self._backlog.signer.namespace_id.hex()[:12]),
         )
-        self._sender.warned_of_unknown_end = True
 
     async def _reconcile_mark(self, own: LaneRelay, clock_offset_ms: int) -> None:
         """Deal with a mark above the head; only an unexpired one shows a loss."""

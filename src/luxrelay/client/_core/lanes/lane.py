@@ -524,7 +524,7 @@ class PublishLane(Activity):
         error.payloads = (*error.payloads, *(payload for payload, _ in given))
         error.options = (*error.options, *(options for _, options in given))
         error.topics = (*error.topics, *[self.topic] * len(given))
-        self._backlog.failed = [each for each in self._backlog.failed if not each.returned]
+        self._backlog.forget_returned()
         if self._courier.recorder.is_outdated:
             self._wake()
         return error
@@ -555,7 +555,7 @@ class PublishLane(Activity):
             if not failures:
                 self._core.outage.worked()
             if retry_after_s is not None:
-                courier.retries += 1
+                courier.count_retry()
                 away = courier.fault is not None and not retry_after_s
                 wait = self._core.outage.wait if away else self._runtime.sleep
                 await wait(retry_after_s or self._core.pause_s(max(1, failures)))

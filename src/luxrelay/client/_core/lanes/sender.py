@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,6 +13,8 @@ from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.encryption import EncryptedTopics
 from luxrelay.client._core.lanes.intake import Intake
+from luxrelay.client._core.ports import LaneRelay
+from luxrelay.errors import ClientRefusedError
 
 if TYPE_CHECKING:
     from luxrelay.client._config import PublisherConfig
@@ -77,6 +80,33 @@ class SenderContext:
     """A lane has begun without enough heads; with many topics, one warning speaks for all."""
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
+
+    def note_progress(self, now: float) -> None:
+        """Note that a lane has settled a message."""
+        self.progress_at = now
+
+    def note_lane(self, *, is_new: bool) -> None:
+        """Note what a lane's first review has found."""
+        self.lanes_were_new = is_new
+
+    def note_slow(self, relays: Iterable[int], *, until: float) -> None:
+        """Have new lanes do without some relays' heads for a while."""
+        self.slow_until |= dict.fromkeys(relays, until)
+
+    def note_unknown_end(self) -> bool:
+        """Note that a lane has begun without enough heads; return whether it is the first."""
+        is_first = not self.warned_of_unknown_end
+        self.warned_of_unknown_end = True
+        return is_first
+
+    async def follow_quotas(self, relay: LaneRelay) -> None:
+        """Learn how much of its prepaid quotas the key has used."""
+        if isinstance(fee := self.fee, PrepaidPayer):
+            for quota in fee.quotas:
+                with suppress(ClientRefusedError):  # the token may not read it
+                    use = await relay.quota(quota.account)
+                    fee.follow(quota.account, use.messages_used, use.bytes_used)
+        self.quotas_followed = True
 
     def replicas_where(self, announced: int) -> int:
         """Return how many relays have to sync a message, where so many are the default."""

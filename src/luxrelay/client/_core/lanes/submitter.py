@@ -121,9 +121,7 @@ class Submitter:
             self.in_flight = ()
             # After a repeat by the transport, the answer says nothing of the first request.
             if not certain or relay.posts_repeated != repeated:
-                for message in batch:
-                    message.in_doubt = True
-                    message.holders.add(self._relays.index(relay))
+                self._backlog.unanswered(batch, self._relays.index(relay))
         return receipts
 
     def _halve(self, batch: Sequence[QueuedMessage]) -> None:
