@@ -517,7 +517,8 @@ export class Outbox {
       const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
       // Within one run no request has had it without the displaced one, which no relay has.
       const wasBehind = [displaced, entry].every((each) => (each.parts?.[0] ?? each).number);
-      const lacks = (each: string): boolean => (each === relay && isDenied) || (wasBehind && this.keepingOrder.has(each));
+      const lacks = (each: string): boolean =>
+        (each === relay && isDenied) || (wasBehind && this.keepingOrder.has(each));
       const mayBeHeld = ![...entry.holders].every(lacks);
       if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
       if (displaced.slot !== "other" && isSigned(entry)) entry.unproven++;
