@@ -22,6 +22,7 @@ from bench.support.rounds import median_rows
 
 FOLDER = Path(__file__).resolve().parent
 PARTS = {
+    "obvious": ("client.obvious",),
     "defaults": ("client.defaults",),
     "shapes": ("client.shapes",),
     "release": ("client.release", "client.packs release"),
