@@ -1,11 +1,11 @@
 """The README's `Client` and relays of `cluster init`, beside nats-py and JetStream.
 
 Payloads have 100 bytes, and both systems sync to disk before they acknowledge. `publish` waits for
-each receipt and `send` does not. `read` takes stored messages and saves its position, where
-JetStream's consumer acknowledges each. The other two have three relays, or a stream with three
-replicas: `across` sends at one while another process reads at another, and `replicated` is `send`
-with ``replicas=2``. Only LuxRelay signs and verifies. Each round has new servers; a row shows the
-round whose ratio is the median.
+each receipt and `send` does not; nothing is packed. `read` takes stored messages and saves its
+position, where JetStream's consumer acknowledges each. The other two have three relays, or a stream
+with three replicas: `across` sends at one while another process reads at another, and `replicated`
+is `send` with ``replicas=2``. Only LuxRelay signs and verifies. Each round has new servers; a row
+shows the round whose ratio is the median.
 
 ``LUXRELAY_SPEEDUPS=0`` measures without luxrelay-speedups where that is installed.
 
@@ -62,7 +62,7 @@ Rates = dict[str, float]
 
 def send(options: dict[str, Any], topic: str, count: int) -> None:
     """Publish messages, and wait until all are stored."""
-    with Client(**options) as client:
+    with Client(**options, pack=False) as client:
         for _ in range(count):
             client.send(f"/bench/1/{topic}", SMALL)
 

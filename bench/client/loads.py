@@ -180,7 +180,7 @@ async def _offer(
     system: Ours, count: int, rate: float, seconds: Sequence[float]
 ) -> tuple[float, int]:
     """Return the receipts a second after a time to settle, and the clients that never got one."""
-    clients = [await AsyncClient(**system.options(number)) for number in range(count)]
+    clients = [await AsyncClient(**system.options(number), pack=False) for number in range(count)]
     began = time.perf_counter()
 
     async def send(number: int, client: AsyncClient) -> None:

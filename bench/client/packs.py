@@ -74,7 +74,7 @@ AGAINST_PLAIN = {"send, packed": ("send, batched", 3), "read, packed": ("read, p
 
 def run(system: Ours, step: Step, scale: float, source: Path = ROOT / "src") -> Any:
     """Return what a client with the package in ``source`` has measured."""
-    options = system.options() | ({"pack": True} if step.pack else {})
+    options = system.options() | {"pack": step.pack}
     options |= {"topic": f"/bench/1/{step.topic}", "count": math.ceil(scale * step.records)}
     command = [sys.executable, str(CLIENT), step.role, json.dumps(options)]
     variables = os.environ | {"PYTHONPATH": str(source)}

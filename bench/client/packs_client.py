@@ -87,7 +87,7 @@ def main() -> None:
     work = options.pop("topic"), options.pop("count")
     with Client(**options) as client:
         if role == "read":
-            found = read(client, *work, pack="pack" in options)
+            found = read(client, *work, pack=options["pack"])
         else:
             found = write(client, role, *work)
     print(json.dumps(found))

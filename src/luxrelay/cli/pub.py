@@ -108,8 +108,9 @@ def _add_message(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--pack",
-        action="store_true",
-        help="put the lines that are waiting into one signed message; `sub` prints each record",
+        action=argparse.BooleanOptionalAction,
+        help="always, or never, put the lines that are waiting into one signed message (default: "
+        "when many wait, if the relay allows it)",
     )
 
 

@@ -19,7 +19,10 @@ class PublisherConfig:
     """Limits of a publisher."""
 
     queue_max: int = 4096
-    """Most messages without a final receipt; `send` and `publish` wait while the queue is full."""
+    """Most messages without a final receipt; `send` and `publish` wait while the queue is full.
+
+    Each record of a pack counts, except with ``pack=True``.
+    """
     queue_bytes_max: int = 32 * 1024 * 1024
     """Most payload bytes in the queue; a single message always fits."""
     batch_bytes_max: int = 1024 * 1024

@@ -14,7 +14,7 @@ from luxrelay.client._core.lanes.encryption import EncryptedTopics
 from luxrelay.client._core.lanes.sender import REPLICAS_WAIT_S, SenderContext
 from luxrelay.client._state.recorder import Recorder
 from luxrelay.client._wire.replicas import checked_request
-from luxrelay.errors import ClientArgumentError, KeyFileError
+from luxrelay.errors import KeyFileError
 from luxrelay.keyfile import create_key_file, read_key_file
 
 
@@ -46,16 +46,10 @@ def make_sender(
     replicas: int | None = None,
     trusted_relays: Sequence[str] = (),
     kzg: bool = False,
-    pack: bool = False,
+    packs_unasked: bool = False,
     encrypted: Iterable[str | bytes] = (),
 ) -> SenderContext:
     """Return the sender that the arguments of a client describe."""
-    if pack and kzg:
-        # A pack is made as it leaves, in the event loop, which a commitment would stop for 85 ms.
-        raise ClientArgumentError(
-            "KZG commitments are too slow for packs, which are made as they leave",
-            hint="give pack or kzg",
-        )
     config = config or PublisherConfig()
     if config.remember is None:
         config = replace(config, remember=isinstance(key, Path | str))
@@ -69,5 +63,6 @@ def make_sender(
         replicas=replicas,
         trusted_relays=wanted.relays if wanted else (),
         kzg=kzg,
+        packs_unasked=packs_unasked,
         encrypted=EncryptedTopics(encrypted),
     )

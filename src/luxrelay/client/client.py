@@ -105,8 +105,9 @@ class AsyncClient(OpensOnUse):
             the relays and at the subscribers, and takes about a second of CPU for each MiB.
         lazy: Connect at the first use, so that it opens at once while the relays are away. A wrong
             address or token then shows only in that call.
-        pack: Have ``send`` put the records that are waiting into one signed message, for which
-            readers use `TopicMessage.records`. ``stats`` then counts records.
+        pack: Whether ``send`` puts the records that are waiting into one signed message. By
+            default it does while they queue up, if the relay allows that for the topic. With True
+            it always does, and only ``queue_bytes_max`` limits them. With ``kzg`` it never does.
         owners: The address of the owner of each of some topics. There, subscribers, pages, workers
             and requests take a message only if the newest version of the owner's signed policy
             admits its sender, or the owner's closure lists it; others are reported as `Refused`.
@@ -136,7 +137,7 @@ class AsyncClient(OpensOnUse):
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,
-        pack: bool = False,
+        pack: bool | None = None,
         owners: Mapping[str, bytes | str] | None = None,
         state: StateFiles | None = None,
         encrypted: Sequence[str | bytes] = (),
@@ -154,7 +155,7 @@ class AsyncClient(OpensOnUse):
             replicas=replicas,
             trusted_relays=trusted_relays,
             kzg=kzg,
-            pack=pack,
+            packs_unasked=pack is None,
             encrypted=encrypted,
         )
         if sender.config.wait_s < WAIT_S:  # the default must not shorten `connect_s`
@@ -165,7 +166,8 @@ class AsyncClient(OpensOnUse):
         self._parts: dict[ClientPart, None] = {}
         """Its open subscribers and responders."""
         self._lanes = PublishLaneTable(self._core, sender)
-        self._wrapper = PayloadWrapper(pack=pack)
+        # A pack is made in the event loop, which its KZG commitment would stop for 85 ms.
+        self._wrapper = PayloadWrapper(pack=pack is not False and not kzg)
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
@@ -244,7 +246,8 @@ class AsyncClient(OpensOnUse):
         await self._core.runtime.share()
         self._require_open()
         blob = self._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)
-        await self._lanes.lane(topic).send(blob, ciphertext)
+        if ciphertext or not self._lanes.send_here(topic, blob):
+            await self._lanes.send(topic, blob, ciphertext)
 
     async def flush(self) -> None:
         """Wait until every queued message is stored.
@@ -571,9 +574,9 @@ class AsyncClient(OpensOnUse):
     async def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send(blob, count=count)
+        await self._lanes.lane(topic).send_pack(blob, count)
 
-    async def _send_and_open_intake(
+    async def _send_queued(
         self,
         topic: str | bytes,
         payload: bytes | Row,
@@ -582,8 +585,7 @@ class AsyncClient(OpensOnUse):
     ) -> None:
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send(payload, ciphertext, wait_s)
-        self._lanes.lane(topic).open_intake(payload)
+        await self._lanes.send(topic, payload, ciphertext, wait_s)
 
     async def _open(self) -> None:
         self._stack.push_async_callback(self._lanes.stop)
@@ -634,7 +636,7 @@ class Client(BlockingForm[AsyncClient]):
         trusted_relays: Sequence[str] = (),
         kzg: bool = False,
         lazy: bool = False,
-        pack: bool = False,
+        pack: bool | None = None,
         owners: Mapping[str, bytes | str] | None = None,
         state: StateFiles | None = None,
         encrypted: Sequence[str | bytes] = (),
@@ -737,7 +739,9 @@ class Client(BlockingForm[AsyncClient]):
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
         inner = self._inner
-        if self._may_serve_requests(wait_s := self._wait_s):
+        wait_s = self._wait_s
+        is_outside_block = self._block_pid != self._pid
+        if is_outside_block and self._may_serve_requests(wait_s):
             whole = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
             publish = partial(inner._publish_blob, topic, whole, ciphertext)  # noqa: SLF001
             self._call(publish, FORKED_SEND_S, publish_s=FORKED_SEND_S)
@@ -745,9 +749,10 @@ class Client(BlockingForm[AsyncClient]):
         blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
-            send = inner._send_and_open_intake  # noqa: SLF001
+            send = inner._send_queued  # noqa: SLF001
             self._call(send, topic, blob, ciphertext, wait_s, publish_s=wait_s)
-        self._secure_queue(self._kept.flush)
+        if is_outside_block:
+            self._secure_queue(self._kept.flush)
 
     def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
         """Queue a finished pack of so many records, inside a ``with`` block; raises as `send`."""

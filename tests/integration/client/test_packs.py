@@ -7,7 +7,6 @@ import pytest
 
 from luxrelay import Client, DeadLetter
 from luxrelay.bus._pack import encode_attributes, pack
-from luxrelay.errors import ClientArgumentError
 
 from .conftest import PATIENCE_S, ROOM
 from .test_get_started import begin, run
@@ -52,9 +51,9 @@ def test_a_dead_letter_gives_the_records_of_its_job(relay, topic, packs):
     assert (record.text, record.attributes, record.index) == ("job", {"n": "1"}, 0)
 
 
-def test_packs_have_no_kzg_commitments(relay):
-    with pytest.raises(ClientArgumentError, match="pack or kzg"):
-        Client(relay, pack=True, kzg=True)
+def test_records_with_kzg_commitments_stay_plain():
+    with Client("127.0.0.1:1", lazy=True, pack=True, kzg=True) as client:
+        assert client._inner._wrapper.queued(b"one", None, None, None, 0) == b"one"
 
 
 def test_the_commands_write_and_print_records(run, begin):
@@ -71,7 +70,7 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
 ):
     begin(["dev", "--port", "0"], "dev.log", "ready;")
     blob = pack([(b"a", b""), (b"bad", encode_attributes({"n": "1"})), (b"c", b"")])
-    with Client() as publisher:
+    with Client(pack=True) as publisher:
         publisher._send_pack(ROOM, blob, 3)
     script = 'x=$(cat); echo "$x $JOB_ATTRIBUTES $JOB_ID" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
@@ -85,3 +84,22 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
     jobs, ids = zip(*(line.split(" 0x") for line in seen.read_text().splitlines()), strict=True)
     assert jobs == ("a {}", 'bad {"n": "1"}', "c {}", 'bad {"n": "1"}')
     assert (len(set(ids)), ids[1]) == (4, letter["id"])
+
+
+@pytest.mark.usefixtures("run")
+def test_with_generated_files_a_loop_of_send_is_packed_and_read_as_records(begin):
+    begin(["dev", "--port", "0"], "dev.log", "ready;")
+    orders = [b"order %d" % number for number in range(10_000)]
+    with Client() as client:
+        for order in orders[:100]:
+            client.send(ROOM, order)
+        client.flush()
+        assert client.stats.last_seq == 100
+        for order in orders[100:]:
+            client.send(ROOM, order)
+        client.flush()
+        with client.subscribe(ROOM) as subscription:
+            messages = [subscription.receive(PATIENCE_S) for _ in orders]
+    assert [each.payload for each in messages] == orders
+    assert len({each.header.content_id for each in messages}) == client.stats.stored == len(orders)
+    assert client.stats.last_seq < len(orders) / 2

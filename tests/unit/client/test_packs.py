@@ -195,7 +195,7 @@ def proven_payloads(outgoing):
 def test_a_later_run_sends_a_recorded_pack_unchanged_or_signs_it_twice_again():
     killed, first = with_signed_pack()
     (later := PublishBacklog(killed.signer)).restore(killed.state())
-    assert later.count_records() == 7
+    assert later.records == 7
     assert later.outgoing(*later.batch(1, 1, 2000)) == first
 
     later.unsign()

@@ -280,7 +280,7 @@ class _Membership(_Stream):
             self.events += [Saved(frame["id"])] if "id" in frame else []
 
 
-async def opened(*relays, seed=0, clock_ms=true_ms, replicas=1, **limits):
+async def opened(*relays, seed=0, clock_ms=true_ms, replicas=1, packs_unasked=False, **limits):
     """Return a core on these relays, and the lanes of a new key."""
     places = [f"relay-{n}" for n in range(len(relays))]
     choice = RelayChoice(
@@ -290,5 +290,6 @@ async def opened(*relays, seed=0, clock_ms=true_ms, replicas=1, **limits):
     await core.open()
     config = PublisherConfig(clock_ms=clock_ms, **limits)
     return core, PublishLaneTable(
-        core, make_sender(SigningKey.generate(), config, replicas=replicas)
+        core,
+        make_sender(SigningKey.generate(), config, replicas=replicas, packs_unasked=packs_unasked),
     )

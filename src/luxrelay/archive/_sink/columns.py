@@ -87,7 +87,7 @@ class Columns:
     ) -> Iterator[tuple[str, MessageContent | Records]]:
         """Yield the rows that can be published, each topic's in order; raises as ``invalid``."""
         for each in rows:
-            if self.options.pack and isinstance(each, pa.RecordBatch):
+            if self.options.pack is not False and isinstance(each, pa.RecordBatch):
                 yield from self._in_bulk(each, invalid)
             else:
                 yield from self._one_by_one(each, invalid)

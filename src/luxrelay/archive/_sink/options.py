@@ -69,7 +69,7 @@ class SinkOptions:
     attributes_column: str | None = None
     id_column: str | None = None
     delay_column: str | None = None
-    pack: bool = False
+    pack: bool | None = None
     encrypted: bool = False
 
     @classmethod

@@ -63,7 +63,7 @@ class Sender:
     trusted_relays: tuple[str, ...]
     open_s: float
     """Seconds to wait for a relay that is away when the client opens, beyond the usual few."""
-    pack: bool = False
+    pack: bool | None = None
     encrypted: bool = False
     """The job has encrypted the payloads, for whichever topic."""
 

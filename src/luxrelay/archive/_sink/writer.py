@@ -30,6 +30,8 @@ from luxrelay.bus import SigningKey
 from luxrelay.client import PublisherConfig
 from luxrelay.client._core.backoff import WAIT_S
 
+_QUEUE_RECORDS: Final = 65_536
+"""A long queue fills the requests, and risks nothing: Spark runs a killed task again."""
 _QUERY_ID: Final = "sql.streaming.queryId"
 """Set for the tasks of a streaming query, also inside ``foreachBatch``; a checkpoint keeps it."""
 
@@ -62,6 +64,7 @@ class _Writer:
         outage_ms = options.outage_ms or (OUTAGE_MS if query_id else None)
         config = PublisherConfig(
             wait_s=outage_ms / 1000 if outage_ms else WAIT_S,
+            queue_max=_QUEUE_RECORDS if options.pack is None else PublisherConfig().queue_max,
             queue_bytes_max=CHUNK_BYTES,
             remember=bool(writer_id) or not options.derive_keys,  # else the lane is used once
         )

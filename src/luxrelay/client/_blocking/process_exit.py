@@ -11,9 +11,8 @@ from typing import Any
 def _multiprocessing() -> Any:
     """Return the module if the program has it; another thread may be halfway through its import."""
     module = sys.modules.get("multiprocessing")
-    return (
-        module if all(hasattr(module, x) for x in ("current_process", "parent_process")) else None
-    )
+    is_whole = module and hasattr(module, "current_process") and hasattr(module, "parent_process")
+    return module if is_whole else None
 
 
 class ExitHooks:

@@ -416,11 +416,11 @@ class PublishBacklog(SigningQueue):
             return False
         if message.count > 1:
             # Whatever was stored before: the limit may have been lowered, or be another relay's.
-            self._packs, self._largest = True, -1
-            self._pack_bytes_max = min(self._pack_bytes_max, message.size_bytes // 2)
+            self._has_records, self._largest = True, -1
+            self.packing.bytes_max = min(self.packing.bytes_max, message.size_bytes // 2)
             return True
         if code == Code.RATE_LIMITED:  # a budget is used up, which says nothing of later packs
-            self._pack_bytes_max = PACK_BYTES_MAX
+            self.packing.bytes_max = PACK_BYTES_MAX
         return False
 
     def _refuse_over_budget(self, refused: Sequence[QueuedMessage]) -> None:
@@ -448,7 +448,7 @@ class PublishBacklog(SigningQueue):
         ]
         for message in waiting:
             self.signed.remove(message)
-            self.size_bytes -= message.size_bytes
+            self._leave(message)
             self.spent = max(self.spent, message.seq)
         self.parked += waiting
         return waiting
@@ -499,7 +499,8 @@ class PublishBacklog(SigningQueue):
         known = {each.header for each in (*self.signed, *self.parked)}
         self._insert([each for each in signed if each.header not in known])
         self._unsigned.extendleft(reversed(unsigned))
-        self.size_bytes += sum(each.size_bytes for each in unsigned)
+        for message in unsigned:
+            self._enter(message)
         self._drafts.clear()
         self.signer.next_seq = max(self.signer.next_seq, next_seq, *(x.seq + 1 for x in signed))
 

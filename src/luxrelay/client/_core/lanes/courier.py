@@ -43,6 +43,7 @@ from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.end import LaneEnd
 from luxrelay.client._core.lanes.pace import LanePace
+from luxrelay.client._core.lanes.packing import Packing
 from luxrelay.client._core.lanes.proof import EXCUSED
 from luxrelay.client._core.lanes.queued import QueuedMessage
 from luxrelay.client._core.lanes.sender import SenderContext, reserve
@@ -50,7 +51,7 @@ from luxrelay.client._core.lanes.state import CourierPhase, CourierState, StartS
 from luxrelay.client._core.lanes.submitter import Submitter
 from luxrelay.client._core.lanes.timestamps import Timestamps
 from luxrelay.client._core.lanes.uplink import Uplink
-from luxrelay.client._core.ports import LaneRelay, Limits
+from luxrelay.client._core.ports import LaneRelay, LaneStatus, Limits
 from luxrelay.client._core.relay_choice import FAULTS, Fault, RelayChoice, Round, is_busy, may_retry
 from luxrelay.client.lane import LaneSigner
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
@@ -114,6 +115,8 @@ class Courier:
             key_is_new=sender.key_is_new,
             rng=core.runtime.rng,
         )
+        if sender.packs_unasked:
+            self.backlog.packing = Packing(lambda: sender.queued, sender.config.queue_max)
         self.recorder = sender.recorder(self.backlog)
         self.end = LaneEnd(core, sender, self.relays, self.backlog, self.recorder)
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)
@@ -229,6 +232,8 @@ class Courier:
         # A relay goes on accepting a time that only it has, so no refusal would prompt that check.
         if not self.state.holds_at(self._relay) or self.timestamps.is_check_due:
             await self._review(())
+        if self.backlog.wants_packs and self.backlog.packing.is_outdated(self._runtime.now()):
+            await self._lane_status()
 
     async def ask_holders(self) -> None:
         """Put parked messages back if a relay that may have them answers again."""
@@ -485,7 +490,7 @@ class Courier:
         """Learn limits, policy and head as they are now; see `PublishBacklog.review`."""
         relay, backlog, ask = self._relay, self.backlog, partial(patiently, self._runtime)
         limits = await ask(partial(self._core.limits, self.relays, relay, fresh=bool(refused)))
-        status = await ask(partial(relay.lane_status, backlog.signer.parent, self._lane))
+        status = await self._lane_status()
         self._encryption = status.encryption or self._encryption  # a relay may lack the policy
         if refused or not self._sender.quotas_followed:
             await self._sender.follow_quotas(relay)
@@ -514,6 +519,12 @@ class Courier:
             self.relays.leave(relay, "it calls new messages duplicates")
         self._settle()
         return has_lost
+
+    async def _lane_status(self) -> LaneStatus:
+        ask = partial(self._relay.lane_status, self.backlog.signer.parent, self._lane)
+        status = await patiently(self._runtime, ask)
+        self.backlog.packing.note_answer(self._runtime.now(), is_allowed=status.packs)
+        return status
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))

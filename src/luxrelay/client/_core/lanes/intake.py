@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import groupby
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 from luxrelay.bus._pack import Row
-from luxrelay.client._core.lanes.queued import row_bytes
 from luxrelay.client._core.sealable import SealableList
 
 Lane = TypeVar("Lane")
@@ -28,11 +29,8 @@ class Intake(Generic[Lane]):
 
     def put(self, lane: Lane, payload: bytes | Row) -> bool:
         """Queue a payload or a record, from any thread; False if the event loop has to."""
-        index = self._items.end()
-        size = row_bytes(payload) if isinstance(payload, tuple) else len(payload)
-        if index is None or index >= self._count_max or size > self._size_max:
-            return False
-        return self._items.put(index, (lane, payload))
+        size = len(payload[0]) + len(payload[1]) if isinstance(payload, tuple) else len(payload)
+        return size <= self._size_max and self._items.append((lane, payload), self._count_max)
 
     def wake(self) -> None:
         """Have the loop `collect` soon, unless it has been asked to; from any thread."""
@@ -45,8 +43,9 @@ class Intake(Generic[Lane]):
         self._collections += 1
         if seal:
             self._items.seal()
-        found, items = defaultdict(list), self._items.since(self._collected)
+        found: dict[Lane, list[bytes | Row]] = defaultdict(list)
+        items = self._items.since(self._collected)
         self._collected += len(items)
-        for lane, payload in items:
-            found[lane].append(payload)
+        for lane, run in groupby(items, itemgetter(0)):
+            found[lane] += map(itemgetter(1), run)
         return found

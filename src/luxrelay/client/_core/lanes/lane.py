@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus._model.pacing import MIN_BYTES_PER_S
-from luxrelay.bus._pack import Row, pack
+from luxrelay.bus._pack import Row, pack, rows_of
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
@@ -130,7 +130,7 @@ class PublishLane(Activity):
         return PublisherStats(
             **self._counts,
             unanswered=unanswered + sum(each.count for each in backlog.parked),
-            queued=backlog.count_records() - unanswered,
+            queued=backlog.records - unanswered,
             retries=courier.retries,
             last_seq=courier.end.last_seq,
         )
@@ -259,30 +259,40 @@ class PublishLane(Activity):
         payload: bytes | Row,
         ciphertext: TFHECiphertext | None = None,
         wait_s: float | None = None,
-        *,
-        count: int = 1,
     ) -> None:
-        """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's.
-
-        ``count`` is the number of records, if the payload is a whole pack.
-        """
+        """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's."""
         if self._unreported is not None:
-            try:
-                await self.raise_failed()
-            except PublishError as error:
-                # Not queued: a program that calls again after the error would publish it twice.
-                error.withdrawn = True
-                error.hint = f"{error.hint}; {_NOT_QUEUED}".lstrip("; ")
-                blob = pack([payload]) if isinstance(payload, tuple) else payload
-                self._give_back(error, [QueuedMessage(blob, kzg=False)])
-                raise
+            await self._raise_earlier(pack([payload]) if isinstance(payload, tuple) else payload)
         if isinstance(payload, tuple):
-            await self._wait_for_room(row_bytes(payload), wait_s)
-            self._add_records([payload])
-            self._count()
-            self._wake()
+            await self._queue_records([payload], wait_s)
         else:
-            await self._queue(payload, ciphertext, wait_s, count=count)
+            await self._queue(payload, ciphertext, wait_s)
+
+    async def send_pack(self, blob: bytes, count: int) -> None:
+        """Queue the records of a finished pack; it stays one if `send` would pack them now."""
+        if self._unreported is not None:
+            await self._raise_earlier(blob)
+        if self._sender.packs_unasked and not (self._backlog.packing.is_on and count > 1):
+            await self._queue_records(rows_of(blob) or [], None)
+        else:
+            await self._queue(blob, None, None, count=count)
+
+    async def _raise_earlier(self, blob: bytes) -> None:
+        """Raise for the messages that have failed, and give a blob back with them."""
+        try:
+            await self.raise_failed()
+        except PublishError as error:
+            # Not queued: a program that calls again after the error would publish it twice.
+            error.withdrawn = True
+            error.hint = f"{error.hint}; {_NOT_QUEUED}".lstrip("; ")
+            self._give_back(error, [QueuedMessage(blob, kzg=False)])
+            raise
+
+    async def _queue_records(self, rows: list[Row], wait_s: float | None) -> None:
+        await self._wait_for_room(self._backlog.size_of(rows), wait_s)
+        self._add_records(rows)
+        self._count()
+        self._wake()
 
     async def drain(self) -> None:
         """Wait until every message has an outcome."""
@@ -300,14 +310,13 @@ class PublishLane(Activity):
         sender, config = self._sender, self._sender.config
         if self._backlog and not self._closing and not sender.kzg:
             self.collect(seal=True)
-            # Records fill the queue by their bytes, so each may reserve little more than it takes.
-            size = (
-                2 * row_bytes(last)
-                if isinstance(last, tuple)
-                else max(2 * len(last), _INTAKE_SIZE_MIN)
-            )
+            # With pack=True only bytes limit records, so each reserves little more than it takes.
+            size = 2 * (row_bytes(last) if isinstance(last, tuple) else len(last))
+            if sender.packs_unasked or not isinstance(last, tuple):
+                size = max(size, _INTAKE_SIZE_MIN)
             size_max = min(size, MAX_BLOB_BYTES)
-            fitting = (config.queue_bytes_max - sender.queued_bytes) // size_max
+            reserved = size_max + self._backlog.size_of([(b"", b"")])
+            fitting = (config.queue_bytes_max - sender.queued_bytes) // reserved
             wake = self._runtime.from_any_thread(partial(self.collect, seal=False))
             sender.intake = Intake(min(config.queue_max - sender.queued, fitting), size_max, wake)
 
@@ -318,7 +327,8 @@ class PublishLane(Activity):
             return False
         if not intake.put(self, payload):
             return False
-        if not self._backlog:  # after the put, so a lane that is busy now will still collect it
+        # After the put, so a lane that is busy now will still collect it.
+        if not self._backlog.records:
             intake.wake()
         return True
 
@@ -373,7 +383,8 @@ class PublishLane(Activity):
 
     def _count(self) -> None:
         count, size = self._counted
-        self._counted = len(self._backlog), self._backlog.size_bytes
+        queued = self._backlog.records if self._sender.packs_unasked else len(self._backlog)
+        self._counted = queued, self._backlog.size_bytes
         self._sender.queued += self._counted[0] - count
         self._sender.queued_bytes += self._counted[1] - size
 
@@ -411,6 +422,8 @@ class PublishLane(Activity):
             )
 
         if not room():
+            if self._backlog.packing.is_on and self._courier.submitter.may_sign_ahead:
+                self._departing()
             hint = "the queue is full and this message was not queued: publish it again"
             try:
                 await self._until(room, hint, wait_s, due=due)
@@ -575,6 +588,7 @@ class PublishLane(Activity):
         recorder = self._courier.recorder
         while True:
             if not await self._arrivals.wait(_IDLE_S):
+                self._backlog.packing.decide(0)
                 await recorder.record()
                 if self._is_empty() and not recorder.is_outdated:
                     return False

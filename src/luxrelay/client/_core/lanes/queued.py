@@ -30,7 +30,12 @@ def row_bytes(row: Row) -> int:
 
 def rows_bytes(rows: list[Row]) -> int:
     """Return the sum of `row_bytes`, without a call for each record."""
-    return sum(map(len, chain.from_iterable(rows))) + _ROW_BYTES * len(rows)
+    return content_bytes(rows) + _ROW_BYTES * len(rows)
+
+
+def content_bytes(rows: list[Row]) -> int:
+    """Return the size of the payloads and attributes of records."""
+    return sum(map(len, chain.from_iterable(rows)))
 
 
 @dataclass(slots=True, eq=False)

@@ -61,6 +61,8 @@ class SenderContext:
     """None for as many as the relay announces."""
     trusted_relays: Sequence[str] = ()
     kzg: bool = False
+    packs_unasked: bool = False
+    """Records are packed only while they queue up, and each counts against ``queue_max``."""
     encrypted: EncryptedTopics = field(default_factory=EncryptedTopics)
     policy_hash: bytes = b""
     """Signed in place of the one that the relay names, if not empty."""

@@ -11,32 +11,29 @@ again, so it leaves no hole.
 *A message that is not stored* stays recorded until it has been *returned* to the application.
 *A message larger than all that were stored* ends its batch: if its size is refused, nothing is
 stored above it.
-*Records* wait together as one *run*, which is cut into packs when a batch is about to leave. A pack
-that is refused for its size is cut again, since relays do not announce all their limits. Its parts
-need the following sequences, so a clearly smaller message does not follow it in one batch.
+*Records* wait together as one *run*, which is cut into messages when they are about to be signed;
+`Packing` decides whether those are packs. The parts of a pack that is refused for its size need the
+following sequences, so a clearly smaller message does not follow a pack in one batch.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
-*Bounds*: the caller bounds `SigningQueue.add` by ``len`` and ``size_bytes``.
-
-``pack=True`` refuses ``kzg=True``, because a pack is made as it leaves, and its commitment would
-stop the client for about 85 ms. A pack that a relay finds too large is cut into smaller ones.
+*Bounds*: the caller bounds `SigningQueue.add` by ``records`` and ``size_bytes``.
 """
 
 from __future__ import annotations
 
-import math
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
 from luxrelay.bus._excerpt import SEED_BYTES
-from luxrelay.bus._pack import PACK_BYTES_MAX, Row, packs, rows_of
+from luxrelay.bus._pack import Row, rows_of
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import MIN_HEADER_BYTES
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._core.lanes.queued import QueuedMessage, rows_bytes
+from luxrelay.client._core.lanes.packing import Packing, plain_blobs
+from luxrelay.client._core.lanes.queued import QueuedMessage, content_bytes, rows_bytes
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import QuotaError
@@ -47,9 +44,12 @@ _SAME_SIZE: Final = 15 / 16
 """Full packs differ by up to a record. From this part of a pack's size on, a message joins it."""
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
+_CUT_AHEAD_MAX: Final = 16
+"""Plain messages that are made at once for drafts; the later records may still be packed."""
 
 
 class _Draft(NamedTuple):
+    message: QueuedMessage
     header: bytes
     sidecar: bytes
     blob: bytes
@@ -71,6 +71,9 @@ class SigningQueue:
         """Signed in an earlier run, and waiting for a relay that may have them; not in ``len``."""
         self.failed: list[QueuedMessage] = []
         """Refused or unknown, and not returned yet; not in ``len``."""
+        self.packing = Packing()
+        self.records = 0
+        """``len``, with each record for itself."""
         self.size_bytes = 0
         """The bytes of all payloads."""
         self._unsigned: deque[QueuedMessage] = deque()
@@ -79,9 +82,8 @@ class SigningQueue:
         self._ended: list[QueuedMessage] = []
         self._largest = -1
         """The size of the largest payload that was stored."""
-        self._packs = False
-        """Whether it has ever had records."""
-        self._pack_bytes_max = PACK_BYTES_MAX
+        self._has_records = False
+        """Whether it has ever had a run or a pack."""
         self._head_ms = 0
         self._spent_header = b""
         self._header_bytes = MIN_HEADER_BYTES
@@ -93,46 +95,98 @@ class SigningQueue:
     def add(self, message: QueuedMessage) -> None:
         """Queue a message."""
         self._unsigned.append(message)
-        self.size_bytes += message.size_bytes
-        self._packs |= message.count > 1
+        self._enter(message)
+        self._has_records |= message.count > 1
 
     def add_records(self, rows: list[Row], number: int) -> None:
         """Queue records, of which the first has this `QueuedMessage.number`."""
         if not self._unsigned or self._unsigned[-1].run is None:
             self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
-        last, size = self._unsigned[-1], rows_bytes(rows)
+        last, size = self._unsigned[-1], self.size_of(rows)
         assert last.run is not None
         last.run += rows
         last.count += len(rows)
         last.size_bytes += size
+        self.records += len(rows)
         self.size_bytes += size
-        self._packs = True
+        self._has_records = True
 
-    def count_records(self) -> int:
-        """Return ``len``, with each record for itself."""
-        return sum(each.count for each in (*self.signed, *self._unsigned))
+    def size_of(self, rows: list[Row]) -> int:
+        """Return what waiting records count against the queue's limit on bytes."""
+        # Their number has a limit of its own, unless the application has asked for packs.
+        return content_bytes(rows) if self.packing.is_unasked else rows_bytes(rows)
 
-    def _cut(self, count_max: float = math.inf) -> None:
-        """Make packs of the runs, and of the packs that are too large, among the next messages."""
-        if not self._packs:
-            return
+    @property
+    def wants_packs(self) -> bool:
+        """Whether the next records would be packed if the relay allowed it."""
+        return self._has_records and self.packing.is_wanted(self._waiting())
+
+    def _waiting(self) -> int:
+        return self.records - sum(each.count for each in self.signed)
+
+    def _enter(self, message: QueuedMessage) -> None:
+        self.records += message.count
+        self.size_bytes += message.size_bytes
+
+    def _leave(self, message: QueuedMessage) -> None:
+        self.records -= message.count
+        self.size_bytes -= message.size_bytes
+
+    def _cut_batch(self, count_max: int) -> None:
+        """Make messages of the records that the next batch may take."""
+        if self._has_records:
+            self.packing.decide(self._waiting())
+            self._cut(0, count_max)
+
+    def _cut_all(self) -> None:
+        if self._has_records:
+            self._cut(0, self.records, keeps_rest=False)
+
+    def _cut(self, first: int, end: int, *, keeps_rest: bool = True) -> None:
+        """Make messages of the runs, and of the packs that are too large, at some places.
+
+        With ``keeps_rest``, records that fill no pack stay a run if they have to wait anyway.
+        """
         made: list[QueuedMessage] = []
-        while self._unsigned and len(made) < count_max:
-            whole = self._unsigned.popleft()
-            is_large = whole.count > 1 and whole.size_bytes > self._pack_bytes_max
-            if not (rows := whole.run or (rows_of(whole.payload) if is_large else None)):
+        self._unsigned.rotate(-first)
+        left = len(self._unsigned) - first
+        while left and first + len(made) < end:
+            whole, left = self._unsigned.popleft(), left - 1
+            is_large = whole.count > 1 and whole.size_bytes > self.packing.bytes_max
+            if rows := whole.run or (rows_of(whole.payload) if is_large else None):
+                may_grow = keeps_rest and not left and whole.run is not None
+                is_behind = bool(self.signed) or (bool(made) and made[-1].count > 1)
+                wanted = end - first - len(made)
+                made += self._parts(whole, rows, wanted, may_grow=may_grow, is_behind=is_behind)
+            else:
                 made.append(whole)
-                continue
-            self.size_bytes -= whole.size_bytes
-            number = whole.number
-            bytes_max = self._pack_bytes_max - self.signer._pack_overhead  # noqa: SLF001
-            for blob, count in packs(rows, bytes_max):
-                made.append(
-                    QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
-                )
-                self.size_bytes += len(blob)
-                number += count if number else 0
         self._unsigned.extendleft(reversed(made))
+        self._unsigned.rotate(first)
+
+    def _parts(
+        self, whole: QueuedMessage, rows: list[Row], wanted: int, *, may_grow: bool, is_behind: bool
+    ) -> list[QueuedMessage]:
+        """Return what takes the place of a run or a pack; the last part may be a run."""
+        if self.packing.is_on or whole.run is None:
+            blobs = list(self.packing.blobs(rows, self.signer._pack_overhead))  # noqa: SLF001
+            if may_grow and (is_behind or (len(blobs) > 1 and blobs[-2][1] > 1)):
+                blobs.pop()
+        else:
+            blobs = list(plain_blobs(rows[:wanted]))
+        self._leave(whole)
+        parts, number, taken = [], whole.number, 0
+        for blob, count in blobs:
+            parts.append(QueuedMessage(blob, number=number, recorded=whole.recorded, count=count))
+            number += count if number else 0
+            taken += count
+        if taken < len(rows):
+            whole.size_bytes -= self.size_of(rows[:taken])
+            whole.number, whole.count = number, len(rows) - taken
+            del rows[:taken]
+            parts.append(whole)
+        for part in parts:
+            self._enter(part)
+        return parts
 
     def withdraw(self, message: QueuedMessage) -> bool:
         """Drop a message if it has no sequence; return whether it was dropped."""
@@ -140,7 +194,7 @@ class SigningQueue:
             return False
         self._unsigned.remove(message)
         self._drafts.clear()
-        self.size_bytes -= message.size_bytes
+        self._leave(message)
         return True
 
     def unsign_from(self, message: QueuedMessage) -> bool:
@@ -190,8 +244,8 @@ class SigningQueue:
         """Return how many of the next messages fit, one at least, and about their size."""
         count = size = 0
         if not self.signed:
-            self._cut(count_max)
-        for message in islice(self.signed or self._unsigned, count_max):
+            self._cut_batch(count_max)
+        for message in islice(self.signed or self._ready(), count_max):
             own = self._header_bytes + message.size_bytes
             if count and size + own > bytes_max:
                 break
@@ -201,10 +255,10 @@ class SigningQueue:
     def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
-            self._cut(count_max)
-            size = pack_bytes = 0
+            self._cut_batch(count_max)
+            size = pack_bytes = packed = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
-                if self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
+                if self._unsigned[0].run or self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
                     break
                 message = self._unsigned.popleft()
                 self.signed.append(message)
@@ -217,11 +271,16 @@ class SigningQueue:
                 size += len(message.header) + message.size_bytes
                 if message.count > 1:
                     pack_bytes = max(pack_bytes, message.size_bytes)
-                if message.size_bytes > self._largest:
+                    packed += message.count
+                if message.size_bytes > self._largest or packed >= self.packing.batch_records_max:
                     break
         for message in self.signed[:count_max]:
             message.sendings += 1
         return self.signed[:count_max]
+
+    def _ready(self) -> Iterator[QueuedMessage]:
+        """Yield the unsigned messages up to the first run."""
+        return takewhile(lambda each: each.run is None, self._unsigned)
 
     def unsign(self) -> None:
         """Discard the signatures of a lane's first batch, which no relay has stored."""
@@ -234,9 +293,14 @@ class SigningQueue:
 
     def may_draft(self, drafts_max: int) -> bool:
         """Return whether `draft` has anything to do; one that is dropped would use up a quota."""
-        if self._packs or self.signer._is_prepaid:  # noqa: SLF001  a run may still grow
+        drafted = len(self._drafts)
+        if self.signer._is_prepaid or drafted >= min(drafts_max, len(self._unsigned)):  # noqa: SLF001
             return False
-        return len(self._drafts) < min(drafts_max, len(self._unsigned))
+        if self._unsigned[drafted].run:
+            if not self.packing.is_on:  # only a batch that leaves can stop the packing
+                self.packing.decide(self._waiting())
+            self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX))
+        return not self._unsigned[drafted].run
 
     def draft(self, count: int, now_ms: int) -> None:
         """Sign up to ``count`` further messages ahead."""
@@ -244,8 +308,10 @@ class SigningQueue:
         self.signer.next_seq = self._drafts[-1].seq + 1 if drafted else following
         try:
             for message in islice(self._unsigned, drafted, drafted + count):
+                if message.run:
+                    break
                 seq = self.signer.next_seq
-                self._drafts.append(_Draft(*self._header(message, now_ms), seq, now_ms))
+                self._drafts.append(_Draft(message, *self._header(message, now_ms), seq, now_ms))
         finally:
             self.signer.next_seq = following
 
@@ -261,7 +327,7 @@ class SigningQueue:
     def _refuse_unsigned(
         self, receipt: Receipt, size_min: int = 0, *, packs_too: bool = True
     ) -> None:
-        self._cut()
+        self._cut_all()
         waiting, self._unsigned = self._unsigned, deque()
         self._drafts.clear()
         for message in waiting:
@@ -299,7 +365,7 @@ class SigningQueue:
 
     def unfinished(self) -> list[QueuedMessage]:
         """Return every message that is neither stored nor returned, the oldest first."""
-        self._cut()
+        self._cut_all()
         messages = (*self.failed, *self.parked, *self.signed, *self._unsigned)
         return [each for each in messages if not each.returned]
 
@@ -312,11 +378,13 @@ class SigningQueue:
 
     def _insert(self, messages: Sequence[QueuedMessage]) -> None:
         self.signed = sorted((*self.signed, *messages), key=lambda each: each.seq)
-        self.size_bytes += sum(each.size_bytes for each in messages)
+        for message in messages:
+            self._enter(message)
 
     def _use_draft(self, message: QueuedMessage, now_ms: int) -> bool:
-        header, sidecar, blob, seq, signed_ms = self._drafts.popleft()
-        if seq != self.signer.next_seq or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
+        drafted, header, sidecar, blob, seq, signed_ms = self._drafts.popleft()
+        fits = drafted is message and seq == self.signer.next_seq  # a pack may have been cut again
+        if not fits or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
             self._drafts.clear()  # the later ones would be older than the new header
             return False
         message.signed_as(header, seq, sidecar, blob)
@@ -363,5 +431,5 @@ class SigningQueue:
             message.receipt = message.erasure or message.receipt
             self.failed.append(message)
         self.signed.remove(message)
-        self.size_bytes -= message.size_bytes
+        self._leave(message)
         self._ended.append(message)

@@ -68,6 +68,12 @@ class Submitter:
         """How many messages the next batch may have."""
         return min(self._window, self.window_max)
 
+    @property
+    def may_sign_ahead(self) -> bool:
+        """Whether messages wait behind a request; behind a slow one, drafts would grow too old."""
+        is_waiting = 0 < len(self.in_flight) < len(self._backlog)
+        return is_waiting and not self._core.congestion.has_signs()
+
     def follow(self, limits: Limits, announced: int) -> None:
         """Keep to a relay's limits on one request, and to the replicas that it announces."""
         self._announced = announced
@@ -96,8 +102,7 @@ class Submitter:
             words = f"{size:,} bytes, and gateway.body_bytes_max is {self.body_bytes_max:,}"
             return self._too_large(batch, words)
         self.in_flight, certain, repeated = batch, False, relay.posts_repeated
-        # Behind a slow answer, what is signed ahead would grow too old to be used.
-        if len(self._backlog) > len(batch) and not self._core.congestion.has_signs():
+        if self.may_sign_ahead:
             self._departing()
         try:
             receipts = await self._request(relay, messages, if_empty=if_empty)

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from itertools import islice
 from typing import Any, Final
 
+from luxrelay.bus import TFHECiphertext
 from luxrelay.bus._pack import Row
 from luxrelay.client._core.activity import FairSemaphore
 from luxrelay.client._core.client import ClientCore
@@ -71,8 +72,19 @@ class PublishLaneTable:
         for lane in islice(self._lanes.values(), 1):
             lane.collect(seal=True)
 
+    async def send(
+        self,
+        topic: str | bytes,
+        payload: bytes | Row,
+        ciphertext: TFHECiphertext | None = None,
+        wait_s: float | None = None,
+    ) -> None:
+        """Queue a payload as `PublishLane.send` does, and let `send_here` take the next ones."""
+        await self.lane(topic).send(payload, ciphertext, wait_s)
+        self.lane(topic).open_intake(payload)
+
     def send_here(self, topic: object, payload: bytes | Row) -> bool:
-        """Queue a payload in an application thread; False if the loop has to."""
+        """Queue a payload without waiting, in any thread; False if `send` has to."""
         lane = self._lanes.get(topic) if isinstance(topic, str | bytes) else None
         return lane is not None and lane.send_here(payload)
 

@@ -1,0 +1,176 @@
+"""When `send` packs without being asked to, and that its results stay those of records."""
+
+from dataclasses import dataclass, replace
+
+import pytest
+import trio
+
+from luxrelay.bus import Code
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._pack import encode_attributes, pack, record_count, rows_of
+from luxrelay.client._core.envelope import PayloadWrapper, arguments_of
+from luxrelay.client._core.lanes.packing import PACKING_FROM
+from luxrelay.errors import PublishError
+
+from .test_core import TOPIC, virtual
+from .test_packs import LINES, Relay
+from .virtual import opened
+
+
+@dataclass(eq=False)
+class PackingRelay(Relay):
+    allows: bool = True
+
+    async def lane_status(self, parent, lane):
+        return replace(await super().lane_status(parent, lane), packs=self.allows)
+
+    def counts(self):
+        return [record_count(each.blob) for each in self.log]
+
+    def payloads(self):
+        return [payload for each in self.log for payload, _ in arguments_of(each.blob)]
+
+
+async def unasked(relay, **limits):
+    return (await opened(relay, packs_unasked=True, **limits))[1]
+
+
+async def send_all(lanes, payloads, topic=TOPIC):
+    for payload in payloads:
+        if not lanes.send_here(topic, (payload, b"")):
+            await lanes.send(topic, (payload, b""))
+
+
+@virtual
+async def test_a_short_burst_is_plain_and_a_long_one_is_packed():
+    lanes = await unasked(relay := PackingRelay())
+    await send_all(lanes, short := LINES[: PACKING_FROM - 1])
+    await lanes.flush()
+    assert [each.blob for each in relay.log] == short
+
+    await send_all(lanes, 4 * LINES)
+    await lanes.flush()
+    assert relay.payloads() == short + 4 * LINES
+    packed = relay.log[len(short) :]
+    assert len(packed) < 30
+    assert all(Excerpt.of_pack(each.header, each.blob) for each in packed)
+    assert (lanes.stats.stored, lanes.sender.queued) == (len(short) + 4 * len(LINES), 0)
+
+
+@virtual
+async def test_a_sender_that_slows_down_is_plain_again():
+    lanes = await unasked(relay := PackingRelay())
+    await send_all(lanes, LINES)
+    await lanes.flush()
+    await send_all(lanes, LINES[:100])  # a steady sender keeps packing
+    await lanes.flush()
+    await send_all(lanes, LINES[:10])
+    await lanes.flush()
+    await send_all(lanes, LINES[:100])
+    await lanes.flush()
+    assert relay.counts()[-111:] == [100, *110 * [1]]
+
+    await send_all(lanes, LINES)
+    await trio.sleep(60)
+    await send_all(lanes, LINES[:100])
+    await lanes.flush()
+    assert relay.counts()[-100:] == 100 * [1]
+
+
+@virtual
+async def test_the_relays_setting_is_followed_when_it_changes():
+    lanes, found = await unasked(relay := PackingRelay()), []
+    for relay.allows in (False, True, False):
+        before = len(relay.log)
+        await send_all(lanes, LINES[:1100])
+        await lanes.flush()
+        found.append(len(relay.log) - before)
+        await trio.sleep(11)
+    assert found == [1100, 3, 1100]
+
+
+@virtual
+async def test_records_of_several_topics_queue_up_together():
+    lanes = await unasked(relay := PackingRelay())
+    for number in range(8):
+        await send_all(lanes, LINES[:200], f"{TOPIC}/{number}")
+    await lanes.flush()
+    assert relay.counts() == 8 * [200]
+
+
+@pytest.mark.parametrize("allows", [True, False])
+@virtual
+async def test_a_kill_loses_no_more_records_than_the_queue_holds(allows):
+    lanes = await unasked(relay := PackingRelay(allows=allows), queue_max=1500)
+    for count, line in enumerate(LINES, 1):
+        await send_all(lanes, [line])
+        if count % 100 == 1:
+            assert count - sum(relay.counts()) <= 1500
+    await lanes.flush()
+    assert relay.payloads() == LINES
+
+
+@virtual
+async def test_a_plain_record_has_the_bytes_of_a_published_one():
+    lanes, wrapper = await unasked(relay := PackingRelay()), PayloadWrapper(pack=True)
+    calls = [(b"", None), (b"a", {}), (b"b", {"n": "1"}), (pack([(b"no pack", b"")]), None)]
+    for payload, attributes in calls:
+        await lanes.send(TOPIC, wrapper.queued(payload, None, attributes, None, 0))
+    await lanes.flush()
+    assert [each.blob for each in relay.log] == [wrapper.blob(*x, None, 0) for x in calls]
+
+
+@virtual
+async def test_a_limit_that_every_plain_record_meets_refuses_none():
+    lanes = await unasked(relay := PackingRelay(bytes_max=len(LINES[0])))
+    await send_all(lanes, LINES[:1100])
+    await lanes.flush()
+    assert [each.blob for each in relay.log] == LINES[:1100]
+
+
+@virtual
+async def test_only_the_record_that_is_too_large_is_given_back():
+    lanes = await unasked(relay := PackingRelay(bytes_max=5000))
+    await send_all(lanes, LINES[:700])
+    await lanes.send(TOPIC, (bytes(6000), encode_attributes({"n": "1"})))
+    await send_all(lanes, LINES[700:])
+    with pytest.raises(PublishError, match="message 701 was refused") as caught:
+        await lanes.flush()
+    assert caught.value.payloads == (bytes(6000),)
+    assert caught.value.options == ({"attributes": {"n": "1"}},)
+    assert (relay.payloads(), lanes.stats.refused) == (LINES, 1)
+
+
+@pytest.mark.parametrize("allows", [True, False])
+@virtual
+async def test_closing_gives_back_each_record_that_is_not_stored(allows):
+    lanes = await unasked(relay := PackingRelay(allows=allows), wait_s=1)
+    await send_all(lanes, 2 * LINES)
+    relay.up = False
+    with pytest.raises(PublishError) as caught:
+        await lanes.close(None)
+    await lanes.stop()
+    assert relay.payloads() + list(caught.value.payloads) == 2 * LINES
+
+
+@virtual
+async def test_a_pack_that_was_signed_ahead_is_cut_again_for_a_lower_limit():
+    lanes = await unasked(relay := PackingRelay(code=Code.BLOB_TOO_LARGE))
+    await send_all(lanes, 3 * LINES)
+    relay.bytes_max = 10_000
+    await send_all(lanes, 2 * LINES)
+    await lanes.flush()
+    assert relay.payloads() == 5 * LINES
+
+
+@pytest.mark.parametrize("allows", [True, False])
+@virtual
+async def test_finished_packs_follow_the_same_rule(allows):
+    lanes, rows = await unasked(relay := PackingRelay(allows=allows)), [(x, b"") for x in LINES]
+    for first in range(0, 1200, 400):
+        await lanes.lane(TOPIC).send_pack(pack(rows[first : first + 400]), 400)
+    await lanes.flush()
+    await lanes.lane(TOPIC).send_pack(pack(rows[1200:1201]), 1)
+    await lanes.flush()
+    assert relay.payloads() == LINES[:1201]
+    assert sum(rows_of(each.blob) is not None for each in relay.log) == 3 * allows
