@@ -92,6 +92,12 @@ class Job:
         return self.selection[0] != "namespaces"
 
     @property
+    def is_denied(self):
+        """Whether it names a topic that its only relay denies."""
+        is_alone = len(self.relays) == 1 and self.selection[0] == "subscribe"
+        return is_alone and not self.topics.isdisjoint(self.relays[0].setting.denies)
+
+    @property
     def from_earliest(self):
         more = {x: y for x, y in self.more.items() if x != "startingOffsets"}
         return replace(
@@ -140,6 +146,8 @@ def run(kind, seed, *, features=(), verbose=False):
         stack.callback(lambda: [relay.close() for relay in world.relays])
         history, found = kind(seed, world, folder, verbose=verbose), None
         history.has = {*features} or history.has
+        if history.kind == "liar":  # it names no cluster, so the source cannot tell them apart
+            history.has.discard("clusters")
         try:
             history.play()
         except Violation as violation:
@@ -223,8 +231,6 @@ class History:
         relays = self.world.relays
         count = self.rng.randint(1, len(relays)) if "changed_relays" in self.has else len(relays)
         some = self.rng.sample(relays, count)
-        if count == 1 and {*some[0].setting.denies} & {*TOPICS}:  # an only relay must deny none
-            some = relays
         return (*some, *(relays[:1] if self.kind == "liar" and relays[0] not in some else ()))
 
     def _draw_selection(self):
@@ -413,7 +419,8 @@ class History:
         if "clusters" in self.has or "from" in self.query.committed:
             return  # those formats have no keys for them
         release = self.rng.choice(CHECKPOINTS)
-        if release < "0.6" and self.query.status.missing:
+        owes = any(key.startswith(("owed:", "open:")) for key in self.query.committed)
+        if release < "0.6" and owes:
             return  # that release would have judged these ranges in its own way
         if any(re.match("horizon:[^*]", key) for key in self.query.committed):
             return  # that release would have kept this topic's lanes for longer
@@ -681,6 +688,9 @@ class History:
                 self.law.check_refused_start(self.job)
                 self.job, query.reader = self.job.from_earliest, None
                 return True
+            if self.law.is_denial(error, self.job):
+                self.job, query.reader = replace(self.job, relays=(*self.world.relays,)), None
+                return True
             self.law.failed(error)
             self._accepts_loss |= error.code == "archive.data_loss" or not self.law.was_impaired
             query.reader = None
@@ -771,8 +781,7 @@ class History:
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"it fails: {self._shown(error)}")
             self.law.check_error(error)
-            if not (self.law.was_impaired or self.law.may_have_lost()):
-                raise Violation("needless failure", "nothing is gone since the offset") from None
+            self.law.check_failed_continuation(error, job)
             return
         stored = [x for x in unread if self.law.holders(x, job) and not self.law.was_impaired]
         self.law.check_batch_read(rows, stored + deleted * job.strict)
@@ -828,7 +837,7 @@ class History:
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"it fails: {self._shown(error)}")
             self.law.check_error(error)
-            if self.law.is_uncontradicted(error, job):
+            if self.law.is_uncontradicted(error, job) or self.law.is_denial(error, job):
                 return
             if "startingOffsets names" in str(error):
                 self.law.check_refused_start(job)
@@ -848,9 +857,9 @@ class History:
         is_exact = narrow_only and (job.strict or not self.law.was_impaired)
         self.law.check_batch_read(rows, stored * is_exact + deleted * job.strict)
         if not job.starting_seqs and self.rng.random() < 0.5:
-            self._act_again(job, action)
+            self._act_again(job, action, stored * is_exact)
 
-    def _act_again(self, job, action):
+    def _act_again(self, job, action, planned):
         """Run the tasks of a batch read once more, after its topics have moved on."""
         began_ms = self.world.now_ms + 1
         self.pause()
@@ -864,5 +873,6 @@ class History:
         except LuxRelayError:  # the plan may be too old
             return
         # A relay that was away at the planning, or a copy that fills a hole, is not looked for.
-        newest = [x for x in before if self.law.holders(x, job) and x.sent_ms >= began_ms]
-        self.law.check_batch_read(rows, [] if self.law.was_impaired else newest)
+        due = [x for x in before if x in planned or x.sent_ms >= began_ms]
+        stored = [x for x in due if self.law.holders(x, job)]
+        self.law.check_batch_read(rows, [] if self.law.was_impaired else stored)

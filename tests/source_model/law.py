@@ -18,7 +18,7 @@ micro-batch is not due, and an added relay counts only for what is still within 
 
 The exceptions, each for something that the source cannot know:
 
-- A sequence that was signed twice may repeat, and a wiped store's unseen messages leave no trace.
+- A wiped store's unseen messages leave no trace.
 - With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none,
   and rows that go between their task and the next planning may show as `missed`.
 - `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is a
@@ -29,11 +29,14 @@ The exceptions, each for something that the source cannot know:
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
 - A message that a relay evicts and then gets again may lie in a reported loss.
-- A wiped relay cannot name the topic of its former lanes, so the longest retention counts.
+- The lanes of a wiped or removed relay have no known topic, so they stay in the offset for the
+  longest retention.
 - A lane with missing messages stays until those cannot come, counted from when it passed them.
 - With startingTimestamp, `lost` may count the older messages of a lane that appears later.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
   So does one that only a liar still has, if it has hidden the lane and lied about its retention.
+- An offset has no message by which to tell two numberings apart. So a strict query refuses to go
+  on at another cluster alone; with failOnDataLoss=false it warns, and may skip or repeat there.
 - A read fails if the liar is slow or away while the honest relays have nothing to read, since an
   honest relay that alone has the messages looks the same.
 - A header that has expired unseen may fail a strict query, even if it never had a payload.
@@ -74,6 +77,8 @@ class Record:
     """The query could have read it, or seen that it lacks it."""
     is_unused: bool = False
     """The running query has seen that its sender has begun above it."""
+    is_renumbered: bool = False
+    """A run with failOnDataLoss=false has continued its lane at another cluster alone."""
     erased: bool = False
     delivered: int = 0
     gone_ms: int = 0
@@ -96,6 +101,8 @@ class Law:
         self.job = None
         """The options of the current run."""
         self._first_job = None
+        self._saved_job = None
+        """The options with which the checkpoint's newest offset was planned."""
         self._counted = set()
         """The pairs of a relay and a topic that a committed batch was planned with."""
         self._ever_listed, self._selected_until = set(), {}
@@ -104,7 +111,7 @@ class Law:
         self._missed, self.lost = [], 0
         self.was_impaired = False
         """A listed honest relay has had a fault during the current step."""
-        self._was_wiped = self._is_in_batch = self._has_changed = False
+        self._wiped_ms, self._is_in_batch = 0, False
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
         self._last_lax_rows, self._may_miss = [], False
@@ -138,7 +145,7 @@ class Law:
                 record.due_from.add(relay)
 
     def wiped(self, relay):
-        self._was_wiped = True
+        self._wiped_ms = self._world.now_ms
         for record in self.records.values():
             record.acknowledged.discard(relay)
             record.due_from.discard(relay)
@@ -151,8 +158,6 @@ class Law:
             record.due_from.clear()
         self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
-        first = self._first_job
-        self._has_changed |= (job.selection, job.relays) != (first.selection, first.relays)
         self._counted &= self._pairs(job)
         for message, record in self.records.items():
             record.due_from = {x for x in record.due_from if (x, message.topic) in self._counted}
@@ -179,9 +184,27 @@ class Law:
         self._dropped_by_tasks, self._last_lax_rows = [], []
 
     def planned(self):
+        if self.job.is_denied:
+            raise Violation("silent loss", "it goes on without a topic that its only relay denies")
         self._is_in_batch, self._planned_ms = True, self._world.now_ms
+        if self._saved_job and not self.job.strict:
+            self._note_other_cluster()
+        self._saved_job = self.job
         if self._first_job.starts_latest and self._latest_ms is None:
             self._latest_ms = self._world.now_ms
+
+    def _note_other_cluster(self):
+        """Excuse the lanes that a lax run continues in another cluster's numbering."""
+        before, now = ({x.setting.cluster for x in y.relays} for y in (self._saved_job, self.job))
+        if not before.isdisjoint(now):
+            return
+        read = {
+            x.lane.id for x, y in self.records.items() if y.delivered and x.lane.cluster in before
+        }
+        both = {x.lane.id for x in self.records if x.lane.cluster in now} & read
+        for message, record in self.records.items():
+            if message.lane.id in both:
+                record.is_renumbered = True
 
     def committed(self, job, rows, status):
         """Check a micro-batch that was planned with the options ``job``."""
@@ -195,8 +218,7 @@ class Law:
         for message in messages:
             record = self.records[message]
             record.delivered += 1
-            seqs = [each.header.seq for each in message.lane.messages]
-            is_repeat = record.delivered > 1 and seqs.count(message.header.seq) == 1
+            is_repeat = record.delivered > 1 and not record.is_renumbered
             if is_repeat and not self._is_forgotten(message, job):
                 raise Violation("repeat", f"{message} is delivered again")
             is_early = message.header.timestamp < self._first_job.starting_ms
@@ -276,7 +298,7 @@ class Law:
         is_loss = error.code == "archive.data_loss"
         if is_loss and not self.job.strict:
             raise Violation("needless failure", "it fails for a loss with failOnDataLoss=false")
-        if "the checkpoint is of other" in str(error) and self._has_changed:
+        if "the checkpoint is of other" in str(error) and self._is_other_source():
             self.seen["failures for other options"] += 1
         elif self.job.strict and (
             gone or (is_loss and (self._may_not_know() or self._looks_lost()))
@@ -293,8 +315,24 @@ class Law:
         elif not self.was_impaired:
             raise Violation("needless failure", "it fails although every honest relay answers")
 
+    def _is_other_source(self):
+        """Return whether the options share no relay or no readable topic with the checkpoint's."""
+        saved, job = self._saved_job, self.job
+        if {*saved.relays}.isdisjoint(job.relays):
+            return True
+        shared = (x for x in self.records if x.topic in saved.topics & job.topics)
+        holders = (relay for message in shared for relay in self.holders(message, job))
+        return saved.selection != job.selection and (self.was_impaired or not any(holders))
+
+    @staticmethod
+    def is_denial(error, job):
+        """Return whether an error names the denial of a topic by a job's only relay."""
+        return job.is_denied and "PERMISSION_DENIED" in str(error)
+
     def check_refused_start(self, job):
         """Check that starting offsets which the source refuses are above what the relays have."""
+        if not (job.strict and job.starting_seqs):
+            raise Violation("needless failure", "it refuses a copied start, or one of a lax read")
         for lane, seq in job.starting_seqs.items():
             if any(
                 x.store.head(lane.id).latest_seq >= seq + job.ahead
@@ -303,10 +341,14 @@ class Law:
             ):
                 raise Violation("needless failure", f"it refuses to start after {lane}:{seq}")
 
-    def may_have_lost(self):
-        """Return whether a read from the query's offset has a reason to report a loss."""
+    def check_failed_continuation(self, error, job):
+        """Check that a batch read from the query's offset has a reason to fail."""
         is_gone = any(record.concerns_query for _, record in self.gone())
-        return is_gone or self._may_not_know() or self._looks_lost() or self._has_liar()
+        may_have_lost = job.strict and (is_gone or self._may_not_know() or self._looks_lost())
+        by_liar = self.is_uncontradicted(error, job) or self._waits_for_liar(error)
+        is_outage = self.was_impaired and error.code != "archive.data_loss"
+        if not (may_have_lost or by_liar or is_outage or self.is_denial(error, job)):
+            raise Violation("needless failure", "nothing is gone since the offset")
 
     def is_lost_for_certain(self, message, job):
         """Return whether a message was deleted by all relays while the query was stopped."""
@@ -382,7 +424,7 @@ class Law:
         record, answering = self.records[message], [x for x in job.relays if not x.fault]
         return bool(answering and not record.erased) and all(
             relay in record.had
-            and not (relay.is_impaired or relay.store.has(message.content_id) or self._was_wiped)
+            and not (relay.is_impaired or relay.store.has(message.content_id) or self._wiped_ms)
             and message.lane.id in relay.lanes_of(message.topic)
             and len(message.lane.messages) == message.lane.last_seq
             for relay in answering
@@ -461,7 +503,7 @@ class Law:
 
     def _may_not_know(self):
         """Return whether a relay may be unable to say which lanes it has forgotten."""
-        return self._was_wiped or any(x.setting.forgotten_max < 100 for x in self._ever_listed)
+        return self._wiped_ms or any(x.setting.forgotten_max < 100 for x in self._ever_listed)
 
     def _has_older_part(self):
         return bool(self.old_checkpoint) or any(x.setting.is_basic for x in self._ever_listed)
@@ -507,18 +549,19 @@ class Law:
         unread = []
         for message, record in self.records.items():
             holders = record.due_from.intersection(self.holders(message, self.job))
-            if holders and not (record.delivered or record.gone_ms):
+            if holders and not (record.delivered or record.gone_ms or record.is_renumbered):
                 lane, seq = message.header.namespace_id, message.header.seq
                 if any(seq > relay.store.head(lane).floor for relay in holders):
                     unread.append(message)
                 else:  # the relays have reported it as deleted, and have got it again
-                    record.due_from.clear()
+                    record.gone_ms, record.cause = self._world.now_ms, "below the floor"
+                    record.accepted = True
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
     def check_missing(self, status):
         """Check that `missing` leaves out the numbers below which a sender has begun long ago."""
-        if self._has_liar() or self._was_wiped or self._has_older_part():
+        if self._has_liar() or self._wiped_ms or self._has_older_part():
             return
         most = 0
         for lane in {message.lane for message in self.records}:
@@ -553,10 +596,15 @@ class Law:
                 self._owing.add(lane)
                 continue
             ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
-            if status.missing or self._was_wiped or self.last_lie_ms > lane.messages[0].sent_ms:
+            newest = max(
+                (x.messages[-1] for x in lanes if x.id == lane.id), key=lambda x: x.sent_ms
+            )
+            is_unnamed = self.records[newest].had_header.isdisjoint(self.job.relays)
+            is_unnamed |= max(self._wiped_ms, self.last_lie_ms) >= lane.messages[0].sent_ms
+            if status.missing or is_unnamed:
                 # A relay that does not know a topic would keep it for its longest retention.
                 ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
-            age_ms = now_ms - max(lane.messages[-1].header.timestamp, self.last_lie_ms)
+            age_ms = now_ms - max(newest.header.timestamp, self.last_lie_ms)
             is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
             if not is_stored and age_ms > ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS:
                 text = f"{lane} is {age_ms // 1000} s old, with a retention of {ttl_ms // 1000} s"
@@ -574,7 +622,7 @@ class Law:
         unread = [x for x in unread if x.had_header or not (x.is_unused or passes_gaps)]
         is_timed = bool(self._first_job.starting_ms)
         was_gone = any(x.gone_ms and (x.concerns_query or is_timed) for x in self.records.values())
-        if not (unread or was_gone or self._was_wiped or self._has_liar()):
+        if not (unread or was_gone or self._wiped_ms or self._has_liar()):
             self.seen["healthy"] += 1
             may_miss = self._may_miss or self._has_older_part() or self._may_not_know()
             alarms = {
@@ -596,7 +644,7 @@ class Law:
     def _check_conservation(self, status):
         uncounted, quiet = [], []
         for message, record in self.records.items():
-            is_excused = record.erased and self.job.passes_erasures
+            is_excused = record.is_renumbered or (record.erased and self.job.passes_erasures)
             if record.delivered or not record.due_from or is_excused:
                 continue
             self.seen["losses"] += 1
@@ -621,7 +669,7 @@ class Law:
 
     def _check_count(self):
         """Check that `lost` is no more than the sequences that were not delivered."""
-        if self._was_wiped or self._has_liar():
+        if self._wiped_ms or self._has_liar():
             return
         most = 0
         for lane in {message.lane for message in self.records}:

@@ -53,6 +53,8 @@ def _begins_above_one(history):
     history.send(lane, 2)
     history.catch_up()
     history.wait(100_000)
+    history.catch_up()
+    history.law.check_missing(history.query.status)
     history.idle()
 
 

@@ -3,6 +3,7 @@
 import shutil
 import time
 from contextlib import contextmanager
+from types import SimpleNamespace
 from unittest.mock import patch
 
 from ports import held_port
@@ -17,6 +18,7 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
+from luxrelay.bus._model.resolution import Resolution
 from luxrelay.store import IncomingMessage, RelayStore
 from luxrelay.store.messages import PutOutcome
 from luxrelay.sync.rpc.config import SyncServerConfig
@@ -48,6 +50,15 @@ class BareRelay:
         self.now_ms = self.signed_ms = now_ms
         self.names, self._port = TopicDirectory(store), held_port()
         self.address = f"127.0.0.1:{self._port}"
+        self._resolver = None
+        self.start()
+
+    def join(self, cluster):
+        """Let it name its cluster, of which it is one."""
+        said = Resolution(state="unknown", relay=self.address)
+        peers = [relay.address for relay in cluster]
+        self._resolver = SimpleNamespace(sync_peers=peers, ask=lambda *_, **__: said)
+        self.stop()
         self.start()
 
     def start(self):
@@ -58,6 +69,7 @@ class BareRelay:
             clock_ms=lambda: self.now_ms,
             handoff=self.store,
             directory=self.names,
+            resolver=self._resolver,
         )
         self.server.start()
 

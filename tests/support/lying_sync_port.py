@@ -253,8 +253,8 @@ def _noise(call):
     rng = Random(f"{call.port.seed} {call.name} {seqs}")
     for part in (*call.heads(), *call.horizons(), *call.rows(), *call.statuses()):
         for field in part.DESCRIPTOR.fields:
-            is_number = field.type == field.TYPE_UINT64 and field.name not in {"erased", "last_seq"}
-            if is_number and rng.random() < 0.3:
+            is_number = field.type == field.TYPE_UINT64 and not field.is_repeated
+            if is_number and field.name != "last_seq" and rng.random() < 0.3:
                 near = getattr(part, field.name)
                 choices = 0, 1, max(0, near - 1), (near + 1) % 2**64, 2**63 - 1, 2**63, 2**64 - 1
                 setattr(part, field.name, rng.choice(choices))

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from luxrelay.archive.rows.gaps import GapRow
@@ -24,6 +24,7 @@ from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.restarts import as_planned
 from luxrelay.archive.source._relays.survey import Surveyor
+from luxrelay.archive.source.aliases import Aliases
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
@@ -120,6 +121,8 @@ def _send_watermarks(
     for relay, held in listed.items():
         heads = [head for head in held if head.namespace_id not in unread]
         marks = watermarks(heads, offsets(relay, heads))
+        if aliases := Aliases(options.forks, relay):
+            marks = [replace(x, namespace_id=aliases.swap(x.namespace_id)) for x in marks]
         try:
             with connect(relay, options) as client:
                 if not options.namespaces:

@@ -23,6 +23,7 @@ from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.absence import Coverage, saved_servers
 from luxrelay.archive.source._relays.standings import expected, relay_standings
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source.aliases import with_aliases
 from luxrelay.archive.source.offsets import RelayStanding
 from luxrelay.archive.source.options import HeadMode, ReadMode, SourceOptions
 from luxrelay.archive.tables._account import fillable_gaps
@@ -141,6 +142,7 @@ class RelayInput:
             announce(self._surveyor)  # before the first read, so that nothing goes meanwhile
         position, planned_ms = _committed_position(folder.checkpoint)
         self._recorded = position if planned_ms else Position.parse(start or {}), planned_ms
+        self._surveyor.use_forks(position.forks)
         self._tokens.check(run)  # also before the batches, since the run may be killed
         self._closer.begin(run, is_first=folder.marker.checkpoints == 1 and not planned_ms)
         if self._closer.is_timed:
@@ -179,6 +181,7 @@ class RelayInput:
 
     def retry(self, run: Run, rules: ArchiveRules, stop: threading.Event | None) -> Retried:
         """Read what the relays have by now of the archive's gaps."""
+        self._surveyor.use_forks(_committed_position(run.folder.checkpoint)[0].forks)
         return retry(run, self._surveyor, rules, stop)
 
     def record(
@@ -203,7 +206,7 @@ class RelayInput:
             self._note_names(folder, offsets)
         if self._closer.is_timed:
             self._seals.save(run, time.time_ns() // 1_000_000, is_last=is_stopping)
-        gone = {name.hex() for name in erased(folder)}  # a receipt keeps no timeline of these
+        gone = {x.hex() for x in with_aliases(erased(folder))}  # a receipt has no timeline of them
         moved = {
             name: [before.lasts.get(name, 0), seq]
             for name, seq in offsets.items()
@@ -221,7 +224,7 @@ class RelayInput:
     def _note_names(self, folder: ArchiveFolder, offsets: Mapping[str, int]) -> None:
         """Name the topics that were read; relays forget a name with its last message."""
         with suppress(SyncUnreachableError):  # the next run does it
-            lanes = set(map(bytes.fromhex, offsets)).difference(erased(folder))
+            lanes = set(map(bytes.fromhex, offsets)).difference(with_aliases(erased(folder)))
             note_topics(folder, self._surveyor.survey().topics_of(lanes))
 
     def standings(self) -> dict[str, RelayStanding]:

@@ -182,3 +182,34 @@ def test_rows_that_a_dead_run_has_staged_are_committed_first(spark, relay, tmp_p
 
     assert ArchiveReader(out).sql("SELECT * FROM raw").num_rows == (2 if command == "audit" else 1)
     assert not (out / "_staged").exists()
+
+
+def test_a_key_at_two_clusters_has_an_account_for_each(spark, tmp_path):
+    out, lane = tmp_path / "archive", lane_of("/shop/a")
+
+    def send(at, *seqs):
+        at.signed_ms = max(east.signed_ms, west.signed_ms) + 1
+        at.publish(["/shop/a"], *seqs, payload=at.address.encode())
+        return [(lane, seq, at.address.encode()) for seq in seqs]
+
+    with bare_relay(tmp_path / "east") as east, bare_relay(tmp_path / "west") as west:
+        east.join([east])
+        west.join([west])
+        options = {"relays": [east.address, west.address], "out": out}
+        run = {**options, "hole_patience_ms": 1, "handoff": True, "derived": False}
+        sent = send(east, 1, 2, 3, 4, 5, 6)
+        ingest(spark, **run)
+        sent += send(west, 1, 3, 8) + send(east, 7)
+        ingest(spark, **run)
+
+        assert archived(out) == sorted(sent)
+        assert [gap[1:] for gap in gaps(audit(spark, **options))] == [(2, 2), (4, 7)]
+        assert (east.store.watermark(lane), west.store.watermark(lane)) == (7, 1)
+
+        west.publish(["/shop/a"], 2, 4, 5, 6, 7, payload=b"late")
+        sent += [(lane, seq, b"late") for seq in (2, 4, 5, 6, 7)]
+        assert ingest(spark, **run).refetched == 5
+
+        report = audit(spark, **options)
+        assert (archived(out), report.gaps, report.behind) == (sorted(sent), (), ())
+        assert (east.store.watermark(lane), west.store.watermark(lane)) == (7, 8)

@@ -192,6 +192,44 @@ def test_what_two_clusters_share_is_read_once(east, west, clusters):
     assert send(east, 4, 6, "east") == stream.run()
 
     assert send(west, 4, 5, "west") == stream.run()
+    each_once = sorted([*shared, *((x, "east") for x in (4, 5, 6)), (4, "west"), (5, "west")])
+    assert batch(stream.options) == PlannedStream(stream.options).run() == each_once
+
+
+def test_a_batch_read_needs_each_numbering_that_it_has_planned(east, west, clusters):
+    clusters([east], [west])
+    send(east, 1, 2, "east")
+    send(west, 1, 2, "west")
+    source = LuxRelaySource(options(east, west))
+    reader = source.reader(source.schema())
+    tasks = reader.partitions()
+    west.stop()
+
+    with pytest.raises(SyncUnreachableError):
+        rows(reader, tasks)
+
+
+def test_a_checkpoint_does_not_go_on_in_the_numbering_of_another_cluster(east, west):
+    send(west, 1, 2, "west")
+    send(east, 1, 3, "east")
+    (stream := PlannedStream(options(east))).run()
+    send(west, 3, 4, "west")
+
+    stream.options = options(west)
+    with pytest.raises(ArchiveError, match="of other relays"):
+        stream.run()
+
+
+def test_what_one_relay_had_deleted_before_the_start_is_no_loss(east, west):
+    send(east, 1, 1)
+    west.signed_ms = east.signed_ms
+    west.publish([TOPIC], *range(1, 9))
+    expire(east)
+    expire(west)
+    stream = PlannedStream(options(east, west))
+
+    assert stream.run() == stream.run() == []
+    assert (stream.status.lost, stream.status.disputed_losses) == (0, {})
 
 
 def test_a_batch_read_does_without_one_relay_of_a_cluster_only(east, west, clusters):

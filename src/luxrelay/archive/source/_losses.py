@@ -31,18 +31,18 @@ def refuse_loss(options: SourceOptions, step: Step, facts: Facts) -> None:
 
     Raises:
         ArchiveError: ``archive.data_loss``.
-        SyncUnreachableError: the read waits for absent relays, and one may have the messages.
+        SyncUnreachableError: a relay that is away may have the messages.
 
     """
     if not (options.fail_on_data_loss and (lost := step.spans(RangeVerdict.LOST))):
         return
     cases = [x.case for x in step.entries if x.verdict is RangeVerdict.LOST and x.case]
     silent = sorted({relay for case in cases for relay in case.silent})
-    if silent and (options.outage_ms or not any(case.deleted for case in cases)):
+    if silent:
         raise held_back(lost, silent)
     causes = _causes(lost, facts)
     evicted, erased = (sum(span.size for span in causes[x]) for x in ("evicted", "erased"))
-    raise data_loss(lost, silent, facts.names_of(lost), evicted, erased=erased)
+    raise data_loss(lost, (), facts.names_of(lost), evicted, erased=erased)
 
 
 def warn_of(step: Step, facts: Facts) -> None:

@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import NAMESPACE_BYTES
+
+_NUMBERINGS_MAX: Final = 8
+"""Further numberings of one lane that an archive recognises in its tables."""
 
 
 def alias_of(lane: bytes, number: int) -> bytes:
     """Return the id of a lane's further numbering; offsets depend on it."""
     return sha256(b"luxrelay fork %d " % number + lane).digest()[:NAMESPACE_BYTES]
+
+
+def possible_aliases(lanes: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Return the aliases that some lanes may have had, each with its lane."""
+    numbers = range(1, _NUMBERINGS_MAX + 1)
+    return {alias_of(lane, number): lane for lane in lanes for number in numbers}
+
+
+def with_aliases(lanes: Iterable[bytes]) -> set[bytes]:
+    """Return some lanes and their `possible_aliases`."""
+    real = set(lanes)
+    return real | possible_aliases(real).keys()
 
 
 def fork_key(lane: bytes, relay: str) -> str:

@@ -51,6 +51,8 @@ class Planned(NamedTuple):
     """The date of each namespace in the offsets before and after the batch; 0 for none."""
     unseen: tuple[Span, ...] = ()
     """What lies below the start of new namespaces, and may be at a relay that is away."""
+    aliases: tuple[tuple[bytes, bytes], ...] = ()
+    """In every task: the lanes that it reads for an alias, each with that alias (`forks`)."""
 
 
 class ReadTask(Protocol):

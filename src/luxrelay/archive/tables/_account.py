@@ -11,6 +11,9 @@ dated after the restart count for it, and the gaps from before stay as they are.
 row for every lane ever seen, and a run loads only those of the lanes that it reads or that have a
 gap.
 
+A lane that several clusters have numbered has a further row for each alias (`forks`). The table of
+messages does not say which numbering a row has, so the gaps of such a lane are never recomputed.
+
 The account is updated incrementally from the batches' notes (`settle_account`). `counted`
 recomputes it from the table of messages instead: for the audit, for an archive that has no
 account yet, and after another program has changed the tables.
@@ -32,9 +35,19 @@ import pyarrow.compute as pc
 
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow, above, hulls, settle, with_rejected
-from luxrelay.archive.rows.schema import ACCOUNT, ERASED, GAPS, MESSAGES, RETIRED, RUNS, Row
+from luxrelay.archive.rows.schema import (
+    ACCOUNT,
+    ERASED,
+    GAPS,
+    MAX_I64,
+    MESSAGES,
+    RETIRED,
+    RUNS,
+    Row,
+)
 from luxrelay.archive.source._relays.survey import Survey
-from luxrelay.archive.source.offsets import Span, beside
+from luxrelay.archive.source.aliases import possible_aliases, with_aliases
+from luxrelay.archive.source.offsets import Span, beside, joined
 from luxrelay.archive.tables.commits import Run, change_rows, read_table
 from luxrelay.archive.tables.delta import all_rows, erased, is_in, open_table, retired, rows_of
 from luxrelay.archive.tables.folder import ArchiveFolder, committed_offsets
@@ -191,7 +204,7 @@ def _write(
 def _update(run: Run, changes: Mapping[bytes, Row]) -> None:
     if changes:
         rows = {x["namespace_id"]: x for x in rows_of(run.folder, ACCOUNT, changes.keys())}
-        gone, blank = set(erased(run.folder)), dict.fromkeys(ACCOUNT.names)
+        gone, blank = with_aliases(erased(run.folder)), dict.fromkeys(ACCOUNT.names)
         after = {
             name: rows.get(name, blank) | {"namespace_id": name} | values
             for name, values in changes.items()
@@ -272,8 +285,15 @@ def note_late_starts(run: Run, gaps: Sequence[GapRow], survey: Survey) -> bool:
 
 def _unexcused(folder: ArchiveFolder, absent: list[Span]) -> list[Span]:
     """Return what of ``absent`` was neither passed over nor deleted on purpose."""
-    names = {span.namespace for span in absent}
-    return above(beside(absent, passed_spans(folder, names)), retired(folder, names))
+    if not (names := {span.namespace for span in absent}):
+        return []
+    floors = retired(folder, names)
+    aliases = possible_aliases(floors)
+    # Retention has set the floor of such a lane by the highest sequence of any numbering.
+    forked = {aliases[alias] for alias in extents_of(folder, aliases.keys())}
+    floors = {name: seq for name, seq in floors.items() if name not in forked}
+    floors |= dict.fromkeys(names & with_aliases(erased(folder)), MAX_I64)
+    return above(beside(absent, passed_spans(folder, names)), floors)
 
 
 def counted(spark: SparkSession, folder: ArchiveFolder) -> Count:
@@ -286,9 +306,21 @@ def counted(spark: SparkSession, folder: ArchiveFolder) -> Count:
     held = [Span(row["namespace"], row["first"], row["last"]) for row in latest]
     holes = [Span(x["namespace"], **hole) for x in latest for hole in x["holes"]]
     namespaces = [_summed([*rows]) for _, rows in groupby(parts, itemgetter("namespace"))]
+    forked = _forked(extents, {span.namespace for span in held})
+    held = [span for span in held if span.namespace not in forked]
     extents = hulls([*extents.values(), *held]) if extents else _inferred(folder, held, offsets)
-    absent = beside(extents.values(), beside(held, holes))
+    plain = (span for name, span in extents.items() if name not in forked)
+    recorded = [x.span for x in fillable_gaps(folder) if x.namespace_id in forked] if forked else []
+    absent = joined([*beside(plain, beside(held, holes)), *recorded])
     return Count(namespaces, extents, _unexcused(folder, absent))
+
+
+def _forked(extents: Extents, stored: Collection[bytes]) -> set[bytes]:
+    """Return the aliases in an account and their lanes, given the namespaces that have rows."""
+    if not (others := extents.keys() - stored):
+        return set()
+    aliases = possible_aliases({*extents, *stored})
+    return {name for alias in others & aliases.keys() for name in (alias, aliases[alias])}
 
 
 def _summed(parts: Sequence[Row]) -> Row:

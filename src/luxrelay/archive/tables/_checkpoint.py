@@ -79,7 +79,9 @@ def may_repeat(checkpoint: Location, batch: int) -> bool:
         return b"{}"
 
     with reaching(checkpoint):
-        if b'"again:' not in (end := offset(batch)):
+        if b'"fork:' in (end := offset(batch)):  # two clusters may share some of a lane's messages
+            return True
+        if b'"again:' not in end:
             return False
         start = offset(batch - 1)
     return Position.parse(json.loads(end)).may_repeat(Position.parse(json.loads(start)))

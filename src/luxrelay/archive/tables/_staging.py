@@ -205,8 +205,10 @@ class _Stage:
         self._groups = Counter[tuple[str, int]]()
         self._rows: dict[Table, list[pa.RecordBatch]] = {SERVED: [], REJECTS: []}
         self._seen, self._seen_before = set[bytes](), set[bytes]()
+        self._aliases: dict[bytes, bytes] = {}
 
     def plan(self, planned: Planned) -> None:
+        self._aliases = dict(planned.aliases)
         self._note.planned += planned.spans
         self._note.lost += planned.lost
         self._note.unseen |= {span.namespace.hex(): span.last for span in planned.unseen}
@@ -221,21 +223,27 @@ class _Stage:
             if sum(each.nbytes for each in self._rows[table]) >= FILE_BYTES:
                 self._flush(table)
         served = checked["namespace_id"], checked["served_seq"]
-        note.rejected += runs_of(*served, pc.greater(code, 0))
-        note.passed += runs_of(*served, pc.is_in(code, pa.array(PASSED_CODES, code.type)))
-        note.passed += runs_of(*served, checked["as_ordered"])
+        note.rejected += self._runs(*served, pc.greater(code, 0))
+        note.passed += self._runs(*served, pc.is_in(code, pa.array(PASSED_CODES, code.type)))
+        note.passed += self._runs(*served, checked["as_ordered"])
         good = messages_of(only(checked, pc.equal(code, 0)))
         new = self._new(good["content_id"].to_pylist())
         note.messages += len(new)
         note.records += pc.sum(good["records"].take(pa.array(new, pa.int64()))).as_py() or 0
         if not self._task.merged and len(new) < good.num_rows:
             good = good.take(pa.array(new, pa.int64()))
-        note.valid += runs_of(good["namespace_id"], good["seq"])
+        note.valid += self._runs(good["namespace_id"], good["seq"])
         for name, *times in times_of(good):
-            note.times[name.hex()] = joined_times(times, note.times.get(name.hex(), times))
+            lane = self._aliases.get(name, name).hex()
+            note.times[lane] = joined_times(times, note.times.get(lane, times))
         if not self._task.replayed:
-            note.whole += runs_of(good["namespace_id"], good["seq"], good["blob"].is_valid())
+            note.whole += self._runs(good["namespace_id"], good["seq"], good["blob"].is_valid())
         return good
+
+    def _runs(self, names: pa.Array, seqs: pa.Array, mask: pa.Array | None = None) -> list[Span]:
+        """Return `runs_of` some rows, by the ids that the account has for their lanes."""
+        runs = runs_of(names, seqs, mask)
+        return [Span(self._aliases.get(name, name), first, last) for name, first, last in runs]
 
     def _new(self, ids: list[bytes]) -> list[int]:
         """Return the indexes of the messages that have not been seen yet."""

@@ -45,6 +45,8 @@ class _Statement(NamedTuple):
     verdicts: Mapping[date, PeriodVerdict]
     survey: Survey
     at_ms: int
+    forks: Mapping[str, int]
+    """Those of the survey."""
 
 
 class DayCloser:
@@ -96,7 +98,8 @@ class DayCloser:
             self._warn_of_members(verdicts[today].untimed)
             is_wanted = rows or is_timed or self._members is not None
             if is_wanted and not (survey := self._surveyor.survey()).down:
-                self._statement = _Statement(first, verdicts, survey, run.now_ms)
+                forks = self._surveyor.options.forks
+                self._statement = _Statement(first, verdicts, survey, run.now_ms, forks)
 
     def _warn_of_members(self, untimed: str) -> None:
         if self._members and untimed and untimed != self._warned:
@@ -106,6 +109,8 @@ class DayCloser:
 
     def save(self, run: Run, position: Position) -> None:
         """Save the statement, if ``position`` and the account have reached its heads."""
+        if self._statement and self._statement.forks != position.forks:
+            self._statement = None  # its heads are of other lanes than the position's
         with suppress(SyncUnreachableError):
             if (said := self._statement) is None or not self._has_reached(position, said.survey):
                 return
@@ -131,7 +136,7 @@ class DayCloser:
         ends = end_offsets(survey.reach, position.lasts)
         if any(last > position.lasts.get(name, 0) for name, last in ends.items()):
             return False
-        survey, restarted = as_planned(self._options, position, survey)
+        survey, restarted = as_planned(self._surveyor.options, position, survey)
         return not (restarted or survey.down)
 
     def _first_whole_day(self, said: _Statement) -> date:

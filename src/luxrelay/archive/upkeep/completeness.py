@@ -37,6 +37,7 @@ from luxrelay.archive.source._relays.asking import ask_each
 from luxrelay.archive.source._relays.contests import Contests
 from luxrelay.archive.source._relays.restarts import as_planned, current
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
+from luxrelay.archive.source.aliases import forked_lanes
 from luxrelay.archive.source.offsets import (
     Span,
     beside,
@@ -48,6 +49,7 @@ from luxrelay.archive.source.offsets import (
 )
 from luxrelay.archive.source.options import SourceOptions, raw_options
 from luxrelay.archive.tables._account import (
+    Count,
     counted,
     dates_of,
     dropped_spans,
@@ -271,6 +273,7 @@ def audit(
     position = Position()
     with suppress(ArchiveError):  # the next ingest repairs it
         position, _ = _committed_position(folder.checkpoint)
+    options = options and replace(options, forks=position.forks)
     unready = _unready(options) if options else ()  # first: a refill may end after the survey
     survey = _surveyed(position, options) if options else Survey({}, (), {}, {})
     heads, unreachable = survey.heads, survey.down
@@ -290,20 +293,8 @@ def audit(
         rejected = _rejected(spark, folder)
         late_messages = late_counts(spark, folder, saved)
     namespaces = [NamespaceAudit(**row) for row in found.namespaces]
-    read = {
-        bytes.fromhex(x): seq for x, seq in position.lasts.items()
-    }  # also what the archive has begun above
-    read |= {x: max(last, read.get(x, 0)) for x, _, last in found.extents.values()}
     survey, renewed = _since_restarts(folder, options, position, survey)
-    restarted = restarts_of(folder).keys()
-    # The highest sequence of a lane that has begun again may be of its earlier messages.
-    plain = [
-        each
-        for each in namespaces
-        if each.namespace not in restarted and each.namespace not in renewed
-    ]
-    floors = {x: seq for x, seq in retired(folder).items() if x not in renewed or seq == MAX_I64}
-    read |= dict.fromkeys(renewed, 0)
+    read, floors, plain = _reached(folder, position, found, renewed)
     behind = _behind(plain, survey.heads, floors, rules := current_rules(rules, folder), read)
     unseen = beside(late_starts(folder), found.extents.values())
     late = lost_spans(unseen, survey.reach)
@@ -426,6 +417,22 @@ def _surveyed(position: Position, options: SourceOptions) -> Survey:
     surveyor = Surveyor(replace(options, patterns=patterns))
     surveyor.keep(position)
     return surveyor.survey().as_stated()
+
+
+def _reached(
+    folder: ArchiveFolder, position: Position, found: Count, renewed: set[bytes]
+) -> tuple[dict[bytes, int], dict[bytes, int], list[NamespaceAudit]]:
+    """Return how far lanes were read, deleted and archived, in their relays' present numbering."""
+    # The offsets also have what the archive has begun above.
+    read = {bytes.fromhex(x): seq for x, seq in position.lasts.items()}
+    read |= {x: max(last, read.get(x, 0)) for x, _, last in found.extents.values()}
+    read |= dict.fromkeys(renewed, 0)
+    # The highest sequence of a lane may be of its earlier messages, or of another cluster's.
+    renumbered = renewed | {lane for _, lane, _, _ in forked_lanes(position.forks)}
+    floors = {x: seq for x, seq in retired(folder).items() if x not in renumbered or seq == MAX_I64}
+    unsure = renumbered | restarts_of(folder).keys()
+    plain = [NamespaceAudit(**row) for row in found.namespaces if row["namespace"] not in unsure]
+    return read, floors, plain
 
 
 def _since_restarts(

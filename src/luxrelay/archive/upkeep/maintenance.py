@@ -62,6 +62,7 @@ from luxrelay.archive.rows.schema import (
     Table,
 )
 from luxrelay.archive.session import ArchiveSession
+from luxrelay.archive.source.aliases import with_aliases
 from luxrelay.archive.tables._account import restarts_of, settle_account, with_restart
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables._finality import reconcile_states
@@ -554,9 +555,10 @@ class _Erasure:
         self._records.cut(run)
         for table in (SERVED, REJECTS):
             _delete(run, table, self._served)
+        gone = with_aliases(self._gone)
         for table in (GAPS, ACCOUNT, CONTENTION, PASSED, TOPICS):
             rows = all_rows(run.folder, table)
-            change_rows(run, table, (row for row in rows if row["namespace_id"] in self._gone), ())
+            change_rows(run, table, (row for row in rows if row["namespace_id"] in gone), ())
         erase_names(run, self._gone)
         settle_account(run)
         refresh(run)

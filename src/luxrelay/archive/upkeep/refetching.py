@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -28,6 +29,7 @@ from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals
 from luxrelay.archive.source._relays.contests import Contests, Offer
+from luxrelay.archive.source._relays.forks import ForkFinder
 from luxrelay.archive.source._relays.survey import Survey, Surveyor, survey_of
 from luxrelay.archive.source._tasks.reading import Window
 from luxrelay.archive.source.offsets import Span, beside, expired_spans, joined, lost_spans, split
@@ -118,6 +120,8 @@ def refetch(
     with running(session.spark, out, "refetch") as run:
         drain(run)
         recount(run)
+        with suppress(ArchiveError):  # the next ingest replaces a damaged checkpoint
+            options = replace(options, forks=_committed_position(run.folder.checkpoint)[0].forks)
         missing = joined([*(gap.span for gap in fillable_gaps(run.folder)), *also])
         survey = survey_of(options)
         reader = _RangeReader(run, options, rules or ArchiveRules(), survey)
@@ -245,9 +249,10 @@ class _RangeReader:
         stop: threading.Event | None = None,
     ) -> None:
         self._run, self._survey = run, survey
+        self._forks = ForkFinder(Surveyor(options), time.monotonic)
         self._windows: dict[bytes, Window] = {}
         self._options = replace(
-            options, fail_on_data_loss=False, heads="latest", deliver="tasks", outage_ms=0
+            options, fail_on_data_loss=False, heads="latest", deliver="tasks", outage_ms=0, forks={}
         )
         self.writer = BatchWriter(
             run.folder,
@@ -265,8 +270,9 @@ class _RangeReader:
 
     def read(self, spans: Sequence[Span]) -> None:
         self._windows = _windows(self._run.folder, {span.namespace for span in spans})
-        for part in _parts(spans):
-            self._write([(some, ()) for some in split(part, self._options.partitions)])
+        for others, group in self._forks.by_others(spans, {}).items():
+            for part in _parts(group):
+                self._write([(x, ()) for x in split(part, self._options.partitions)], others)
 
     def read_contested(self, *, again: bool) -> None:
         """Read the contested messages that the archive lacks; ``again`` also rejected ones."""
@@ -281,9 +287,15 @@ class _RangeReader:
         for first in range(0, len(offers), OFFERS_MAX):
             self._write([((), tuple(offers[first : first + OFFERS_MAX]))])
 
-    def _write(self, parts: Sequence[tuple[tuple[Span, ...], tuple[Offer, ...]]]) -> None:
-        """Merge what some tasks read."""
-        from luxrelay.archive.source._tasks import partitions  # noqa: PLC0415  # imports PySpark
+    def _write(
+        self,
+        parts: Sequence[tuple[tuple[Span, ...], tuple[Offer, ...]]],
+        others: frozenset[str] = frozenset(),
+    ) -> None:
+        """Merge what some tasks read, which do not ask the relays in ``others``."""
+        # These import PySpark.
+        from luxrelay.archive.source._planning.division import with_real_lanes  # noqa: PLC0415
+        from luxrelay.archive.source._tasks import partitions  # noqa: PLC0415
 
         if self.writer.stopped.is_set():
             return
@@ -295,7 +307,9 @@ class _RangeReader:
                 survey.lanes(spans),
                 offers=offers,
                 windows=partitions.windows_within(self._windows, spans),
+                others=others,
             )
+            part = with_real_lanes(part, self._forks.lanes)
             tasks += deliver(partitions.RelayTask(self._options, part))
         frame = self._run.spark.createDataFrame(pa.Table.from_batches(tasks))
         frame = frame.repartition(len(tasks)) if len(tasks) > 1 else frame.coalesce(1)

@@ -25,7 +25,7 @@ _KEYS: Final = (
     # What the query selects.
     f"scope:{_ID}|pattern:(?s:.+)|since:(?s:.+)|relay:\\S+|rows:raw|unknown:(rows|selection)",
     # Single lanes.
-    f"(at|began|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
+    f"(at|began|unused|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
     # Ranges and messages that are read out of turn.
     f"(owed|open):{_ID}:{_SEQ}|(late|read):{_ID}:{_SEQ}:[0-9a-f]{{64}}",
     # The account of the whole query.

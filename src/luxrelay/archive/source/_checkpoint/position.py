@@ -20,7 +20,9 @@ other keys are there only when needed:
     owed:<namespace>:<first>            last sequence of a passed range that some relay lacked
     open:<namespace>:<first>            the same, if no relay lacked it: its deletion is a loss
     began:<namespace>                   owed sequences up to this one are excused or counted already
+    unused:<namespace>                  the lane's sender seems to have begun above this sequence
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
+    before:<namespace>:<first>          last of an unpassed range that was deleted before the start
     passed:<namespace>                  no owed or gone message of the lane is dated later
     relay:<address>                     what only this relay has deleted counts from this date
     since:<topic, pattern or *>         the same for what was added to the selection
@@ -41,7 +43,7 @@ other keys are there only when needed:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
@@ -65,6 +67,7 @@ ALL: Final = "*"
 _MARKS: Final = {
     "at": "dates",
     "began": "began",
+    "unused": "unused",
     "gone": "gone",
     "passed": "passed",
     "horizon": "horizons",
@@ -126,6 +129,8 @@ class Position:
     gone: Mapping[str, int] = field(default_factory=dict)
     """Up to where some relays say that they have deleted a lane, above its last signed message.
     Such a claim moves no lane; what the lane has not passed when it is dropped counts as lost."""
+    before: tuple[Span, ...] = ()
+    """What was deleted above a lane's last sequence when its query, topic or relay was added."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
     status: Status = field(default_factory=Status, compare=False)
@@ -135,6 +140,8 @@ class Position:
     began: Mapping[str, int] = field(default_factory=dict)
     """Owed sequences up to this one are read if they come, and are no new loss if they do not.
     For example, a stream that begins at sequence 5 of a relay that is catching up has 4 here."""
+    unused: Mapping[str, int] = field(default_factory=dict)
+    """Owed sequences up to this one are overdue, and no relay has had them."""
     passed: Mapping[str, int] = field(default_factory=dict)
     """By lane, a date that none of its owed or gone messages exceeds."""
     horizons: Mapping[str, int] = field(default_factory=dict)
@@ -162,7 +169,7 @@ class Position:
         lasts, restarts, missed = lasts_of(offset), {}, None
         offset = upgraded(offset)
         marks: dict[str, dict[str, int]] = {kind: {} for kind in _MARKS}
-        ranges: dict[str, list[Span]] = {"owed": [], "open": []}
+        ranges: dict[str, list[Span]] = {"owed": [], "open": [], "before": []}
         named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain", "unknown")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
         for key in offset.keys() - lasts.keys():
@@ -176,7 +183,7 @@ class Position:
                     missed = int(since), value
                 case ["scope" | "pattern" | "left" | "plain" | "unknown" as kind, *parts]:
                     named[kind].add(":".join(parts))
-                case ["owed" | "open" as kind, name, first]:
+                case ["owed" | "open" | "before" as kind, name, first]:
                     ranges[kind].append(Span(bytes.fromhex(name), int(first), value))
                 case ["late" | "read" as kind, name, seq, content]:
                     one = Content(bytes.fromhex(name), int(seq), bytes.fromhex(content))
@@ -194,9 +201,11 @@ class Position:
             complete_ms=offset.get("complete", 0),
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
+            before=ahead_of(lasts, ranges["before"]),
             dates=marks["at"],
             gone=marks["gone"],
             began=marks["began"],
+            unused=marks["unused"],
             passed=marks["passed"],
             horizons=marks["horizon"],
             relays=marks["relay"],
@@ -213,9 +222,10 @@ class Position:
     def offset(self) -> Offsets:
         """Return it as Spark keeps it; equal positions have equal JSON."""
         holes = beside(self.owed, self.unconfirmed)
+        ranges = {"owed": holes, "open": beside(self.owed, holes), "before": self.before}
         keys = {
             f"{kind}:{span.namespace.hex()}:{span.first}": span.last
-            for kind, spans in (("owed", holes), ("open", beside(self.owed, holes)))
+            for kind, spans in ranges.items()
             for span in spans
         }
         named = {
@@ -252,6 +262,10 @@ class Position:
         """Return the owed ranges that are excused or counted already."""
         return overlap(self.owed, spans_between({}, self.began))
 
+    def missing(self) -> list[Span]:
+        """Return the owed ranges that their senders may have used."""
+        return beside(self.owed, spans_between({}, self.unused))
+
     def restarted(self, restarts: Mapping[str, Restart]) -> Position:
         """Return the position with each restarted lane set back to where it is read again.
 
@@ -267,6 +281,8 @@ class Position:
             owed=tuple(beside(self.owed, ahead)),
             restarts={**self.restarts, **new},
             gone={name: last for name, last in self.gone.items() if name not in new},
+            before=tuple(x for x in self.before if x.namespace.hex() not in new),
+            unused={name: last for name, last in self.unused.items() if name not in new},
         )
 
     def may_repeat(self, start: Position) -> bool:
@@ -282,6 +298,7 @@ class Position:
             dates={name: date for name, date in self.dates.items() if name not in lanes},
             restarts={name: x for name, x in self.restarts.items() if name not in lanes},
             left=self.left - lanes,
+            before=tuple(x for x in self.before if x.namespace.hex() not in lanes),
             gone={name: last for name, last in self.gone.items() if name not in lanes},
             passed={name: date for name, date in self.passed.items() if name not in lanes},
         )
@@ -324,3 +341,10 @@ class Position:
         """
         general_ms = self.horizons.get(ALL, 0) if stored else self.horizon_ms
         return max(general_ms, self.horizons.get(topic, 0))
+
+
+def ahead_of(lasts: Mapping[str, int], spans: Iterable[Span]) -> tuple[Span, ...]:
+    """Return what of some spans lies above the last sequences, in the lanes that have one."""
+    known = (span for span in spans if span.namespace.hex() in lasts)
+    cut = (x._replace(first=max(x.first, lasts[x.namespace.hex()] + 1)) for x in known)
+    return tuple(joined(span for span in cut if span.size > 0))

@@ -72,7 +72,7 @@ def stream_status(progress: object) -> StreamStatus | None:
         lag=sum(each.behind for each in states),
         away=dict(sorted((x for each in states for x in each.away.items()), reverse=True)),
         refused=frozenset(relay for each in states for relay in each.refused),
-        missing=sum(span.size for each in positions for span in each.owed),
+        missing=sum(span.size for each in positions for span in each.missing()),
         lost=sum(each.lost for each in positions),
         resolved_ms=min((each.resolved_ms for each in states if each.resolved_ms), default=None),
         time_ms=round(time_s * 1000),

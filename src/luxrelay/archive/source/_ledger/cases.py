@@ -36,6 +36,7 @@ class Cases:
         self._start, self._facts, self._findings = start, facts, findings
         self._is_end_given, self._grace_ms = is_end_given, facts.grace_ms
         self._owed, self._open = _by_lane(start.owed), _by_lane(start.unconfirmed)
+        self._before = _by_lane(start.before)
         self._deferred, self._bare = _by_lane(findings.deferred), _by_lane(findings.bare)
         self._deleted = {relay: _by_lane(spans) for relay, spans in findings.deleted.items()}
         self._edges: dict[str, list[int]] = {}
@@ -59,7 +60,8 @@ class Cases:
     def _edges_of(self, lane: str) -> Iterator[int]:
         """Yield each sequence after which some fact may change."""
         facts, heads = self._facts, self._facts.heads.get(lane, {}).values()
-        tables = self._owed, self._open, self._deferred, self._bare, *self._deleted.values()
+        of_position = self._owed, self._open, self._before
+        tables = *of_position, self._deferred, self._bare, *self._deleted.values()
         for first, last in chain(*(x.get(lane, ()) for x in tables), *(x.erased for x in heads)):
             yield from (first - 1, last)
         for head in heads:
@@ -119,6 +121,11 @@ class Cases:
             if not (case.silent or case.lacking & heads.keys()):
                 # Relays that do not sync never get each other's old lanes.
                 case = case._replace(may_come=case.may_come and not is_before_start)
+        elif inside(self._before.get(lane, ()), first):
+            # A sender may use these sequences again. One relay's later date is enough to show that.
+            is_before_start = bool(deleted) and all(
+                _deleted_ms([head], last) <= since_ms for head in deleted.values()
+            )
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
         dated_ms = min(deleted_ms, self._findings.dates.get(lane, MAX_I64))

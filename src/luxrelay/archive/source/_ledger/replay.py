@@ -60,6 +60,6 @@ def deleted_since(read: Sequence[Span], facts: Facts) -> list[Span]:
     heads = [head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values()]
     erased = (Span(x.namespace_id, *y) for x in heads for y in x.erased if not facts.pass_erasures)
     gone = lost_spans(read, facts.reach)
-    if facts.silent:  # a task fails if it needs a relay that is away
+    if facts.silent or facts.denying:  # a task fails if it needs such a relay
         gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
     return joined([*gone, *overlap(read, erased)])

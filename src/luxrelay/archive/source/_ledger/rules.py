@@ -115,7 +115,8 @@ def _has_no_later_chance(case: RangeCase) -> bool:
     return cannot_wait and bool(case.deleted or case.is_planned) and not case.lacking
 
 
-def _is_unused(case: RangeCase) -> bool:
+def is_unused(case: RangeCase) -> bool:
+    """Return whether a lane's sender seems to have begun above a range."""
     is_lacking = bool(case.lacking) and not (case.deleted or case.silent or case.is_bare)
     return case.span.first == 1 and is_lacking and case.is_overdue
 
@@ -151,7 +152,7 @@ RULES: Final[Mapping[str, tuple[Callable[[RangeCase], object], RangeVerdict]]] =
         lambda x: x.reader is not ReadKind.STREAM and (x.may_come or not _is_lost(x)),
         RangeVerdict.WAIVED,
     ),
-    "unused": (_is_unused, RangeVerdict.UNUSED),
+    "unused": (is_unused, RangeVerdict.UNUSED),
     "hole": (lambda x: x.may_come and (x.lacking or x.was is RangeVerdict.OWED), RangeVerdict.OWED),
     "unconfirmed": (lambda x: x.may_come, RangeVerdict.OPEN),
     "undated": (lambda x: x.is_undated and x.deleted, RangeVerdict.MISSED),

@@ -19,10 +19,17 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position, Restart
+from luxrelay.archive.source._checkpoint.position import OWED_MAX, Position, Restart, ahead_of
 from luxrelay.archive.source._ledger.cases import Cases
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
-from luxrelay.archive.source._ledger.rules import COUNTED, EXPECTED, RangeEntry, RangeVerdict, judge
+from luxrelay.archive.source._ledger.rules import (
+    COUNTED,
+    EXPECTED,
+    RangeEntry,
+    RangeVerdict,
+    is_unused,
+    judge,
+)
 from luxrelay.archive.source.offsets import (
     Offsets,
     Span,
@@ -140,6 +147,7 @@ class SourceLedger:
         if not self._is_end_given:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
+            end = replace(end, before=self._before(lasts))
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
         for lane in {x.span.namespace.hex() for x in entries if x.verdict is RangeVerdict.MISSED}:
@@ -159,10 +167,22 @@ class SourceLedger:
         tops = {x: max(map(deleted_upto, heads.values())) for x, heads in facts.heads.items()}
         tops |= {x: y for x, y in start.gone.items() if y > tops.get(x, 0) and self._stands(x)}
         for lane, top in tops.items():
-            if top > (last := max(lasts.get(lane, 0), self._proven(lane))):
+            if lane not in facts.added and top > (
+                last := max(lasts.get(lane, 0), self._proven(lane))
+            ):
                 for case in cases.of(Span(bytes.fromhex(lane), last + 1, top)):
                     if judge(case).verdict not in {*_PAST, RangeVerdict.ERASED}:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
+
+    def _before(self, lasts: Offsets) -> tuple[Span, ...]:
+        """Return `Position.before`, with what relays have deleted of the lanes that are added."""
+        facts, found = self._facts, [*self.start.before]
+        for lane in facts.added & facts.heads.keys():
+            top = max(map(deleted_upto, facts.heads[lane].values()))
+            found.append(Span(bytes.fromhex(lane), self._proven(lane) + 1, top))
+        # A lane with stored messages enters the position even if this batch has no room for it.
+        waiting = {x: 0 for x in facts.added if x in facts.reach and facts.reach[x].held}
+        return ahead_of({**waiting, **lasts}, found)
 
     def _stands(self, lane: str) -> bool:
         """Return whether to keep a claimed deletion that no relay reports any more.
@@ -321,8 +341,11 @@ def _with_owed(
     new = {x.span.namespace.hex() for x in kept if x.case and not x.case.was}
     lanes = {span.namespace.hex() for span in owed}
     dates = {x: (x not in new and position.passed.get(x)) or cases.date_ms(x) for x in lanes}
+    unused = beside(spans_between({}, position.unused), judged)
+    unused += (x.span for x in kept if x.case and is_unused(x.case))
     return replace(
         position,
+        unused={x.namespace.hex(): x.last for x in overlap(unused, owed) if x.first == 1},
         owed=tuple(owed),
         unconfirmed=tuple(joined([*beside(position.unconfirmed, judged), *unconfirmed])),
         began={span.namespace.hex(): span.last for span in accounted},

@@ -131,9 +131,10 @@ class _BatchPlanner:
             period.await_close()
         view.follow(options.starting_position)
         survey, first = view.outlast(self._start)
-        # Otherwise each task asks all relays, and so finds the messages of every numbering.
+        # Written ending offsets name no alias. Each task then asks all relays for every numbering.
         is_single = options.read_mode == "any" and isinstance(options.starting, str)
-        forked = view.forks.applied(first, survey) if options.continues or is_single else first
+        may_fork = options.ending is None or options.continues or is_single
+        forked = view.forks.applied(first, survey) if may_fork else first
         begin, survey = view_of(options, forked, survey)
         end = last_offsets(options, survey.reach, dict(begin.lasts), survey.doubted)
         if period:

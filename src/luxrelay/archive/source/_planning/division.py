@@ -55,9 +55,7 @@ def partitions_of(
             holders[x.namespace_id][relay] = x.earliest_seq, x.contiguous_seq, x.latest_seq
     tasks, lenient = [], {name for name in holders if name.hex() in added}
     # A task asks only the clusters at which the planner has seen its lanes.
-    groups: dict[frozenset[str], list[Span]] = {}
-    for span in spans:
-        groups.setdefault(forks.others(span.namespace, holders[span.namespace]), []).append(span)
+    groups = forks.by_others(spans, holders)
     parts = [(x, y) for x, some in groups.items() for y in _split_by_bytes(options, some, sizes)]
     for others, part in parts:
         own: dict[bytes, Holders] = {span.namespace: holders[span.namespace] for span in part}
@@ -78,23 +76,25 @@ def partitions_of(
         )
         if not is_batch:
             lenient.difference_update(own)
-    return [_with_real_lanes(task, forks.lanes) for task in tasks] if forks.lanes else tasks
+    return [with_real_lanes(task, forks.lanes) for task in tasks] if forks.lanes else tasks
 
 
-def _with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> RelayPartition:
+def with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> RelayPartition:
     """Return a task that names its lanes as its relays do, given the lane of each alias."""
 
     def real(name: bytes) -> bytes:
         return lanes.get(name, name)
 
+    aliases = sorted({span.namespace for span in task.spans} & lanes.keys())
     return replace(
         task,
+        planned=Planned(aliases=tuple((lanes[alias], alias) for alias in aliases)),
         spans=tuple(span._replace(namespace=real(span.namespace)) for span in task.spans),
         parents=tuple((real(name), parent) for name, parent in task.parents),
         lenient=frozenset(map(real, task.lenient)),
         windows={real(name): window for name, window in task.windows.items()},
         copies={(real(name), seq): copy for (name, seq), copy in task.copies.items()},
-        holders={real(name): each for name, each in (task.holders or {}).items()},
+        holders=task.holders and {real(name): each for name, each in task.holders.items()},
     )
 
 
@@ -112,7 +112,7 @@ def with_plan(
     planned = more._replace(spans=tuple(passed), lost=lost)
     if planned.spans or planned.unseen:
         tasks = tasks or [RelayPartition(())]
-        tasks[0].planned = planned
+        tasks[0].planned = planned._replace(aliases=tasks[0].planned.aliases)
     return tasks
 
 

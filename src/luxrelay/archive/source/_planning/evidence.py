@@ -15,7 +15,7 @@ from luxrelay.archive.source._planning.bounds import firsts_at_relays
 from luxrelay.archive.source._planning.selection import added_relays
 from luxrelay.archive.source._relays.arrivals import Arrivals
 from luxrelay.archive.source._relays.asking import ask_each
-from luxrelay.archive.source._relays.headers import firsts_since
+from luxrelay.archive.source._relays.headers import firsts_since, head_of
 from luxrelay.archive.source._relays.restarts import is_current
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source.offsets import (
@@ -58,7 +58,7 @@ def facts_of(
             and _concerns(each, start, survey, recalled_ms(start, relay, known_ms))
         ]
         names |= {each.parent_id: each.topic for each in forgotten if each.topic}
-        own = {x.namespace_id: x for x in (*map(_head_of, forgotten), *survey.stated[relay])}
+        own = {x.namespace_id: x for x in (*map(head_of, forgotten), *survey.stated[relay])}
         # Prefer the believed head, which is corrected for restarts. In a doubted lane keep the
         # stated head, because the believed one lacks the sequences without a signature.
         own |= {x.namespace_id: x for x in believed if x.namespace_id.hex() not in survey.doubted}
@@ -123,16 +123,6 @@ def _continues(head: PeerHead, lane: ForgottenLane) -> bool:
     """Return whether a head reports all the messages of a forgotten lane as deleted."""
     deleted_ms = head.floor_ms if head.earliest_seq else head.newest_ms
     return deleted_upto(head) >= lane.last_seq and deleted_ms >= lane.newest_timestamp
-
-
-def _head_of(lane: ForgottenLane) -> PeerHead:
-    return PeerHead(
-        namespace_id=NamespaceId(lane.namespace_id),
-        parent_id=NamespaceId(lane.parent_id),
-        contiguous_seq=lane.last_seq,
-        latest_seq=lane.last_seq,
-        latest_timestamp=lane.newest_timestamp,
-    )
 
 
 def oldest_recalled_ms(

@@ -59,7 +59,11 @@ class Reporter:
         if options.scope or options.deliver == "tasks":
             return None
         if saved is None:
-            saved = start.status.token_topics if start.patterns == options.pattern_texts else {}
+            saved = {
+                name: relay
+                for name, relay in start.status.token_topics.items()
+                if not options.patterns or any(each.matches(name) for each in options.patterns)
+            }
         self._token_topics, self._denying = token_topics(options, saved, survey, self._allowed)
         if not self._denying:
             return None

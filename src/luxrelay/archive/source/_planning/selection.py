@@ -128,21 +128,30 @@ def since_by_topic(position: Position, facts: Facts) -> Mapping[str, int]:
     return {topic: since_ms(topic) for topic in {*facts.topics.values()}}
 
 
-def refuse_other_source(options: SourceOptions, start: Position, facts: Facts) -> None:
+def has_other_relays(options: SourceOptions, start: Position) -> bool:
+    """Return whether the options list none of a checkpoint's relays."""
+    return bool(start.relays) and start.relays.keys().isdisjoint(options.relays)
+
+
+def refuse_other_source(
+    options: SourceOptions, start: Position, facts: Facts, *, is_renumbered: bool
+) -> None:
     """Fail a strict query whose checkpoint has nothing in common with what it reads.
 
-    Spark assigns offsets to the sources of a query by their order.
+    Spark assigns offsets to the sources of a query by their order. With ``is_renumbered`` the
+    relays have other messages in the checkpoint's lanes.
 
     Raises:
         ArchiveError: ``archive.data_loss``.
 
     """
     stored = {lane for lane, reach in facts.reach.items() if reach.held}
-    if not (options.fail_on_data_loss and stored) or start.lasts.keys() & facts.heads.keys():
+    has_common = bool(start.lasts.keys() & facts.heads.keys()) and not is_renumbered
+    if not (options.fail_on_data_loss and stored) or has_common:
         return
     saved = _subjects(start.scope, start.patterns)
     selected = _subjects(options.scope, options.pattern_texts)
-    if start.relays and start.relays.keys().isdisjoint(options.relays):
+    if has_other_relays(options, start):
         what = "relays"
     elif ALL in saved | selected or not saved.isdisjoint(selected):
         return
@@ -168,7 +177,7 @@ def warning_of_changes(options: SourceOptions, start: Position, facts: Facts) ->
         " come twice: restore their order, or use a new checkpoint"
     )
     if not topics:
-        is_other = start.relays and start.relays.keys().isdisjoint(options.relays)
+        is_other = has_other_relays(options, start)
         return f"the checkpoint is of other relays. {swapped}" if is_other else ""
     first = min(facts.names.get(bytes.fromhex(topic), topic) for topic in topics)
     text = (

@@ -14,7 +14,8 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.source._checkpoint.position import Position, ahead_of
 from luxrelay.archive.source._ledger.balance import check_balance
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.archive.source._ledger.forgetting import (
@@ -37,6 +38,7 @@ from luxrelay.archive.source._planning.evidence import (
 from luxrelay.archive.source._planning.reporting import backlog
 from luxrelay.archive.source._planning.run import StreamRun
 from luxrelay.archive.source._planning.selection import (
+    has_other_relays,
     refuse_other_source,
     warning_of_changes,
     warning_of_repeats,
@@ -87,6 +89,8 @@ class _Idle(NamedTuple):
     """What the relays said of lanes that they do not list."""
     retention_ms: int
     """The time back to the latest horizon."""
+    until_ms: int
+    """When an owed range may have become overdue."""
 
 
 class Planning(NamedTuple):
@@ -150,6 +154,8 @@ class EndPlanner:
         lasts = end_offsets(survey.reach)
         newest = Position(lasts, dates={x: y for x, y in survey.dates.items() if x in lasts})
         newest = past_hidden(options, survey, newest)
+        before = ahead_of(newest.lasts, spans_between({}, survey.doubted))
+        newest = replace(newest, before=before)
         facts = facts_of(view.surveyor, survey, newest, ReadKind.STREAM)
         newest = with_selection(options, newest, facts, is_first=True)
         if horizon := view.surveyor.horizon:  # what relays have deleted by now is not a loss
@@ -193,7 +199,10 @@ class EndPlanner:
         start, now_ms = idle.start, self._view.surveyor.now_ms
         if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms, run):
             return False
-        if self._with_contests(start, start, idle.planning.survey, run) != start:
+        if (
+            now_ms >= idle.until_ms
+            or self._with_contests(start, start, idle.planning.survey, run) != start
+        ):
             return False
         if start.complete_ms and not idle.news:
             self._complete_ms = now_ms
@@ -227,7 +236,9 @@ class EndPlanner:
         begin, survey = self._continued(start, view.survey() if run.fixed else listed)
         begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start), run.first)
         if run.first is None and options.deliver == "rows":
-            refuse_other_source(options, start, facts)
+            is_moved = has_other_relays(options, start)
+            is_renumbered = is_moved and view.forks.is_other_numbering(start, survey)
+            refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
         ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
         if run.fixed:  # what came later, or is only at a relay that is down, waits for a later run
@@ -261,7 +272,9 @@ class EndPlanner:
         is_idle = batch is None and not spans_between(start.lasts, target)
         is_idle &= not start.owed or (retry and _heads_will_show(step, proposal.findings))
         retention_ms = facts.now_ms - facts.latest_horizon_ms
-        idle = _Idle(start, listed, planning, self._news(start), retention_ms)
+        is_young = any(x.is_kept and x.case and not x.case.is_overdue for x in step.entries)
+        due_ms = facts.now_ms + facts.grace_ms if is_young and facts.grace_ms else MAX_I64
+        idle = _Idle(start, listed, planning, self._news(start), retention_ms, due_ms)
         self._idle = idle if is_idle and survey.down == listed.down else None
         self._available = target
         return planning

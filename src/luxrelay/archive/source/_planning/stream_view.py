@@ -67,7 +67,7 @@ class StreamView:
         self.surveyor, self.contests = Surveyor(options), Contests(options)
         self.owners, self.reporter = OwnerPolicies(options), Reporter(self.surveyor)
         self.bound = ResolvedBound(options) if options.wait_for_resolved else None
-        self.forks = ForkFinder(options, monotonic)
+        self.forks = ForkFinder(self.surveyor, monotonic)
         # Until a relay has answered, an outage cannot be told from a wrong address.
         self.outage = Outage(0)
         self._resting: dict[str, float] = {}  # relays, and until when they are not asked

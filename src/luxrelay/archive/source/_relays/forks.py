@@ -4,7 +4,7 @@ A key that publishes a topic at two clusters which are not linked has one lane i
 different messages for the same sequence. One position cannot stand for both. So once their messages
 contradict each other, one cluster keeps the lane's id, and the planner knows each other cluster's
 lane by an alias (`aliases`). To the ledger that is a lane like any other. Tasks get the real id,
-and ask only that cluster.
+and ask only that cluster. An archive keeps its account and its gaps by the aliases too.
 
 Until then the clusters share a position, and a message that both have is read once, as after an
 import. Within a cluster or a consortium, two messages for one sequence are a contest (`contests`).
@@ -13,7 +13,7 @@ import. Within a cluster or a consortium, two messages for one sequence are a co
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
@@ -21,11 +21,11 @@ from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
 from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._relays.clusters import clusters_of, memberships
-from luxrelay.archive.source._relays.headers import firsts_since, message_near
-from luxrelay.archive.source._relays.survey import Survey
+from luxrelay.archive.source._relays.headers import firsts_since, head_of, message_near
+from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source._relays.verifier import Verifier
 from luxrelay.archive.source.aliases import alias_of, fork_key, forked_lanes
-from luxrelay.archive.source.offsets import deleted_upto
+from luxrelay.archive.source.offsets import Span, deleted_upto
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.relays import connect, timestamp_of
 from luxrelay.bus._model.resolution import Resolution
@@ -46,11 +46,14 @@ class NewForks(Exception):  # noqa: N818  it is no error
 
 
 def forks_of(forks: Mapping[str, int], lanes: Collection[str]) -> dict[str, int]:
-    """Return the forks whose aliases are among some lanes."""
+    """Return the forks of which the alias or the real id is among some lanes.
+
+    Without its fork, a cluster's deleted messages would count as a loss of the other numbering.
+    """
     return {
         key: number
         for key, lane, _, number in forked_lanes(forks)
-        if alias_of(lane, number).hex() in lanes
+        if lane.hex() in lanes or alias_of(lane, number).hex() in lanes
     }
 
 
@@ -72,8 +75,9 @@ class _Mark(NamedTuple):
 class ForkFinder:
     """Compares the clusters' lanes; it costs nothing while the relays' heads are equal."""
 
-    def __init__(self, options: SourceOptions, monotonic: Callable[[], float]) -> None:
-        self._options, self._monotonic = options, monotonic
+    def __init__(self, surveyor: Surveyor, monotonic: Callable[[], float]) -> None:
+        self._surveyor, self._monotonic = surveyor, monotonic
+        self._options = options = surveyor.options
         self._said: dict[str, Resolution | None] = {}
         self._ask_at = float("-inf")
         self._clusters: list[list[str]] = []
@@ -86,7 +90,17 @@ class ForkFinder:
         """Whether the relays are known to be of several clusters."""
         return len(self._clusters) > 1
 
-    def others(self, lane: bytes, holders: Collection[str]) -> frozenset[str]:
+    def by_others(
+        self, spans: Iterable[Span], holders: Mapping[bytes, Collection[str]]
+    ) -> dict[frozenset[str], list[Span]]:
+        """Return some spans by the relays that their tasks must not ask."""
+        groups: dict[frozenset[str], list[Span]] = {}
+        for span in spans:
+            others = self._others(span.namespace, holders.get(span.namespace, ()))
+            groups.setdefault(others, []).append(span)
+        return groups
+
+    def _others(self, lane: bytes, holders: Collection[str]) -> frozenset[str]:
         """Return the relays that a task must not ask for a lane which the planner saw at some."""
         if not (self.lanes or self.has_clusters):
             return frozenset()
@@ -98,7 +112,7 @@ class ForkFinder:
         return frozenset(apart.union(*lacking))
 
     def applied(self, position: Position, survey: Survey) -> Position:
-        """Return a position in which each new alias begins above what was read under the real id.
+        """Return a position in which each new alias begins above what is read under the real id.
 
         Raises:
             NewForks: the survey has a numbering that the options lack.
@@ -106,26 +120,62 @@ class ForkFinder:
 
         """
         self.require_known(position, survey)
-        new = {x.hex(): y.hex() for x, y in self.lanes.items() if x.hex() not in position.lasts}
-        new = {alias: lane for alias, lane in new.items() if position.lasts.get(lane)}
+        aliases = {alias.hex(): lane.hex() for alias, lane in self.lanes.items()}
+        # A read that begins now has an entry for each alias, and has placed none.
+        new = aliases.keys() - position.lasts.keys() if position.complete_ms else aliases.keys()
         restarts = {}
         with _Probe(self._options) as probe:
-            for alias, lane in new.items():
-                if own := _longest(survey, alias):
-                    main = _longest(survey, lane)
-                    if after := probe.read_upto(own, main, _read_until_ms(position, lane)):
-                        restarts[alias] = Restart(after)
+            for alias in sorted(new):
+                if not (own := _longest(survey, alias)):
+                    continue
+                lane = aliases[alias]
+                main = _longest(survey, lane)
+                if alias not in position.lasts and position.lasts.get(lane):
+                    after = probe.read_upto(own, main, _read_until_ms(position, lane))
+                else:
+                    after = probe.shared_upto(own, main) if main else 0
+                if self._options.deliver == "tasks":  # `ingest` merges what it reads again
+                    after = min(after, own.head.earliest_seq - 1)
+                if after > position.lasts.get(alias, 0):
+                    restarts[alias] = Restart(after)
         return position.restarted(restarts)
 
     def require_known(self, position: Position, survey: Survey) -> None:
         """Raise `NewForks` if a cluster's lane contradicts another's, and has no alias."""
-        options = self._options
-        # `ingest` keeps its account of gaps by the lanes' real ids.
-        if options.deliver != "rows" or len(options.relays) == 1 or not _differ(survey):
+        if len(self._options.relays) == 1 or not _differ(survey := self._with_forgotten(survey)):
             return
         self._learn_clusters(survey)
         if self.has_clusters and (new := self._joined() or self._found(position, survey)):
             raise NewForks(new)
+
+    def _with_forgotten(self, survey: Survey) -> Survey:
+        """Return a survey whose stated heads include the lanes that relays have forgotten."""
+        stated = dict(survey.stated)
+        for relay in stated.keys() & self._surveyor.horizons.keys():
+            if forgotten := self._surveyor.horizons[relay].last_forgotten:
+                heads = (*map(head_of, forgotten), *stated[relay])
+                stated[relay] = [*{head.namespace_id: head for head in heads}.values()]
+        return survey._replace(stated=stated)
+
+    def is_other_numbering(self, position: Position, survey: Survey) -> bool:
+        """Return whether the relays contradict the date of a position's lane, and confirm none.
+
+        Raises:
+            SyncUnreachableError: a relay fails.
+
+        """
+        is_contradicted = False
+        with _Probe(self._options) as probe:
+            for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
+                if not (date_ms := position.dates.get(copy.head.namespace_id.hex())):
+                    continue
+                if copy.head.newest_ms == date_ms:
+                    return False
+                seq, next_ms = probe.first_since(copy, date_ms)
+                if next_ms == date_ms:
+                    return False
+                is_contradicted |= 0 < copy.head.earliest_seq < seq
+        return is_contradicted
 
     def _learn_clusters(self, survey: Survey) -> None:
         is_due = self._monotonic() >= self._ask_at
@@ -197,7 +247,7 @@ class _Probe(ExitStack):
             return []
         # The lane's date is that of a message which the position has seen.
         date_ms = position.dates.get(lane, 0)
-        dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
+        dated = (x for x in copies if date_ms and self.first_since(x, date_ms)[1] == date_ms)
         known = copies if lane in position.lasts else current
         main = next(dated, None) or max(known, key=lambda each: deleted_upto(each.head))
         return [x for x in current if x is not main and self._contradict(x, main)]
@@ -208,9 +258,17 @@ class _Probe(ExitStack):
         if main:
             seqs = range(first, min(own.head.latest_seq, main.head.latest_seq, MAX_I64 - 1) + 1)
             shared = bisect_left(seqs, True, key=lambda seq: self._differs_at(seq, own, main))
-        newer = self._first_since(own, until_ms + 1)[0] if until_ms else first
+        newer = self.first_since(own, until_ms + 1)[0] if until_ms else first
         unread = max(first + shared, newer)
         return unread - 1 if unread > first else 0
+
+    def shared_upto(self, own: _Copy, main: _Copy) -> int:
+        """Return up to where the main lane stores all the messages of an alias; 0 for none."""
+        first = own.head.earliest_seq
+        last = min(own.head.contiguous_seq, main.head.contiguous_seq, MAX_I64 - 1)
+        seqs = range(first, last + 1) if main.head.earliest_seq <= first else range(0)
+        shared = bisect_left(seqs, True, key=lambda seq: self._differs_at(seq, own, main))
+        return seqs[shared - 1] if shared else 0
 
     def _contradict(self, one: _Copy, other: _Copy) -> bool:
         low, high = sorted((one, other), key=lambda each: each.head.latest_seq)
@@ -233,7 +291,7 @@ class _Probe(ExitStack):
         valid = self._verifier.valid(copy.relay, copy.head.parent_id, found)
         return next((_Mark(x.seq, timestamp_of(x), x.header) for x in valid), None)
 
-    def _first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
+    def first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
         """Return the sequence and date of a copy's first message from a time on, or of its next."""
         if not copy.head.earliest_seq:
             return copy.head.latest_seq, copy.head.newest_ms

@@ -6,9 +6,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from luxrelay._base.proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.relays import CHUNK_ALONE, timestamp_of
+from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
@@ -106,3 +108,14 @@ def _pages(
     if not (pages := client.sync_lanes(lanes, count, **asked)):
         raise SyncRemoteError("the relay answers for no lane", where=client.address)
     return pages
+
+
+def head_of(lane: ForgottenLane) -> PeerHead:
+    """Return the empty head of a lane that a relay no longer lists."""
+    return PeerHead(
+        namespace_id=NamespaceId(lane.namespace_id),
+        parent_id=NamespaceId(lane.parent_id),
+        contiguous_seq=lane.last_seq,
+        latest_seq=lane.last_seq,
+        latest_timestamp=lane.newest_timestamp,
+    )

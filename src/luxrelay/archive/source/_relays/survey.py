@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from itertools import chain
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -145,6 +146,14 @@ class Surveyor:
     """
 
     def __init__(self, options: SourceOptions) -> None:
+        self._reset(options)
+
+    def use_forks(self, forks: Mapping[str, int]) -> None:
+        """Survey with these forks from now on."""
+        if forks != self.options.forks:
+            self._reset(replace(self.options, forks=forks))
+
+    def _reset(self, options: SourceOptions) -> None:
         self.options = options
         self.faults: Faults = {}
         """The error of each relay that failed in the last survey."""
