@@ -1,6 +1,7 @@
 """Runs histories by their seeds, and prints those that fail."""
 
 import argparse
+import gc
 import os
 import sys
 from collections import Counter
@@ -29,6 +30,7 @@ def main():
         from luxrelay.archive.source._ledger.rules import RULES
 
         del RULES[given.without]
+    gc.freeze()  # the collector need not look at the imported modules again
     failed, seen = [], Counter()
     kind = Script if given.scripts else History
     for seed in given.scripts or given.seeds:

@@ -106,6 +106,7 @@ class Law:
         self._counted = set()
         """The pairs of a relay and a topic that a committed batch was planned with."""
         self._ever_listed, self._selected_until = set(), {}
+        self._ever_unlisted = set()
         self._latest_ms = None
         """With startingOffsets=latest, when the first batch was logged."""
         self._missed, self.lost = [], 0
@@ -158,6 +159,7 @@ class Law:
             record.due_from.clear()
         self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
+        self._ever_unlisted.update(x for x in self._world.relays if x not in job.relays)
         self._counted &= self._pairs(job)
         for message, record in self.records.items():
             record.due_from = {x for x in record.due_from if (x, message.topic) in self._counted}
@@ -405,10 +407,12 @@ class Law:
 
     def _is_forgotten(self, message, job):
         """Return whether only added relays have a message, and the others cannot name its lane."""
-        is_added = not {*self.holders(message, job)} & {*self._first_job.relays}
+        holders = {*self.holders(message, job)}
+        is_added = holders <= self._ever_unlisted
         is_old = self._world.now_ms - message.sent_ms > self._ttls_ms(message.topic)[0]
         is_unknown = self._has_older_part() or self._may_not_know()
-        only_liar = self._has_liar() and not self.holders(message, job)
+        is_unknown |= self.records[message].had_header.isdisjoint({*job.relays} - holders)
+        only_liar = self._has_liar() and not holders
         return is_added and is_old and (is_unknown or only_liar)
 
     def _ttls_ms(self, topic):

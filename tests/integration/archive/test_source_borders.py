@@ -209,6 +209,26 @@ def test_a_batch_read_needs_each_numbering_that_it_has_planned(east, west, clust
         rows(reader, tasks)
 
 
+def test_a_lane_waits_for_its_cluster_if_another_has_older_messages(east, west, clusters):
+    clusters([east], [west])
+    send(east, 1, 1, topic=OTHER)
+    lax = {"failOnDataLoss": "false", "failOnUnknown": "false"}
+    stream = PlannedStream(options(east, west, subscribe=f"{TOPIC},{OTHER}", **lax))
+    reader = stream.reader()
+    start = reader.latestOffset(reader.initialOffset(), None)
+    west.stop()
+    older = send(west, 1, 5, "west")
+    send(east, 1, 2, "east")
+    stream.offset = reader.latestOffset(start, None)
+    east.stop()
+    west.start()
+
+    with pytest.raises(SyncUnreachableError, match="as it was read"):
+        reader.latestOffset(stream.offset, None)
+    east.start()
+    assert stream.run() == older
+
+
 def test_a_checkpoint_does_not_go_on_in_the_numbering_of_another_cluster(east, west):
     send(west, 1, 2, "west")
     send(east, 1, 3, "east")

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
 from luxrelay.archive.source._ledger.facts import SKEW_MS
+from luxrelay.archive.source._relays.absence import not_served
 from luxrelay.archive.source._relays.clusters import clusters_of, memberships
 from luxrelay.archive.source._relays.headers import firsts_since, head_of, message_near
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
@@ -82,6 +83,7 @@ class ForkFinder:
         self._ask_at = float("-inf")
         self._clusters: list[list[str]] = []
         self._agreeing: set[tuple[_Copy, ...]] = set()
+        self._confirmed: set[bytes] = set()  # lanes that may go on while a cluster is away
         self.lanes = {alias_of(x, n): x for _, x, _, n in forked_lanes(options.forks)}
         """The real id of each alias."""
 
@@ -116,7 +118,7 @@ class ForkFinder:
 
         Raises:
             NewForks: the survey has a numbering that the options lack.
-            SyncUnreachableError: a relay fails while a new alias is placed.
+            SyncUnreachableError: a relay fails, or a cluster is away that a lane needs.
 
         """
         self.require_known(position, survey)
@@ -143,10 +145,13 @@ class ForkFinder:
     def require_known(self, position: Position, survey: Survey) -> None:
         """Raise `NewForks` if a cluster's lane contradicts another's, and has no alias."""
         if len(self._options.relays) == 1 or not _differ(survey := self._with_forgotten(survey)):
+            self._confirmed.clear()
             return
         self._learn_clusters(survey)
         if self.has_clusters and (new := self._joined() or self._found(position, survey)):
             raise NewForks(new)
+        if self.has_clusters:
+            self._require_comparable(position, survey)
 
     def _with_forgotten(self, survey: Survey) -> Survey:
         """Return a survey whose stated heads include the lanes that relays have forgotten."""
@@ -164,18 +169,31 @@ class ForkFinder:
             SyncUnreachableError: a relay fails.
 
         """
-        is_contradicted = False
+        copies = (x for relay in survey.heads for x in _copies_at(survey, relay))
         with _Probe(self._options) as probe:
-            for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
-                if not (date_ms := position.dates.get(copy.head.namespace_id.hex())):
+            return probe.contradict_dates(copies, position)
+
+    def _require_comparable(self, position: Position, survey: Survey) -> None:
+        """Keep a lane from going on in another numbering while its own cluster is away."""
+        away = [relay for x in self._clusters if survey.heads.keys().isdisjoint(x) for relay in x]
+        if not away:
+            self._confirmed.clear()
+            return
+        known = self._confirmed | self.lanes.keys() | {*self.lanes.values()}
+        lanes: dict[bytes, list[_Copy]] = {}
+        for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
+            if copy.head.namespace_id not in known and copy.head.earliest_seq:
+                lanes.setdefault(copy.head.namespace_id, []).append(copy)
+        with _Probe(self._options) as probe:
+            for lane, copies in lanes.items():
+                last, date_ms = position.lasts.get(lane.hex()), position.dates.get(lane.hex())
+                if not (last and date_ms):
                     continue
-                if copy.head.newest_ms == date_ms:
-                    return False
-                seq, next_ms = probe.first_since(copy, date_ms)
-                if next_ms == date_ms:
-                    return False
-                is_contradicted |= 0 < copy.head.earliest_seq < seq
-        return is_contradicted
+                if any(x.head.latest_seq > last or x.head.newest_ms > date_ms for x in copies):
+                    if probe.contradict_dates(copies, position):
+                        what = f"the lane {lane.hex()} as it was read"
+                        raise not_served(what, away, self._surveyor.causes(away))
+                    self._confirmed.add(lane)
 
     def _learn_clusters(self, survey: Survey) -> None:
         is_due = self._monotonic() >= self._ask_at
@@ -247,10 +265,24 @@ class _Probe(ExitStack):
             return []
         # The lane's date is that of a message which the position has seen.
         date_ms = position.dates.get(lane, 0)
-        dated = (x for x in copies if date_ms and self.first_since(x, date_ms)[1] == date_ms)
+        dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
         known = copies if lane in position.lasts else current
         main = next(dated, None) or max(known, key=lambda each: deleted_upto(each.head))
         return [x for x in current if x is not main and self._contradict(x, main)]
+
+    def contradict_dates(self, copies: Iterable[_Copy], position: Position) -> bool:
+        """Return whether a copy has messages from before its lane's date, and none one of it."""
+        has_older = False
+        for copy in copies:
+            if not (date_ms := position.dates.get(copy.head.namespace_id.hex())):
+                continue
+            if copy.head.newest_ms == date_ms:
+                return False
+            seq, next_ms = self._first_since(copy, date_ms)
+            if next_ms == date_ms:
+                return False
+            has_older |= 0 < copy.head.earliest_seq < seq
+        return has_older
 
     def read_upto(self, own: _Copy, main: _Copy | None, until_ms: int) -> int:
         """Return up to where a new alias has messages of the main lane, or ones dated by a time."""
@@ -258,7 +290,7 @@ class _Probe(ExitStack):
         if main:
             seqs = range(first, min(own.head.latest_seq, main.head.latest_seq, MAX_I64 - 1) + 1)
             shared = bisect_left(seqs, True, key=lambda seq: self._differs_at(seq, own, main))
-        newer = self.first_since(own, until_ms + 1)[0] if until_ms else first
+        newer = self._first_since(own, until_ms + 1)[0] if until_ms else first
         unread = max(first + shared, newer)
         return unread - 1 if unread > first else 0
 
@@ -291,7 +323,7 @@ class _Probe(ExitStack):
         valid = self._verifier.valid(copy.relay, copy.head.parent_id, found)
         return next((_Mark(x.seq, timestamp_of(x), x.header) for x in valid), None)
 
-    def first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
+    def _first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
         """Return the sequence and date of a copy's first message from a time on, or of its next."""
         if not copy.head.earliest_seq:
             return copy.head.latest_seq, copy.head.newest_ms
