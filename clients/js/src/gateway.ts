@@ -75,6 +75,8 @@ export interface Head extends LaneEnd {
   readonly contiguousSeq: number;
   /** Everything up to here has expired. */
   readonly floorSeq: number;
+  /** None of those is dated later; 0 if the relay does not say. */
+  readonly floorMs: number;
   /** The sequences that an operator has erased whole. */
   readonly erased: readonly Range[];
   /** How many messages are stored; 0 if the relay does not say. */
@@ -141,6 +143,7 @@ function headOf(value: JsonObject): Head {
     earliestSeq: integer(value["earliestSeq"] ?? 0),
     contiguousSeq: integer(value["contiguousSeq"]),
     floorSeq: integer(value["floorSeq"] ?? 0),
+    floorMs: integer(value["floorTimestamp"] ?? 0),
     erased: minus(rangesOf(value["erased"] ?? []), rangesOf(value["partlyErased"] ?? [])),
     messages: integer(value["messages"] ?? 0),
     windowStartMs: integer(value["windowStartMs"] ?? 0),

@@ -66,7 +66,7 @@ class Head:
     """Set if a message is dated after the latest one, as when the lane has begun again below
     messages that are still stored: the newest timestamp, Unix milliseconds."""
     floor_ms: int = field(default=0, compare=False)
-    """On the sync port: no deleted message is dated later, Unix milliseconds; 0 if not known."""
+    """No deleted message is dated later, Unix milliseconds; 0 if not known."""
     evicted_seq: int = field(default=0, compare=False)
     """On the sync port: the highest sequence that was deleted before it expired."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
@@ -108,6 +108,7 @@ class Head:
             "windowStartMs": self.window_start_ms,
             "watermark": self.watermark,
             "floorSeq": self.floor_seq,
+            **({"floorTimestamp": self.floor_ms} if self.floor_ms else {}),
             **({"newestTimestamp": self.newest_timestamp} if self.newest_timestamp else {}),
             **{name: [*map(list, each)] for name, each in ranges.items() if each},
         }
@@ -134,6 +135,7 @@ class Head:
             window_start_ms=int(value.get("windowStartMs", 0)),
             watermark=None if watermark is None else int(watermark),
             floor_seq=int(value.get("floorSeq", 0)),
+            floor_ms=int(value.get("floorTimestamp", 0)),
             newest_timestamp=int(value.get("newestTimestamp", 0)),
             erased=tuple(sorted(erased - partly_erased)),
             partly_erased=tuple(sorted(partly_erased)),

@@ -103,6 +103,7 @@ class NamespaceHead:
             window_start_ms=window_start_ms,
             watermark=watermark,
             floor_seq=self.floor,
+            floor_ms=self.floor_ms,
             erased=self.erased,
             partly_erased=self.partly_erased,
             newest_timestamp=self.newest_ms if self.newest_ms > self.latest_timestamp else 0,

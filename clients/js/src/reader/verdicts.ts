@@ -43,13 +43,14 @@ type Vote = "erased" | "expired" | "evicted" | "presumed" | "expected";
 /** Returns what a relay with this head says of the sequences that it does not give. */
 export function answerOfHead(head: Head): Answer {
   const { earliestSeq, contiguousSeq, messages, erased } = head;
+  // The floor follows the expiry only with the next sweep.
+  const expiredTo = Math.max(head.floorSeq, Math.min(contiguousSeq, earliestSeq - 1));
   return {
-    // The floor follows the expiry only with the next sweep.
-    expiredTo: Math.max(head.floorSeq, Math.min(contiguousSeq, earliestSeq - 1)),
+    expiredTo,
     // A queue deletes above its floor, and what it has deleted counts as contiguous.
     deletedTo: messages <= head.latestSeq - earliestSeq ? contiguousSeq : 0,
     erased,
-    expiredMs: Math.max(0, head.windowStartMs - 1),
+    expiredMs: (expiredTo === head.floorSeq && head.floorMs) || Math.max(0, head.windowStartMs - 1),
     ...(!messages && { windowMs: head.windowStartMs }),
   };
 }

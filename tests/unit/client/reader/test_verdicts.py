@@ -36,6 +36,14 @@ def test_the_answers_decide(answers, reason, is_confirmed, after_the_wait):
     assert later.is_confirmed == later.gap.final
 
 
+@pytest.mark.parametrize(("earliest", "expired_ms"), [(5, 20), (7, 99)])
+def test_what_has_expired_is_dated_by_the_floor_unless_more_awaits_deletion(earliest, expired_ms):
+    """The window moves on, so by it a new reader would report what expired before its first run."""
+    held = {"earliest_seq": earliest, "contiguous_seq": 9, "latest_seq": 9, "window_start_ms": 100}
+    head = Head(namespace_id=LANE, parent_id=LANE, floor_seq=4, floor_ms=20, **held)
+    assert RangeAnswer.of_head(Head.of(head.to_json())).expired_ms == expired_ms
+
+
 def test_a_gap_is_cut_where_the_verdict_changes():
     declared = replace(HOLE, first=1, last=9, reason="expired")
     other = RangeAnswer(expired_to=2, deleted_to=4, erased=[(7, 7)])

@@ -60,12 +60,13 @@ class RangeAnswer(NamedTuple):
         has_holes = head.messages <= head.latest_seq - head.earliest_seq
         # The floor follows the expiry only with the next sweep.
         unswept = min(head.contiguous_seq, head.earliest_seq - 1)
+        floor_ms = head.floor_ms if unswept <= head.floor_seq else 0
         return cls(
             expired_to=max(head.floor_seq, unswept),
             deleted_to=head.contiguous_seq * has_holes,
             erased=union(head.erased),
             window_ms=None if head.messages else head.window_start_ms,
-            expired_ms=max(0, head.window_start_ms - 1),
+            expired_ms=max(0, floor_ms or head.window_start_ms - 1),
         )
 
     @classmethod
