@@ -260,6 +260,21 @@ async def test_the_lag_grows_behind_a_queue_that_is_full_of_notices():
         assert reading.reader.lag_ms() == 0
 
 
+@virtual
+async def test_other_senders_messages_add_no_lag_while_the_application_is_idle():
+    wanted, other = message(1, true_ms()), SigningKey.generate()
+    options = {"config": SubscriberConfig(queue_max=2), "senders": [wanted.header.sender_address]}
+    async with run(relay := ScriptedRelay(), **options) as reading:
+        relay.script.append(wanted)
+        await take(reading.reader)
+        relay.script += [message(seq, true_ms(), key=other) for seq in range(1, 9)]
+        relay.script.append(Progress(true_ms(), 0))
+        await trio.sleep(10)
+        await reading.reader.ack()
+        await trio.sleep(100)
+        assert reading.reader.lag_ms() == 0
+
+
 def test_a_doubt_saved_without_its_unread_end_counts_as_unread():
     position, name = SubscriberPosition([]), LANE.hex()
     load_position(position, {"positions": {name: 8}, "gaps": [], "doubts": {name: [5, T]}}, [])

@@ -399,6 +399,8 @@ class ClientSubscription(Activity):
                 self.handled()
             for each in self.acks.release(self._pack):
                 self._apply(each)
+        if self._waiting and self._may_pass_first:
+            self._changes.notify()
 
     def handled(self) -> None:
         """Count the last message as handled, if it has reached the application."""
@@ -462,10 +464,27 @@ class ClientSubscription(Activity):
         self._waiting += 1
         try:
             while self.is_full and drains == self._drains:
-                await self._changes.wait()
+                if not self._may_pass_first:
+                    await self._changes.wait()
+                elif self._log.needs_snapshot:
+                    await self._log.compact()
+                else:
+                    self._note(self._queue[0])
+                    self._dequeue()
         finally:
             self._waiting -= 1
             self._full_at = self._runtime.now()
+
+    @property
+    def _may_pass_first(self) -> bool:
+        """Whether the queue begins with what ``senders`` passes over, and all before is handled.
+
+        It need not wait for the application, whose lag would grow although no message is due.
+        """
+        is_idle = self._in_hand is None and not (self.closed or (self.acks and self.acks.first))
+        first = self._queue[0] if self._queue else None
+        is_quiet = isinstance(first, Passed | Reached | HandledLane)
+        return is_idle and is_quiet and bool(self._senders.listed)
 
     def put(self, event: Queued) -> None:
         """Queue an event without waiting, so that the queue has the order of the decisions."""
