@@ -14,10 +14,10 @@ if (pack) {
   const client = new Client(relay, { store, pack, replicas: 2 });
   await client.flush(topic);
   for (let [round, number] = [0, 0]; !existsSync(stop); await sleep(500)) {
-    const words = Array.from({ length: [1, 30, 800][round++ % 3] }, () => `${name}.${run}.${++number}`);
+    const words = Array.from({ length: [1, 30, 300][round++ % 3] }, () => `${name}.${run}.${++number}`);
     tell("sending");
     try {
-      await Promise.all(words.map((word) => client.send(topic, word.padEnd(100))));
+      await Promise.all(words.map((word) => client.send(topic, word.padEnd(200))));
       await client.flush();
       tell("acknowledged", { words });
     } catch (error) {
@@ -29,7 +29,10 @@ if (pack) {
 } else {
   const subscriber = await new Client(relay).subscribe(topic, { store });
   tell("opened");
-  for await (const { records, late } of subscriber) {
-    tell("records", { words: records.map(({ text }) => text.trim()), late });
+  for await (const { text, header, index, packed, late } of subscriber) {
+    const { contentId: id, namespaceId: lane, seq } = header;
+    const dwells = index === 10;
+    tell("record", { word: text.trim(), id, pack: packed ? `${lane}.${seq}` : "", late, dwells });
+    if (dwells) await sleep(100);
   }
 }

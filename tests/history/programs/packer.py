@@ -18,12 +18,12 @@ def write():
     rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
     with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), replicas=2, pack=pack) as client:
         while not asked_to_stop():
-            size = rng.choice((1, 30, 800) if pack else (2,))
+            size = rng.choice((1, 30, 300) if pack else (2,))
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
             tell("sending")
             try:
                 for word in words:  # one with an id is a plain message between two packs
-                    client.send(TOPIC, f"{word:100}", id=word if word.endswith("00") else None)
+                    client.send(TOPIC, f"{word:200}", id=word if word.endswith("00") else None)
                 client.flush()
             except PublishError as error:
                 tell("error", text=str(error)[:300])
@@ -39,8 +39,13 @@ def read():
     with Client(relays()) as client, client.subscribe(TOPIC, **options) as reader:
         tell("opened")
         for message in reader:
-            words = [each.text.strip() for each in message.records]
-            tell("records", words=words, late=message.late)
+            header, word = message.header, message.text.strip()
+            pack = f"{header.namespace_id.hex()}.{header.seq}" if message.packed else ""
+            dwells = message.index == 10  # so that a kill can fall inside the pack
+            names = {"id": header.content_id.hex(), "pack": pack}
+            tell("record", word=word, late=message.late, dwells=dwells, **names)
+            if dwells:
+                time.sleep(0.1)
             if group:
                 message.ack()
 
