@@ -215,9 +215,12 @@ def get(relay, target, body=None):
         return connection.getresponse().read()
 
 
-def events(relay, query, body=None):
-    lines = map(json.loads, get(relay, f"/v1/events?follow=false&{query}", body).splitlines())
-    return [each for each in lines if each["type"] in {"subscribed", "message"}]
+def event_stream(relay, query, body=None):
+    return [*map(json.loads, get(relay, f"/v1/events?follow=false&{query}", body).splitlines())]
+
+
+def events(*request):
+    return [each for each in event_stream(*request) if each["type"] in {"subscribed", "message"}]
 
 
 def payloads_of(found):

@@ -13,10 +13,11 @@ from clusters import Cluster
 from forked import run_command
 from packed import id_of, payloads_of, signed_pack
 from releases import source_of
+from tests.integration.client.test_records import event_stream
 
-from luxrelay import Client
+from luxrelay import Client, Last
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.client import LaneSigner, Query
+from luxrelay.client import Gap, LaneSigner, Query
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 
@@ -83,9 +84,17 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
     for number in relays.numbers:
         assert served(relays, number, signer) == [b"first", b"a", b"c", b"last"]
     assert files_with_secret(relays) == []
-    with Client(relays.relay(2)) as client, client.subscribe(ROOM) as reader:
+    told = []
+    with Client(relays.relay(2)) as client, client.subscribe(ROOM, on_event=told.append) as reader:
         read = [reader.receive(WAIT_S) for _ in range(4)]
-        assert [each.payload for each in client.history(ROOM)] == [b"first", b"a", b"c", b"last"]
+        page = client.history(ROOM)
+        assert [each.payload for each in page] == [b"first", b"a", b"c", b"last"]
+        assert client.subscribe(ROOM, start=Last(2)).receive(WAIT_S).payload == b"c"
+    streamed = event_stream(relays.relay(2), f"topic={ROOM}")
+    assert [x.get("index") for x in streamed if x["type"] == "message"] == [None, 0, 2, None]
+    assert [x["records"] for x in streamed if x["type"] == "gap"] == [[1]]
+    for gaps in (page.gaps, [each for each in told if isinstance(each, Gap)]):
+        assert [(x.first, x.final, x.erased, x.records) for x in gaps] == [(2, True, True, (1,))]
     assert [each.payload for each in read] == [b"first", b"a", b"c", b"last"]
     assert read[2].header.content_id.hex() == id_of(records, 2)
     with RelaySyncClient(relays.at(2).sync) as sync:

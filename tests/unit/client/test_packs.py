@@ -10,9 +10,10 @@ from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client import LaneSigner, TopicMessage
+from luxrelay.client import LaneSigner
 from luxrelay.client._core.envelope import PayloadWrapper
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.message import MessageSource
 from luxrelay.errors import PublishError
 
 from .test_core import TOPIC, virtual
@@ -34,10 +35,11 @@ class Relay(MemoryRelay):
         return super()._store(outgoing)
 
     def read(self):
-        return [TopicMessage._of(each.blob, each.header, TOPIC, "") for each in self.log]
+        sources = (MessageSource(each.header, each.blob, TOPIC, "") for each in self.log)
+        return [message for source in sources for message in source.messages()]
 
     def payloads(self):
-        return [record.payload for each in self.read() for record in each.records]
+        return [each.payload for each in self.read()]
 
 
 async def sent(relay, payloads, **limits):
@@ -80,12 +82,13 @@ async def test_other_messages_keep_their_place_and_their_form():
     for options in calls:
         await lane.send(wrapper.queued(b"x", None, *options))
     await lane.publish(b"y")
-    assert [(x.packed, [(r.index, r.attributes) for r in x.records]) for x in relay.read()] == [
-        (True, [(0, {"a": "1"}), (1, {})]),
-        (False, [(0, {})]),
-        (False, [(0, {})]),
-        (True, [(0, {})]),
-        (False, [(0, {})]),
+    assert [(x.header.seq, x.packed, x.index, x.attributes) for x in relay.read()] == [
+        (1, True, 0, {"a": "1"}),
+        (1, True, 1, {}),
+        (2, False, 0, {}),
+        (3, False, 0, {}),
+        (4, True, 0, {}),
+        (5, False, 0, {}),
     ]
     assert wrapper.queued(large := bytes(2**21), None, None, None, 0) == large
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus._envelope import unwrap
@@ -69,26 +69,6 @@ class TopicMessage(_Sourced):
             object.__setattr__(self, name, value)
             return value
 
-    @classmethod
-    def _of(
-        cls,
-        blob: bytes,
-        header: MsgHeader,
-        topic: str,
-        bound_network: str,
-        *,
-        late: bool = False,
-        attempt: int = 1,
-    ) -> Self:
-        """Return a verified blob as one message, also if it is a pack."""
-        source = MessageSource(header, blob, topic, bound_network)
-        made = source.message(0, cls, late, attempt)
-        if source.is_pack:
-            object.__setattr__(made, "header", header)
-            object.__setattr__(made, "attributes", {})
-            object.__setattr__(made, "payload", unwrap(blob)[1])
-        return made
-
     @property
     def text(self) -> str:
         """The payload decoded as UTF-8, with invalid bytes replaced."""
@@ -97,13 +77,7 @@ class TopicMessage(_Sourced):
     @property
     def records(self) -> list[TopicMessage]:
         """A list of this message alone."""
-        if self._is_whole_pack:
-            return self._source.messages()
         return [self]
-
-    @property
-    def _is_whole_pack(self) -> bool:
-        return self.packed and hasattr(self, "_source") and self.header is self._source.header
 
     @property
     def sender(self) -> str:
@@ -113,7 +87,7 @@ class TopicMessage(_Sourced):
     @property
     def cursor(self) -> str:
         """Its place in the topic's history: the ``before`` of a page of older messages."""
-        if not self.packed or self._is_whole_pack:
+        if not self.packed:
             return cursor_of(self.header)
         pack_id = record_id(self.header.content_id, self.index)  # the XOR undoes itself
         return cursor_of(header_with_id(self.header, pack_id), self.index)
