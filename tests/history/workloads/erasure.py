@@ -1,4 +1,4 @@
-"""An operator erases messages, senders, topics and dead letters while relays fail."""
+"""An operator erases messages, records, senders, topics and dead letters while relays fail."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from contextlib import suppress
 from functools import partial
 
 from forked import run_command
+from packed import id_of, signed_pack
 
 from luxrelay import Client, connect
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.seq_ranges import minus
 from luxrelay.client import Gap, LaneSigner, Withheld
+from luxrelay.errors import LuxRelayError
 
 from ..events import Event, Finding
 from ..faults import FAULTS, bring_back
@@ -29,7 +31,7 @@ from .messages import Messages
 ROOM, PURGED, JOBS = (f"/history/1/{name}" for name in ("moderated", "purged", "private-jobs"))
 LETTERS = f"{JOBS}/dead-letters"
 _SIZES = 0, 6_000, 70_000
-_KINDS = "message", "sender", "topic", "job", "retry"
+_KINDS = "record", "message", "second-record", "sender", "topic", "job", "retry"
 _WAIT_S = 20
 _FULL_S = 8
 _WRONG_MS = 600_000
@@ -53,6 +55,8 @@ class Erasure(Messages):
         self.erased: list[bytes] = []
         self.kept: set[bytes] = set()
         self.orders = 0
+        self._spare: list[tuple[bytes, str]] = []
+        """Payload and id of records that a later order may take out of their excerpt."""
         super().start()
 
     def faults(self):
@@ -142,6 +146,8 @@ class Erasure(Messages):
     def _publish_secret(self) -> tuple[str, str]:
         """Return the arguments that erase it."""
         rng, kind = self.run.rng, _KINDS[len(self.erased) % len(_KINDS)]
+        if kind.endswith("record"):
+            return "--message", self._record(is_second=kind == "second-record")
         self.erased.append(secret := rng.randbytes(48))
         topic = {"topic": PURGED, "job": JOBS, "retry": JOBS}.get(kind, ROOM)
         payload = secret + rng.randbytes(rng.choice(_SIZES))
@@ -158,6 +164,31 @@ class Erasure(Messages):
                 self._retry()
             named = {"sender": ("--sender", client.sender), "topic": ("--topic", PURGED)}
         return named.get(kind, ("--message", receipt.content_id.hex()))
+
+    def _record(self, *, is_second: bool) -> str:
+        """Return the id of a secret record, which may be in a pack that has lost one already."""
+        if not (is_second and self._spare):
+            self._publish_pack()
+        secret, name = self._spare.pop()
+        self.kept.remove(secret)
+        self.erased.append(secret[:48])
+        return name
+
+    def _publish_pack(self) -> None:
+        rng, cluster = self.run.rng, self.run.cluster
+        payloads = [rng.randbytes(48) for _ in range(rng.choice((3, 200)))]
+        payloads[0] += rng.randbytes(rng.choice(_SIZES))
+        sent = signed_pack(LaneSigner(SigningKey.generate(), topic_namespace(ROOM)), *payloads)
+
+        def is_stored(relay: Relay) -> bool:
+            with suppress(LuxRelayError), connect(relay.gateway, cluster.token).client() as raw:
+                return raw.publish([sent])[0].stored
+            return False
+
+        for relay in rng.sample(cluster.relays, 2):
+            wait_for(partial(is_stored, relay), "the receipt for a pack")
+        self.kept.update(payloads)
+        self._spare = [(payloads[x], id_of(sent, x)) for x in rng.sample(range(len(payloads)), 2)]
 
     def _retry(self) -> None:
         cluster = self.run.cluster
@@ -229,6 +260,7 @@ class Erasure(Messages):
         broken = {
             "a new reader gets nothing erased": len(set(payloads) - self.kept),
             "a new reader gets everything else": len(self.kept - set(payloads)),
+            "a new reader gets nothing twice": len(payloads) - len(set(payloads)),
             "the gaps of erased messages are final, and blame no relay": [
                 each
                 for each in events

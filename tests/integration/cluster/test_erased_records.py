@@ -30,14 +30,18 @@ pytestmark = pytest.mark.slow
 OLD_READER = """
 import sys
 from luxrelay import Client, connect
+from luxrelay.sync import RelaySyncClient
 events = []
-with Client(connect(sys.argv[3:], sys.argv[2])) as client:
+with Client(connect(sys.argv[4:], sys.argv[2])) as client:
     with client.subscribe(sys.argv[1], on_event=events.append) as reader:
         payloads = [reader.receive(60).payload for _ in range(2)]
     page = client.history(sys.argv[1])
 gaps = [x for x in events if type(x).__name__ == "Gap"]
 for messages, found in ((payloads, gaps), ([x.payload for x in page], page.gaps)):
     print(messages, [(x.first, x.last, x.final, x.erased) for x in found])
+with RelaySyncClient(sys.argv[3]) as sync:
+    page, head = sync.sync_page(gaps[0].namespace_id), sync.get_head(gaps[0].namespace_id)
+print([x.seq for x in page.messages], [*map(tuple, page.status.gaps)], head.erased)
 """
 
 
@@ -103,9 +107,11 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
     assert [bool(each.excerpt) for each in followed] == [False, True, False]
 
     gateways = [relays.at(each).gateway for each in relays.numbers]
-    line = [sys.executable, "-c", OLD_READER, ROOM, relays.token, *gateways]
+    line = [sys.executable, "-c", OLD_READER, ROOM, relays.token, relays.at(1).sync, *gateways]
     old = subprocess.check_output(line, env=os.environ | {"PYTHONPATH": str(source_of())})
-    assert old.decode().splitlines() == ["[b'first', b'last'] [(2, 2, True, True)]"] * 2
+    *over_http, over_grpc = old.decode().splitlines()
+    assert over_http == ["[b'first', b'last'] [(2, 2, True, True)]"] * 2
+    assert over_grpc == "[1, 3] [(2, 2)] ((2, 2),)"
 
     unsigned = signed_pack(signer, SECRET, b"along", twice=False)
     publish(relays, 1, unsigned)
@@ -113,6 +119,29 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
     assert "no valid second signature" in erase(relays, *which, "--yes").stderr
     assert confirmed(relays, *which, "--whole-pack")["packedRecords"] == 2
     assert served(relays, 3, signer) == [b"first", b"a", b"c", b"last"]
+
+
+def test_a_job_in_a_pack_takes_only_its_own_dead_letter_along(relays, eventually):
+    jobs, letters = "/fleet/jobs", "/fleet/jobs/dead-letters"
+    relays.start(1, 2, 3)
+    relays.publish(1, [jobs], b"plain")
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(jobs))
+    publish(relays, 1, records := signed_pack(signer, SECRET, b"other"))
+    with Client(relays.relay(1)) as client:
+        with client.subscribe(jobs, group="g") as given:
+            for _ in range(3):
+                given.receive(WAIT_S).reject("no")
+            eventually(lambda: len(list(client.history(letters))) == 3, WAIT_S)
+
+        (letter,) = (each for each in client.history(letters) if SECRET in each.payload)
+        refused = erase(relays, "--message", letter.header.content_id.hex(), "--yes")
+        assert f"add --message {id_of(records, 0)}" in refused.stderr
+        done = confirmed(relays, "--message", id_of(records, 0))
+
+        assert (done["records"], done["deadLetters"], files_with_secret(relays)) == (1, 1, [])
+        assert len(list(client.history(letters))) == 2
+        with client.subscribe(jobs, group="later") as given:
+            assert {given.receive(WAIT_S).payload for _ in range(2)} == {b"plain", b"other"}
 
 
 @pytest.mark.long
