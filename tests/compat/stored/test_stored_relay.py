@@ -153,7 +153,7 @@ def test_subscriber_and_publisher_go_on(stored, relay):
 
     assert sorted(read) == stored.slots
     assert sender.stats.last_seq == 5
-    for name, version in (("position.json", 3), ("publisher.json", 1)):
+    for name, version in (("position.json", 4), ("publisher.json", 1)):
         assert json.loads(Path(name).read_text())["version"] == version
 
 
