@@ -68,7 +68,7 @@ export function swatch(text) {
 export const counted = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 /** Returns a message's place in its lane, with that of a record in its pack. */
-export const placeOf = (seq, index) => `message ${whole.format(seq)}${index === undefined ? "" : `, record ${whole.format(index)}`}`;
+export const placeOf = (seq, index) => `message\u00a0${whole.format(seq)}${index === undefined ? "" : `, record\u00a0${whole.format(index)}`}`;
 
 export const numberCell = (value, warn) => make("td", warn ? "n warn" : "n", whole.format(value));
 
