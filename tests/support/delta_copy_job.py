@@ -27,7 +27,7 @@ settings = {
 }
 spark = SparkSession.builder.master("local[2]").config(map=settings).getOrCreate()
 records = spark.readStream.format("luxrelay").options(**json.loads(sys.argv[1])).load()
-writer = records.select("topic", "payload").writeStream.format("delta")
+writer = records.select("topic", "payload", "content_id").writeStream.format("delta")
 writer = writer.trigger(processingTime="1 second").option("checkpointLocation", "checkpoint")
 
 while True:

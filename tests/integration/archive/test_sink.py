@@ -201,6 +201,27 @@ def test_records_take_no_python_objects_and_fill_their_packs(relay, topic, monke
     assert max(map(len, blobs)) <= PACK_BYTES_MAX
 
 
+def test_many_rows_are_packed_unasked_where_the_topic_allows_it(relay, topic, new_node):
+    (node := new_node("relay")).sections["node"]["packs"] = True
+    allowing, payloads = SinkRelay(node), [b"%d" % n for n in range(1_100)]
+    columns = schema(payload=BinaryType, labels=partial(MapType, StringType(), StringType()))
+    labels = pa.array([[("a", "1")]] * len(payloads), pa.map_(pa.string(), pa.string()))
+    table = pa.table({"payload": payloads, "labels": labels})
+
+    def stored(relay, name, count, **options):
+        writer = batch(relay, columns, topic=topic + name, attributesColumn="labels", **options)
+        Task().run(writer, table.slice(0, count).to_batches())
+        (blobs,) = relay.lanes(topic + name).values()
+        return blobs
+
+    plain = [wrap(each, MessageEnvelope({"a": "1"})) for each in payloads]
+    (blob,) = stored(allowing, "many", 1_100)
+    assert [payload for payload, _ in rows_of(blob)] == payloads
+    assert stored(allowing, "few", 100) == plain[:100]
+    assert stored(allowing, "never", 1_100, pack="false") == plain
+    assert stored(relay, "not allowed", 1_100) == plain
+
+
 def test_refused_packs_are_cut_again_or_counted_by_their_records(new_node, monkeypatch):
     """The relay takes only small messages, and does not carry one of the topics."""
     monkeypatch.setattr(publishing, "CHUNK_BYTES", 100_000)

@@ -76,6 +76,16 @@ class Relays:
         for home in self.homes:
             (home / "new.token").replace(home / "spark.token")
 
+    def source_options(self):
+        ports = [each.grpc for each in self.addresses]
+        files = {x: str(home / "spark.token") for x, home in zip(ports, self.homes, strict=True)}
+        return {
+            "relays": ",".join(ports),
+            "subscribePattern": "/chat/**,/logs/**",
+            "tokenFile": json.dumps(files),
+            "maxRowsPerTrigger": min(LINES, 200_000) // 10,
+        }
+
     def retain(self, ttl_ms):
         """Restart one relay after the other with another retention."""
         for number, home in enumerate(self.homes, 1):
@@ -129,17 +139,9 @@ class Senders:
 
 
 class Stream:
-    def __init__(self, folder, relays):
-        self._folder, self._variables = folder, environment(folder)
+    def __init__(self, folder, options):
+        self._folder, self._variables, self._options = folder, environment(folder), options
         del self._variables["PYTHONPATH"]  # it hides Delta
-        ports = [each.grpc for each in relays.addresses]
-        files = {x: str(home / "spark.token") for x, home in zip(ports, relays.homes, strict=True)}
-        self._options = {
-            "relays": ",".join(ports),
-            "subscribePattern": "/chat/**,/logs/**",
-            "tokenFile": json.dumps(files),
-            "maxRowsPerTrigger": min(LINES, 200_000) // 10,
-        }
 
     @contextmanager
     def running(self, **more):
@@ -181,7 +183,7 @@ class Stream:
 
 def test_each_acknowledged_record_is_in_delta_once_or_in_a_reported_loss(tmp_path: Path):
     with closing(Relays(tmp_path / "relays")) as relays:
-        senders, stream = Senders(relays), Stream(tmp_path, relays)
+        senders, stream = Senders(relays), Stream(tmp_path, relays.source_options())
         senders.chat(0, 50)
         senders.logs("before the kill")
         with stream.running():
