@@ -78,7 +78,9 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     shell.sandbox.set_environment(
         platform.image, Path(sys.prefix), {"PYTHONPATH": f"{tmp_path}/src"}
     )
-    platform.start(shell)
+    # The release writes the files too, since it refuses the keys that it does not know.
+    init = "luxrelay cluster init"
+    shell.type(commands_under(platform.heading).replace(init, f"PYTHONPATH={tmp_path}/src {init}"))
     before, log = shell.sandbox.call("addresses"), tmp_path / "jobs.log"
     assert versions(shell) == {"0.7.0"}
     log.touch()
