@@ -1,6 +1,10 @@
 """When `send` packs without being asked to, and that its results stay those of records."""
 
+import os
+import subprocess
+import sys
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import pytest
 import trio
@@ -174,3 +178,15 @@ async def test_finished_packs_follow_the_same_rule(allows):
     await lanes.flush()
     assert relay.payloads() == LINES[:1201]
     assert sum(rows_of(each.blob) is not None for each in relay.log) == 3 * allows
+
+
+def test_the_nightlys_folder_forces_packs_on():
+    code = (
+        "from luxrelay import Client\n"
+        "print(Client('127.0.0.1:1', lazy=True)._inner._lanes.sender.packs_unasked)"
+    )
+    folder = Path(__file__).parents[2] / "support/forced_packs"
+    variables = os.environ | {"PYTHONPATH": str(folder)}
+    assert subprocess.check_output([sys.executable, "-c", code], env=variables).split() == [
+        b"False"
+    ]
