@@ -137,9 +137,9 @@ $(STAMPS)/s3/versitygw:
 	@command -v $(GO) >/dev/null 2>&1 || { echo "the S3 server of the tests needs Go; name it: make GO=/path/to/go ..."; exit 1; }
 	GOBIN=$(CURDIR)/$(STAMPS)/s3 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
 
-# What the benchmarks measure us against: Redis by the distribution, NATS by the Go toolchain.
-$(STAMPS)/peers: bench/support/install_peers.py
-	$(PYTHON) bench/support/install_peers.py
+# What the benchmarks measure us against: Redis by the distribution, NATS by Go, Kafka by Maven.
+$(STAMPS)/peers: bench/support/install_peers.py | $(STAMPS)/packages
+	$(BIN)/python bench/support/install_peers.py
 	@mkdir -p $(STAMPS) && touch $@
 
 $(STAMPS)/deployment/bin/kubectl:
