@@ -24,8 +24,9 @@ from luxrelay.cli._owners import add_owner, chosen_owners
 from luxrelay.cli._watchdog import Watchdog
 from luxrelay.cli.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.gateway import add_first_contact, add_gateway
+from luxrelay.client._config import RETRY_DELAYS_S
 from luxrelay.client._core.activity import LOG
-from luxrelay.client._workers import RETRY_DELAYS_S, JobRules, MayBeStopError
+from luxrelay.client._workers import JobRules, MayBeStopError
 from luxrelay.client.client import Client
 from luxrelay.client.connection import CONNECT_S
 from luxrelay.client.subscriber import TopicMessage

@@ -120,7 +120,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             if list(words[:2]) == ["node", "run"] or list(words[:1]) == ["dev"]:
                 # before its libraries, which take seconds
                 early = stack.enter_context(early_signals())
-            with nullcontext() if early is None else lasting_imports():
+            with lasting_imports() if argv is None or early is not None else nullcontext():
                 parser = build_parser(_command_of(words))
             arguments = parser.parse_args(words)
             arguments.early = early

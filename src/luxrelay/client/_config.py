@@ -5,9 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.errors import ClientArgumentError
+
+IN_FLIGHT: Final = 64
+"""Jobs that an application with explicit acknowledgements may hold, by default."""
+RETRY_DELAYS_S: Final = (1.0, 5.0, 30.0, 120.0)
+"""Seconds before a failed job's further attempts, by default."""
 
 
 def _wall_ms() -> int:

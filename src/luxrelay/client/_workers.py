@@ -33,7 +33,6 @@ from luxrelay.client.responder import AsyncResponder, Responder
 from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
 from luxrelay.errors import ClientArgumentError, PublishError, RequestFailedError
 
-RETRY_DELAYS_S: Final = (1.0, 5.0, 30.0, 120.0)
 _LOOK_S: Final = 0.1
 """How often a stop is looked for; a signal handler can safely do no more than set a flag."""
 _RECEIVE_S: Final = 0.25

@@ -1,7 +1,12 @@
 """`Client` and `AsyncClient`: any number of topics through one connection to a relay.
 
+Subscribers, responders and workers are imported by the methods that make them, so a program that
+only publishes starts sooner. In a `Client` those run in the caller's thread, as `LoopThread` needs.
+
 Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 """
+
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import anyio
 import anyio.lowlevel
@@ -20,28 +25,25 @@ import anyio.lowlevel
 from luxrelay.bus import FeePayer, NamespaceId, SigningKey, TFHECiphertext, lane, sender_address
 from luxrelay.bus._model.groups import WINDOW_MAX
 from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
-from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._model.topics import TopicInfo
 from luxrelay.bus._pack import Row
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client import _workers
 from luxrelay.client._arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
-from luxrelay.client._config import PublisherConfig
+from luxrelay.client._config import IN_FLIGHT, RETRY_DELAYS_S, PublisherConfig, SubscriberConfig
 from luxrelay.client._core.backoff import WAIT_S, patiently
 from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
+from luxrelay.client._core.event_log import log_event
 from luxrelay.client._core.history import HistoryPage, read_history
 from luxrelay.client._core.lanes.sender import PublisherStats
 from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.message import TopicMessage
 from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.owners.values import checked_owners
 from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
 from luxrelay.client._core.requests.envelopes import Reply, Request
 from luxrelay.client._core.resolved import is_unknown, judged, resolved_call, until_closed
 from luxrelay.client._core.senders import addresses
-from luxrelay.client._core.subscriptions.start import Start
 from luxrelay.client._core.topics import name_or_id, namespace_of
 from luxrelay.client._io.credentials import TokenCallback
 from luxrelay.client._io.failover import ask_first_firm
@@ -52,17 +54,17 @@ from luxrelay.client._sender import make_sender
 from luxrelay.client._state.recorder import recorders
 from luxrelay.client._wire.directory import TopicPager
 from luxrelay.client.connection import Connection, Tokens, connect
-from luxrelay.client.group import Group
-from luxrelay.client.responder import AsyncResponder, Responder
-from luxrelay.client.subscriber import (
-    IN_FLIGHT,
-    AsyncSubscriber,
-    Subscriber,
-    SubscriberConfig,
-    log_event,
-)
 from luxrelay.client.values import Event
 from luxrelay.errors import ClientArgumentError, ClientFileError
+
+if TYPE_CHECKING:
+    from luxrelay.bus._model.resolution import Resolution
+    from luxrelay.client import _workers
+    from luxrelay.client._core.message import TopicMessage
+    from luxrelay.client._core.subscriptions.start import Start
+    from luxrelay.client.group import Group
+    from luxrelay.client.responder import AsyncResponder, Responder
+    from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
 
 Relays = Connection | str | Sequence[str] | Tokens | None
 _Blocking = TypeVar("_Blocking", bound=BlockingForm[Any])
@@ -384,6 +386,8 @@ class AsyncClient(OpensOnUse):
             ClientRefusedError: the relay does not carry a topic, or refuses the token.
             ClientFileError: the position file is damaged, in use, or has none of the topics.
         """
+        from luxrelay.client.subscriber import AsyncSubscriber
+
         return AsyncSubscriber(
             self,
             topics,
@@ -477,6 +481,8 @@ class AsyncClient(OpensOnUse):
         Raises:
             ClientRefusedError: the relay does not carry the reply topic, or refuses the token.
         """
+        from luxrelay.client.responder import AsyncResponder
+
         return AsyncResponder(
             self, topic, group=group, reply_topic=reply_topic, max_in_flight=max_in_flight
         )
@@ -488,7 +494,7 @@ class AsyncClient(OpensOnUse):
         *,
         group: Group | str,
         concurrency: int = 1,
-        retry_delays_s: Sequence[float] = _workers.RETRY_DELAYS_S,
+        retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
         stop: _workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
@@ -514,6 +520,8 @@ class AsyncClient(OpensOnUse):
         Raises:
             ClientRefusedError: the relay does not carry the topic, or refuses the token.
         """
+        from luxrelay.client import _workers
+
         run = _workers.WorkerRun(handler, concurrency, stop, blocking=False)
         rules = _workers.JobRules.checked(retry_delays_s, timeout_s)
         group = _workers.checked_group(group)
@@ -536,6 +544,8 @@ class AsyncClient(OpensOnUse):
         ``reason``. Any other exception is logged, and the caller learns only its type. Errors and
         the other arguments are those of `work` and `respond`.
         """
+        from luxrelay.client import _workers
+
         run = _workers.WorkerRun(handler, concurrency, stop, blocking=False)
         service = self.respond(topic, group=group, reply_topic=reply_topic)
         await _workers.serve_async(service, handler, run)
@@ -815,6 +825,8 @@ class Client(BlockingForm[AsyncClient]):
         or to its jobs. In a ``group``, only `TopicMessage.ack` finishes a message. ``on_event``
         runs in the client's thread, so it must neither block nor call the client.
         """
+        from luxrelay.client.subscriber import Subscriber
+
         inner = self._open_inner().subscribe(
             topics,
             pattern=pattern,
@@ -856,6 +868,8 @@ class Client(BlockingForm[AsyncClient]):
         max_in_flight: int = WINDOW_MAX,
     ) -> Responder:
         """Return an open responder, which ends as a subscriber does; see `AsyncClient.respond`."""
+        from luxrelay.client.responder import Responder
+
         inner = self._open_inner().respond(
             topic, group=group, reply_topic=reply_topic, max_in_flight=max_in_flight
         )
@@ -868,7 +882,7 @@ class Client(BlockingForm[AsyncClient]):
         *,
         group: Group | str,
         concurrency: int = 1,
-        retry_delays_s: Sequence[float] = _workers.RETRY_DELAYS_S,
+        retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
         stop: _workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
@@ -879,6 +893,8 @@ class Client(BlockingForm[AsyncClient]):
         after ``timeout_s`` its handler runs on without effect on the job, and a new thread takes
         its place. When 100 such handlers run, the worker ends with `ClientArgumentError`.
         """
+        from luxrelay.client import _workers
+
         run = _workers.WorkerRun(handler, concurrency, stop, blocking=True)
         rules = _workers.JobRules.checked(retry_delays_s, timeout_s)
         group = _workers.checked_group(group)
@@ -896,6 +912,8 @@ class Client(BlockingForm[AsyncClient]):
         stop: _workers.StopFlag | None = None,
     ) -> None:
         """Answer requests with what a handler returns, in threads; see `AsyncClient.serve`."""
+        from luxrelay.client import _workers
+
         run = _workers.WorkerRun(handler, concurrency, stop, blocking=True)
         service = self.respond(topic, group=group, reply_topic=reply_topic)
         _workers.serve(service, topic, handler, run)

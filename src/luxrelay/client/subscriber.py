@@ -24,7 +24,7 @@ from luxrelay.client._blocking.loop_thread import LoopThread
 from luxrelay.client._config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414
 from luxrelay.client._core.activity import LOG, Activity, Receiving, not_open
 from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.event_log import EventLog, describe
+from luxrelay.client._core.event_log import EventLog, log_event
 from luxrelay.client._core.groups.member import GroupMember
 from luxrelay.client._core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
 from luxrelay.client._core.owners.check import OwnerCheck
@@ -48,22 +48,10 @@ from luxrelay.client.running import Stage, stop_async_iteration, stop_iteration
 from luxrelay.client.values import Event
 from luxrelay.errors import ClientArgumentError
 
-IN_FLIGHT: Final = 64
-"""Jobs that an application with explicit acknowledgements may hold, by default."""
 _TOPICS_SHOWN: Final = 5
 _TURN_S: Final = 0.001
 """How long a task takes the records of a pack before other tasks get a turn."""
 _Taken = TypeVar("_Taken", bound=TopicMessage | None)
-
-
-def log_event(event: Event, topic: str = "") -> None:
-    """Warn of whatever means that messages do not come; the default of ``on_event``.
-
-    As the default it logs one gap of a kind for each topic in a minute, ten in all, and counts the
-    others.
-    """
-    if words := describe(event, topic):
-        LOG.warning("%s", words)
 
 
 def _reader(

@@ -68,6 +68,12 @@ def test_a_command_of_clients_begins_without_the_node(command: str) -> None:
     assert not loaded & OF_THE_NODE
 
 
+def test_pub_begins_without_subscribers_and_workers() -> None:
+    parts = "subscriber", "responder", "_workers", "_core.reader.lanes", "_core.groups.member"
+
+    assert not run("pub", "--help")[1] & {f"luxrelay.client.{each}" for each in parts}
+
+
 @pytest.mark.long
 def test_publisher_and_relay_load_what_they_need_and_no_more(
     new_node: Callable[[str], Any], tmp_path: Path

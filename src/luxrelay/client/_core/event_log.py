@@ -188,3 +188,13 @@ async def summarize(on_event: Callable[[Event], None], runtime: Runtime) -> None
             await runtime.sleep(PERIOD_S)
         finally:
             on_event.next_period()
+
+
+def log_event(event: Event, topic: str = "") -> None:
+    """Warn of whatever means that messages do not come; the default of ``on_event``.
+
+    As the default it logs one gap of a kind for each topic in a minute, ten in all, and counts the
+    others.
+    """
+    if words := describe(event, topic):
+        LOG.warning("%s", words)
