@@ -359,12 +359,15 @@ class Law:
         return is_new and not self.was_impaired and self.is_deleted_by_all(message, job)
 
     def _waits_for_liar(self, error):
-        """Return whether the liar is too slow, and the honest relays have only the newest rows."""
+        """Return whether the liar is slow or away, and the honest relays have only new rows."""
         since_ms = self._world.now_ms - ACKNOWLEDGED_MS
         unread = (x for x, y in self.records.items() if y.due_from and not y.delivered)
+        honest = [relay for relay in self.job.relays if not relay.setting.lying]
+        is_only_carrier = not any(x.lanes_of(topic) for x in honest for topic in self.job.topics)
+        is_needed = is_only_carrier and "no relay that can be read serves" in str(error)
         return (
-            any(relay.setting.lying for relay in self.job.relays)
-            and "this one is too slow" in str(error)
+            len(honest) < len(self.job.relays)
+            and (is_needed or "this one is too slow" in str(error))
             and not any(x.sent_ms < since_ms and self.holders(x, self.job) for x in unread)
         )
 

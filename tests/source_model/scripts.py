@@ -1,6 +1,6 @@
 """Written histories, for orders of events that the random ones hardly ever draw.
 
-Each has one honest relay and a strict query of one topic, and ends as every history does.
+Each has honest relays and a query of one topic, and ends as every history does.
 """
 
 from luxrelay.bus._erasure import OrderScope
@@ -22,13 +22,13 @@ class Script(History):
         self._plot(self)
         self.finish()
 
-    def set_up(self, *, blob_ttl_ms=None, **options):
-        """Open the relay, and return a lane; the query starts with the first trigger."""
-        setting = Setting(self.ttl_ms, blob_ttl_ms=blob_ttl_ms)
-        self.world.relays.append(Relay(self.world, "A", setting, self._folder / "A"))
+    def set_up(self, *settings, strict=True, **options):
+        """Open the relays, and return a lane; the query starts with the first trigger."""
+        for name, setting in zip("AB", settings or [Setting(self.ttl_ms)], strict=False):
+            self.world.relays.append(Relay(self.world, name, setting, self._folder / name))
         self.world.wait(3 * self.ttl_ms)
         more = {"holePatienceMs": 1_000, "timeoutMs": 2_000, **options}
-        self.job = Job((*self.world.relays,), ("subscribe", A), strict=True, more=more)
+        self.job = Job((*self.world.relays,), ("subscribe", A), strict=strict, more=more)
         return self._new_lane(A)
 
     def _draw_run(self):
@@ -60,7 +60,7 @@ def _begins_above_one(history):
 
 def _payloads_gone_before_the_start(history):
     """The first batch has no room for a lane whose payloads went before the query began."""
-    lane = history.set_up(blob_ttl_ms=80_000, maxRowsPerTrigger=3)
+    lane = history.set_up(Setting(history.ttl_ms, blob_ttl_ms=80_000), maxRowsPerTrigger=3)
     history.send(lane, 8)
     history.wait(120_000)
     history.send(lane, 2)
@@ -100,6 +100,33 @@ def _gaps_with_latest_heads(history):
         history.catch_up()
 
 
+def _kept_by_an_absent_relay(history):
+    """One relay has deleted what another, which is away, keeps for longer."""
+    lane = history.set_up(Setting(history.ttl_ms), Setting(10 * history.ttl_ms), strict=False)
+    history.send(lane, 1)
+    history.catch_up()
+    history.stop()
+    history.send(lane, 2)
+    history.wait(history.ttl_ms + 5_000)
+    history.send(lane, 1)
+    history.world.relays[1].fault = "cut off"
+    history.catch_up()
+    history.world.relays[1].fault = ""
+
+
+def _returns_without_a_trace(history):
+    """A lane returns that its relay cannot name any more, and the query stops at once."""
+    lane = history.set_up(Setting(history.ttl_ms, lasting_heads_max=1, forgotten_max=2))
+    history.send(lane, 4)
+    for _ in range(4):
+        history.idle()
+    history.send(lane, 1)
+    history.wait(2_000)
+    history.trigger()
+    history.stop()
+    history.wait(2 * history.ttl_ms)
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -108,5 +135,7 @@ SCRIPTS = {
         _erased_before_the_start,
         _late_messages_expire,
         _gaps_with_latest_heads,
+        _kept_by_an_absent_relay,
+        _returns_without_a_trace,
     )
 }

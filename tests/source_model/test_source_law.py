@@ -17,15 +17,15 @@ from luxrelay.archive.source._ledger.rules import RULES
 HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "15"))
 AT_ONCE = 50
 NEEDED_IN = {
-    "accounted": "--seeds 10",
-    "before start": "--seeds 3",
+    "accounted": "--seeds 4",
+    "before start": "--seeds 6",
     "settled": "--seeds 0",
     "erased": "--seeds 58 --features erasure",
     "no later chance": "--seeds 4 --features batch_reads outages eviction stops",
     "hole": "--seeds 16",
-    "unconfirmed": "--seeds 13 --features stops outages eviction unequal_ttls",
-    "lost": "--seeds 4",
-    "unseen start": "--seeds 37",
+    "unconfirmed": "--scripts kept_by_an_absent_relay",
+    "lost": "--seeds 1",
+    "unseen start": "--scripts returns_without_a_trace",
     "deferred": "--scripts late_messages_expire",
     "waived": "--scripts gaps_with_latest_heads",
     "unused": "--scripts begins_above_one",
