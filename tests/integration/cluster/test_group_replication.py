@@ -25,8 +25,8 @@ WAIT_S = 120
 
 
 class Relays(Cluster):
-    def __init__(self, folder, eventually):
-        super().__init__(folder, one_disk=True)
+    def __init__(self, folder, eventually, *, one_disk=True):
+        super().__init__(folder, one_disk=one_disk)
         self.token, self._eventually = Path(folder, "app.token").read_text().strip(), eventually
         for path in folder.glob("*/relay.toml"):
             text = path.read_text().replace("queue_groups", 'quota_bytes = "200kB"\nqueue_groups')

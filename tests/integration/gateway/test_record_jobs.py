@@ -97,6 +97,12 @@ def test_the_dead_letter_and_the_retry_of_a_record_concern_that_record_alone(wor
     for blob in (data, wrap(letter.payload, envelope)):
         covers = [Erasures([order_for(x)]).covers(published.header, PARENT, blob) for x in targets]
         assert covers == [True, False, True, False]
+    store = relay.stand.store
+    for index, stays in ((0, True), (1, False)) if signed else ():
+        orders = [order_for(jobs[index].header.content_id)._replace(slot=header.content_id)]
+        store.eraser.enforce(orders)
+        store.eraser.sweep(orders)
+        assert store.has(published.header.content_id) == stays
 
 
 @pytest.mark.parametrize("is_open", [False, True])
