@@ -51,7 +51,8 @@ Records = list[bytes]
 class Program(NamedTuple):
     """The steps of one system; each takes the name of a topic."""
 
-    send: Callable[[str, Records], None]
+    send: Callable[[str, Records], float]
+    """Returns the rate after the first record, which opens the connections and the topic."""
     read: Callable[[str, Records], None]
     source: Callable[[str], tuple[str, dict[str, str]]] | None = None
     """Returns the format and the options with which Spark reads it."""
@@ -89,11 +90,14 @@ def luxrelay(folder: Path) -> Iterator[Program]:
         runtimes = map(read_runtime, sorted(folder.glob("relay-*/data")))
         syncs = ",".join(each.sync for each in runtimes if each)
 
-        def send(topic: str, records: Records) -> None:
-            name = f"/bench/1/{topic}"
+        def send_all(client: Client, topic: str, records: Records) -> None:
+            for record in records:
+                client.send(topic, record)
+            client.flush()
+
+        def send(topic: str, records: Records) -> float:
             with Client(relays.addresses, relays.token) as client:
-                for record in records:
-                    client.send(name, record)
+                return rate_after_first(partial(send_all, client, f"/bench/1/{topic}"), records)
 
         def read(topic: str, records: Records) -> None:
             with Client(relays.addresses, relays.token) as client:
@@ -110,10 +114,13 @@ def jetstream(folder: Path) -> Iterator[Program]:
     """A stream with three replicas, and nats-py; its ordered consumer acknowledges nothing."""
     with their_servers(folder, replicated=True) as servers:
 
-        async def send(topic: str, records: Records) -> None:
+        async def send(topic: str, records: Records) -> float:
             async with AsyncExitStack() as stack:
                 stream, subject = await servers.connect(stack), f"b.{topic}"
-                await asyncio.gather(*[await stream.publish_async(subject, x) for x in records])
+                await stream.publish(subject, records[0])
+                rest, began = records[1:], time.perf_counter()
+                await asyncio.gather(*[await stream.publish_async(subject, x) for x in rest])
+                return len(rest) / (time.perf_counter() - began)
 
         async def read(topic: str, records: Records) -> None:
             async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
@@ -131,8 +138,7 @@ def kafka(folder: Path) -> Iterator[Program]:
     with peers_kafka.kafka_cluster(folder) as addresses:
         settings = peers_kafka.client_settings(addresses)
 
-        def send(topic: str, records: Records) -> None:
-            producer = library.Producer(settings)
+        def send_all(producer: Any, topic: str, records: Records) -> None:
             for record in records:
                 while True:
                     try:
@@ -142,6 +148,9 @@ def kafka(folder: Path) -> Iterator[Program]:
                         producer.poll(0.005)
             if producer.flush(WAIT_S):
                 raise TimeoutError("Kafka has not stored every record")
+
+        def send(topic: str, records: Records) -> float:
+            return rate_after_first(partial(send_all, library.Producer(settings), topic), records)
 
         def read(topic: str, records: Records) -> None:
             options = {"group.id": "bench", "enable.auto.commit": False}
@@ -178,6 +187,12 @@ def rate(count: int, work: Callable[[], object]) -> float:
     return count / (time.perf_counter() - began)
 
 
+def rate_after_first(send_all: Callable[[Records], None], records: Records) -> float:
+    """Store the first record; return the records a second of the others."""
+    send_all(records[:1])
+    return rate(len(records) - 1, partial(send_all, records[1:]))
+
+
 def delta_rate(spark: Any, source: tuple[str, dict[str, str]], count: int) -> float:
     """Return the records a second from making a DataFrame to the commit of a new table."""
     import pyarrow.parquet as pq
@@ -194,7 +209,7 @@ def one_round(program: Program, topic: str, records: Records, spark: Any) -> dic
     """Return the rate of each shape that a system has."""
     program.prepare(topic)
     rates = {
-        "send": rate(len(records), partial(program.send, topic, records)),
+        "send": program.send(topic, records),
         "read": rate(len(records), partial(program.read, topic, records)),
     }
     if spark is not None and program.source is not None:

@@ -19,6 +19,8 @@ NATS = "github.com/nats-io/nats-server/v2@v2.15.2"
 GO_PLACES = ("/usr/local/go/bin/go", "/usr/lib/go/bin/go")
 KAFKA = "org.apache.kafka:kafka_2.13:4.1.0"
 KAFKA_CLIENT = "confluent-kafka==2.16.1"
+KAFKA_CLIENT_FOLDER = FOLDER.parents[1] / ".make" / "kafka-python"
+"""Outside bench, where every Python file is checked as ours."""
 KAFKA_CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13"
 
 
@@ -69,8 +71,8 @@ def kafka() -> None:
     own = "spark-sql-kafka-0-10_2.13,spark-token-provider-kafka-0-10_2.13,kafka-clients"
     connector = f"{KAFKA_CONNECTOR}:{version('pyspark')}"
     _fetch_jars(connector, FOLDER / "kafka-spark", f"-DincludeArtifactIds={own},commons-pool2")
-    if not (target := FOLDER / "kafka-python").exists():
-        pip = sys.executable, "-m", "pip", "install", "--quiet", "--target", target
+    if not KAFKA_CLIENT_FOLDER.exists():
+        pip = sys.executable, "-m", "pip", "install", "--quiet", "--target", KAFKA_CLIENT_FOLDER
         subprocess.run([*pip, KAFKA_CLIENT], check=True)
 
 

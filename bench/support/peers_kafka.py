@@ -1,6 +1,6 @@
 """Kafka as a peer of the benchmarks: three brokers of our own on loopback, and their client.
 
-`install_peers.py` puts the broker, confluent-kafka and Spark's connector into bench/.peers.
+`install_peers.py` fetches the broker, confluent-kafka and Spark's connector.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from bench.support.install_peers import FOLDER
+from bench.support.install_peers import FOLDER, KAFKA_CLIENT_FOLDER
 from bench.support.systems import WAIT_S, free_port
 
 BROKERS = 3
@@ -34,22 +34,22 @@ log.flush.interval.messages=1
 """Two brokers sync a record before its acknowledgement, as two relays do."""
 
 
-def _installed(name: str) -> Path:
-    if not (folder := FOLDER / name).exists():
-        raise FileNotFoundError(f"{name}: run bench/support/install_peers.py")
+def _installed(folder: Path) -> Path:
+    if not folder.exists():
+        raise FileNotFoundError(f"{folder.name}: run bench/support/install_peers.py")
     return folder
 
 
 def library(name: str = "confluent_kafka") -> ModuleType:
     """Return a module of Kafka's client for Python."""
-    if (folder := str(_installed("kafka-python"))) not in sys.path:
+    if (folder := str(_installed(KAFKA_CLIENT_FOLDER))) not in sys.path:
         sys.path.append(folder)
     return importlib.import_module(name)
 
 
 def connector_jars() -> list[Path]:
     """Return the jars with which Spark reads Kafka."""
-    return sorted(_installed("kafka-spark").glob("*.jar"))
+    return sorted(_installed(FOLDER / "kafka-spark").glob("*.jar"))
 
 
 def client_settings(addresses: str) -> dict[str, Any]:
@@ -67,7 +67,7 @@ def create_topic(addresses: str, topic: str) -> None:
 @contextmanager
 def kafka_cluster(folder: Path) -> Iterator[str]:
     """Start the brokers, and yield their addresses with commas between them."""
-    java = ["java", "-Xmx1g", "-cp", f"{_installed('kafka')}/*"]
+    java = ["java", "-Xmx1g", "-cp", f"{_installed(FOLDER / 'kafka')}/*"]
     places = [f"127.0.0.1:{port}" for first in [free_port()] for port in range(first, first + 6)]
     addresses, controllers = places[:BROKERS], places[BROKERS:]
     voters = ",".join(f"{number}@{each}" for number, each in enumerate(controllers))
