@@ -33,7 +33,6 @@ LINE_BYTES = 147
 RUN_S = 900
 RELAY = Path("cluster/relay-1")
 LUXRELAY = sys.executable, "-m", "luxrelay"
-BEGAN = datetime.now(UTC)
 
 
 class Program(NamedTuple):
@@ -231,15 +230,21 @@ def curl(some: int, _many: int) -> Iterator[Job]:
     yield Job("the relay, for /v1/history of 50", calls, history, floor)
 
 
+def next_second() -> str:
+    """Wait for the next whole second, and return it."""
+    second = int(time.time()) + 1
+    time.sleep(max(0.0, second - time.time()))
+    return datetime.fromtimestamp(second, UTC).isoformat()
+
+
 def prove(some: int, _many: int) -> Iterator[Job]:
     """The proof of a period beside a subscription; it waits until the period has closed."""
-    yield Job(plain := "a subscription to the period", some, python_reads("/bench/plain", some))
-    period = "--since", BEGAN.isoformat(timespec="seconds")
-    period += "--until", datetime.fromtimestamp(int(time.time()) + 1, UTC).isoformat()
-    yield Job(
-        "prove", some, command("prove", "/bench/plain", *period)._replace(output="proof"), plain
-    )
-    checks = "--topic", "/bench/plain", *period, "--stored-by", relay().peer_id
+    topic, since = "/bench/proven", next_second()
+    cpu_s(command("pub", topic, "--no-pack", lines=some))
+    period = "--since", since, "--until", next_second()
+    yield Job(plain := "a subscription to the period", some, python_reads(topic, some))
+    yield Job("prove", some, command("prove", topic, *period)._replace(output="proof"), plain)
+    checks = "--topic", topic, *period, "--stored-by", relay().peer_id
     yield Job("verify", some, local_command("verify", "proof", *checks), plain)
 
 
@@ -319,7 +324,8 @@ def measure(jobs: Iterator[Job]) -> None:
         if start not in starts_s:
             starts_s[start] = min(cpu_s(start) for _ in range(2)) if start.words else 0.0
         found[name] = (cpu_s(program) - starts_s[start]) / items * 1e6
-        ratio = round(found[floor] / found[name], 3) if floor and found[name] > 0 else None
+        is_measurable = min(found.get(floor, 0), found[name]) > 0  # not within the start's noise
+        ratio = round(found[floor] / found[name], 3) if is_measurable else None
         row = {"part": "wide", "name": name, "value": round(found[name], 1), "unit": "µs of CPU"}
         row |= {"against": floor, "ratio": ratio, "aim": aim}
         print(json.dumps(row), flush=True)
