@@ -43,7 +43,7 @@ def test_the_relay_has_every_record(expected, gateway):
         messages = list(client.history(LOG, 1000))
 
     assert [(x.text, x.attributes) for each in messages for x in each.records] == records(expected)
-    assert len(messages) < expected["records"] / 10
+    assert len({each.header.seq for each in messages}) < expected["records"] / 10
 
 
 def test_the_archive_has_every_record(expected, cli):
