@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import time
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeVar
@@ -200,9 +200,9 @@ class AsyncSubscriber(ClientPart):
         return self
 
     async def __anext__(self) -> TopicMessage:
-        pack, take = self._own_pack(), self._take_in_task
+        pack = self._own_pack()
         stop = stop_async_iteration
-        return (pack and pack.take(RETURNED)) or await self._receive(take, None, stop)
+        return (pack.take(RETURNED) if pack else None) or await self._next(None, stop)  # type: ignore[return-value]
 
     async def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
         """Return the next message; None after ``timeout_s`` seconds, or when it is closed.
@@ -215,8 +215,13 @@ class AsyncSubscriber(ClientPart):
             ClientRemoteError: the relay sent a message that fails verification.
             ClientFileError: the position cannot be saved.
         """
-        pack, take = self._own_pack(), self._take_in_task
-        return (pack and pack.take(RETURNED)) or await self._receive(take, timeout_s, lambda: None)
+        pack = self._own_pack()
+        return (pack.take(RETURNED) if pack else None) or await self._next(timeout_s, lambda: None)
+
+    def _next(
+        self, timeout_s: float | None, otherwise: Callable[[], _Taken]
+    ) -> Awaitable[TopicMessage | _Taken]:
+        return self._receive(self._take_in_task, timeout_s, otherwise)
 
     def _own_pack(self) -> OpenPack | None:
         """Return the open pack, if this task has received last and its turn lasts."""
@@ -374,12 +379,12 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
     def __next__(self) -> TopicMessage:
         pack = self._own_pack()
         # No `*arguments`: CPython handles signals after such a call, when the message is taken.
-        return (pack and pack.take(RETURNED)) or self._next(None, stop_iteration)
+        return (pack.take(RETURNED) if pack else None) or self._next(None, stop_iteration)  # type: ignore[return-value]
 
     def receive(self, timeout_s: float | None = None) -> TopicMessage | None:
         """Return the next message, or None; see `AsyncSubscriber.receive`."""
         pack = self._own_pack()
-        return (pack and pack.take(RETURNED)) or self._next(timeout_s, lambda: None)
+        return (pack.take(RETURNED) if pack else None) or self._next(timeout_s, lambda: None)
 
     def _own_pack(self) -> OpenPack | None:
         """Return the open pack, if this thread has received last."""
