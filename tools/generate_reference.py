@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import python_reference
 from prometheus_client import Metric
 
-from luxrelay._base.settings.field import settings_of
+from luxrelay._base.settings.field import Setting, settings_of
 from luxrelay._base.settings.load import REPEATED
 from luxrelay._base.settings.template import describe, toml_value
 from luxrelay._relay.api.service import GatewayStats
@@ -54,14 +56,32 @@ FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
 NOTE = "<!-- Made by tools/generate_reference.py from the code; do not edit. -->\n\n"
 ROFF_NOTE = '.\\" ' + NOTE.removeprefix("<!-- ").replace(" -->\n", "")
 USUAL_KEYS = (
-    ("where the relay keeps its data", "node.data_dir"),
-    ("how long it keeps messages, and how many", "store.ttl_ms", "store.max_storage_bytes"),
-    ("the topics that it carries", "namespace.content_topic", "namespace.pattern"),
-    ("a topic's own time and space", "namespace.ttl_ms", "namespace.quota_bytes"),
-    ("the other relays of its cluster", "gossip.peers", "sync.peers"),
-    ("the port for applications", "gateway.listen", "gateway.tls_certificate", "gateway.tls_key"),
-    ("the sites whose pages may connect", "gateway.cors_origins"),
+    "node.data_dir", "node.network", "node.log_level",
+    "store.ttl_ms", "store.max_storage_bytes",
+    "namespace.content_topic", "namespace.pattern", "namespace.ttl_ms", "namespace.quota_bytes",
+    "namespace.queue_groups",
+    "gossip.listen", "gossip.peers", "sync.listen", "sync.peers", "http.listen",
+    "gateway.listen", "gateway.tls_certificate", "gateway.tls_key", "gateway.hosts",
+    "gateway.cors_origins",
+)  # fmt: skip
+FEATURE_KEYS = re.compile(
+    r"(consortium|namespace|retention|fees|validators)\..*|.*\.(tls_.*|.*listen|hosts)"
+    r"|node\.(name|profile|network_id|signing|unsigned_sidecars|kzg|keys_dir|log_levels|traces"
+    r"|default_replicas|erase_keys|packs)"
+    r"|gossip\.(open|bootstrap|announce|dht|role|carry|places|validator_proof|block_proposers"
+    r"|global_topics|hint_operators)"
+    r"|store\.(durability|when_full)|sync\.(allow_.*|validators|validator_proof|known_hosts)"
+    r"|provider\.(entry_point|options)|finality\.(file|signers)|channel\.encryption_key_file"
+    r"|gateway\.(archive|anonymous|behind_proxy|trusted_proxies|jwt_.*)"
 )
+"""The further keys that set something up. Every other key is tuning."""
+USUAL_METRICS = (
+    "luxrelay_ready", "luxrelay_trouble", "relay_peer_count", "luxrelay_catch_up_lag_messages",
+    "luxrelay_disk_free_bytes", "luxrelay_store_fullest_ratio", "luxrelay_store_refused_total",
+    "relay_messages_received_total", "relay_invalid_ratio", "luxrelay_gateway_busy_total",
+    "luxrelay_group_due", "luxrelay_group_oldest_age_seconds", "luxrelay_group_expired_total",
+    "luxrelay_resolved_lag_seconds", "luxrelay_certificate_days_left", "luxrelay_clock_offset_ms",
+)  # fmt: skip
 USUAL_COMMANDS = (
     "dev", "pub", "sub", "doctor", "context add", "group list",
     "cluster init", "node run", "node token new", "cluster can-stop",
@@ -72,15 +92,16 @@ SHARED_MIN = 4
 
 def config_page() -> str:
     """Return config.md: every key of a node's file."""
+    keys = {key.key: key for key in KEYS}
+    others = [key for key in KEYS if key.key not in USUAL_KEYS]
     lines = [
         "# The configuration of a node\n",
         "A node reads one TOML file. `luxrelay node init` writes it with every key commented out;",
         "`luxrelay node check --config FILE` reports every problem with its line.",
-        "Most relays need only these keys:\n",
-        "| to set | key |",
-        "|---|---|",
-        *(f"| {purpose} | {', '.join(map(_key_link, keys))} |" for purpose, *keys in USUAL_KEYS),
-        "",
+        "\n## The usual keys\n",
+        "Most relays need only these. `store.ttl_ms` stands for `ttl_ms` under `[store]`.\n",
+        *_key_table([keys[name] for name in USUAL_KEYS]),
+        "\n## Values\n",
         "An environment variable overrides a key: `LUXRELAY_STORE_TTL_MS=60000` stands for",
         "`[store] ttl_ms = 60000`; list entries are separated by commas.\n",
         "Durations, sizes and byte rates are numbers in the key's unit, or text with a unit, in",
@@ -90,33 +111,39 @@ def config_page() -> str:
         "without effect, and of a topic with a wildcard or a stray space. The node still starts.\n",
         "A change needs a restart unless the key says that it is reloaded on SIGHUP.",
     ]
-    section = ""
-    for key in KEYS:
-        if key.section != section:
-            section = key.section
-            title = f"[[{section}]]" if section in REPEATED else f"[{section}]"
-            lines += [f"\n## {title}\n", "| key | default | range | unit | meaning |"]
-            lines.append("|---|---|---|---|---|")
-        default = "(required)" if key.default is None else f"`{toml_value(key.default)}`"
-        span = f"{key.low:,} to {_number(int(key.high))}" if type(key.default) is int else ""
-        lines.append(f"| `{key.name}` | {default} | {span} | {key.unit} | {describe(key)} |")
+    lines += ["\n## Keys of further features\n", "Set these to use a feature."]
+    lines += _key_sections([key for key in others if FEATURE_KEYS.fullmatch(key.key)], "")
+    lines += ["\n## Tuning\n", "Change these only when an error or a measurement points to one."]
+    tuning = [key for key in others if not FEATURE_KEYS.fullmatch(key.key)]
+    lines += _key_sections(tuning, "Tuning ")
     lines += [
         "\n## Profiles\n",
         "`node.profile` changes these defaults; a value in the file takes precedence.\n",
         "| key | " + " | ".join(PROFILES) + " |",
         "|---|" + "---|" * len(PROFILES),
     ]
-    defaults = {key.key: key.default for key in KEYS}
+    defaults = {name: key.default for name, key in keys.items()}
     for place in sorted({place for changes in PROFILES.values() for place in changes}):
         values = [toml_value(changes.get(place, defaults[place])) for changes in PROFILES.values()]
         lines.append(f"| `{place}` | " + " | ".join(values) + " |")
     return "\n".join(lines) + "\n"
 
 
-def _key_link(name: str) -> str:
-    """Return a key's name as a link to its section; a key that does not exist is an error."""
-    (key,) = (each for each in KEYS if f"{each.section}.{each.name}" == name)
-    return f"[`{name}`](#{key.section})"
+def _key_sections(keys: list[Setting], prefix: str) -> Iterator[str]:
+    """Yield a heading and a table for each TOML table of the keys."""
+    for section, members in groupby(keys, lambda key: key.section):
+        title = f"[[{section}]]" if section in REPEATED else f"[{section}]"
+        yield f"\n### {prefix}{title}\n"
+        yield from _key_table(members)
+
+
+def _key_table(keys: Iterable[Setting]) -> Iterator[str]:
+    yield "| key | default | range | unit | meaning |"
+    yield "|---|---|---|---|---|"
+    for key in keys:
+        default = "(required)" if key.default is None else f"`{toml_value(key.default)}`"
+        span = f"{key.low:,} to {_number(int(key.high))}" if type(key.default) is int else ""
+        yield f"| `{key.key}` | {default} | {span} | {key.unit} | {describe(key)} |"
 
 
 def _number(value: int) -> str:
@@ -334,11 +361,22 @@ def _roff(text: str) -> str:
 
 def metrics_page() -> str:
     """Return metrics.md: every metric a node exports, read from a node that has done nothing."""
-    lines = ["# Metrics\n", "| name | type | labels | meaning |", "|---|---|---|---|"]
+    rows = {}
     for metric in sorted(_idle_metrics(), key=lambda metric: metric.name):
         name = metric.name + ("_total" if metric.type == "counter" else "")
         labels = ", ".join(f"`{label}`" for label in getattr(metric, "_labelnames", ()))
-        lines.append(f"| `{name}` | {metric.type} | {labels} | {metric.documentation} |")
+        rows[name] = f"| `{name}` | {metric.type} | {labels} | {metric.documentation} |"
+    head = "| name | type | labels | meaning |\n|---|---|---|---|"
+    lines = [
+        "# Metrics\n",
+        "## The metrics to watch\n",
+        "[Alert rules and a dashboard](../how-to/monitor.md#metrics-and-alerts) are included.\n",
+        head,
+        *(rows[name] for name in USUAL_METRICS),
+        "\n## For tuning and diagnosis\n",
+        head,
+        *(row for name, row in rows.items() if name not in USUAL_METRICS),
+    ]
     lines.append(
         "\nThe specifications give the names that begin with `relay_` or `luxda_`. Their `p2pmes_` "
         "metrics have the prefix `luxrelay_`,\nand count namespaces instead of chats. Every label "
