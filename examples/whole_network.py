@@ -1,7 +1,7 @@
 """The four node types in one open network, with an encrypted chat that Spark reads.
 
 This starts five nodes on loopback, in a temporary folder. It needs `luxrelay[node,spark]` and
-Java. docs/tutorial/whole-network.md explains each step.
+Java. examples/whole_network.md explains each step.
 """
 
 import os

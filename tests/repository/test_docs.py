@@ -17,7 +17,8 @@ from luxrelay.node.settings import KEYS
 ROOT = Path(__file__).resolve().parents[2]
 PARSER = build_parser()
 EXAMPLES = ROOT / "examples" / "README.md"
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", EXAMPLES, *sorted(ROOT.glob("docs/**/*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("examples/*.md"))]
+PAGES += sorted(ROOT.glob("docs/**/*.md"))
 
 
 @pytest.mark.slow

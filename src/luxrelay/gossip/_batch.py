@@ -6,7 +6,7 @@
 The envelope's own signature, by ``source``, covers all of it. The decoder checks the framing only:
 what an entry holds is judged entry by entry, so that a bad one does not cost the others.
 
-Source: decision G43; docs/reference/wire-formats.md.
+Source: decision G43; docs/development/peer-formats.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,8 @@ the namespaces that agree or are unknown, so the usual exchange is one small fra
 Rivals and closures are named by short ids, and sent only to a side that asks for them. The nodes of
 a retirement's list are asked for in the same way, from the root down.
 
-Source: docs/reference/wire-formats.md; retention document, "SyncDomain::Members"; decision H21.
+Source: docs/development/peer-formats.md; retention document,
+"SyncDomain::Members"; decision H21.
 """
 
 from __future__ import annotations

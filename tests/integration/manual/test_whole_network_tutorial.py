@@ -9,7 +9,7 @@ import pytest
 from .test_docs_commands import ROOT, blocks, terminal  # noqa: F401  a fixture
 
 pytestmark = pytest.mark.slow
-PAGE = "docs/tutorial/whole-network.md"
+PAGE = "examples/whole_network.md"
 EXAMPLE = ROOT / "examples" / "whole_network.py"
 
 

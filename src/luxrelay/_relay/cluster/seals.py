@@ -3,7 +3,7 @@
 A request is one frame, and so is its answer: a note, or a refusal. A stream serves any number of
 them, one at a time.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ The shared patterns that overlap a limit are in the extension too.
 Each version has a *stamp*: its time of signing in microseconds, or its number if it has no
 extension. It lists the stamps of the versions that it follows.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from __future__ import annotations

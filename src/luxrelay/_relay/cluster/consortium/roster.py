@@ -2,7 +2,7 @@
 
 The signature covers a canonical form of the content, so the file may be indented or saved again.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from __future__ import annotations

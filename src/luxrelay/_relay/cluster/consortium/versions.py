@@ -4,7 +4,7 @@ A version comes from the configured file or from a peer; the steward's signature
 count. A relay keeps one stream to each relay of its cluster and each partner, and sends its version
 when the stream opens and whenever it has a newer one. So each also learns what the others have.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from __future__ import annotations

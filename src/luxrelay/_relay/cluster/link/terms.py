@@ -4,7 +4,7 @@ Two firms may describe the same topics by different patterns, so rules cannot be
 one. Each relay instead gives its values for *samples*: a name or pattern for each of its own rules,
 and those that the partner has given. A pattern is looked up as if it were a name.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from __future__ import annotations
