@@ -89,6 +89,8 @@ class PublishBacklog(SigningQueue):
         """Messages that relays have called duplicates of another process's."""
         self.signers_min = 0
         """Relays that must have signed for a stored message; with fewer it is sent again."""
+        self._refusing_ms = 0
+        """The date of the head at the last relay that has refused a message."""
         self._keeping_order: set[int] = set()
         """The relays that store nothing behind a message that has lost its slot; 0.7.0 does."""
 
@@ -237,7 +239,7 @@ class PublishBacklog(SigningQueue):
         # Another process may have the slot below, with a later date. A relay that lacks that slot
         # would store this message ahead of the one that was sent for it from here.
         first = next(iter(self.disputed()), None) if self.shared is not False else None
-        if first is not None and MsgHeader.decode(first.header).timestamp < self._head_ms:
+        if first is not None and MsgHeader.decode(first.header).timestamp < self._refusing_ms:
             seqs.append(first.seq - 1)
         return max(seqs, default=0)
 
@@ -255,6 +257,7 @@ class PublishBacklog(SigningQueue):
         """
         moved = head.latest_timestamp > self._head_ms
         self.follow(head)
+        self._refusing_ms = head.latest_timestamp if refused else self._refusing_ms
         if refused and self._moves_in_order(refused, now_ms, relay):
             return True
         empty, again = [], []
@@ -389,7 +392,8 @@ class PublishBacklog(SigningQueue):
     def _awaits_holder(self, message: QueuedMessage, relay: int, now_ms: int) -> None:
         """Keep a message that this relay will not store and another may have, for a while."""
         message.refusals.setdefault(relay, now_ms)
-        if abs(now_ms - min(message.refusals.values())) >= _HOLDER_WAIT_MS:
+        # From the last relay's first refusal, because that one may have been the awaited holder.
+        if abs(now_ms - max(message.refusals.values())) >= _HOLDER_WAIT_MS:
             message.remark = f"another relay may have it, so sequence {message.seq} is not reused"
             self._end(message, "unknown")
 
