@@ -25,6 +25,7 @@ EXCUSED = {
     "archive/source/_tasks/reading.py: answers": "nothing is deleted from it",
     "cli/_policy_close.py: clients": "nothing is deleted from it",
     "cli/_policy_close.py: policies": "nothing is deleted from it",
+    "cli/_policy_replace.py: relays": "nothing is deleted from it",
     "_relay/core/commit/shared_lanes.py: self.waiters": "small: _WAITERS_MAX",
     "channel/clock.py: origins": "small: clock_witnesses_max",
     "channel/partial.py: parity": "small: the parity of one set",

@@ -238,7 +238,7 @@ class PublishBacklog(SigningQueue):
         seqs = [x.seq for x in self.disputed() if x.slot in EXCUSED and not x.vacancy]
         # Another process may have the slot below, with a later date. A relay that lacks that slot
         # would store this message ahead of the one that was sent for it from here.
-        first = next(iter(self.disputed()), None) if self.shared is not False else None
+        first = next((x for x in self.signed if x.asked and self.shared is not False), None)
         if first is not None and MsgHeader.decode(first.header).timestamp < self._refusing_ms:
             seqs.append(first.seq - 1)
         return max(seqs, default=0)
