@@ -24,7 +24,8 @@ class Finder:
             make_sender = module.make_sender
 
             def always_packing(*arguments, **options):
-                options.pop("packs_unasked", None)
+                if options.get("fee") is None:  # fees count signed messages, so packs change them
+                    options.pop("packs_unasked", None)
                 return make_sender(*arguments, **options)
 
             module.make_sender = always_packing

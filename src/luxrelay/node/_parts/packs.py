@@ -21,7 +21,7 @@ def allows_packs_of(base: BaseParts) -> Callable[[NamespaceId], bool]:
     listed = frozenset(map(peer_text, listed_peers(config) - {base.host.peer_id}))
     tables = {each.namespace_id: each for each in config.namespaces}
     # A fee for each message would cover hundreds of records.
-    charges = bool(config.prepaid_issuers) or not config.free_tier
+    charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
     by_default = config.packs and not (config.peering.on_open_network or charges)
 
     def met(peer: PeerId, _dialled: bool) -> None:
