@@ -11,11 +11,12 @@ own, so that it runs beside a chat with the same key and takes none of its lines
 from __future__ import annotations
 
 import argparse
+import filecmp
 import hashlib
 import json
 import logging
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -71,6 +72,8 @@ PART_RETRANSMISSIONS: Final = 12
 LINGER_S: Final = 15.0
 """Seconds that a chat whose input is over waits for acknowledgements."""
 _DAY_MS: Final = 24 * 3_600_000
+_FINISHED_MAX: Final = 1024
+"""Received files that a chat remembers, so that it reports a repeated one once."""
 _READ_BYTES: Final = 1024 * 1024
 _FILE_MARK: Final = b"\x00file\x00"
 
@@ -496,6 +499,7 @@ class _IncomingFiles:
         self._folder = folder
         self._open_max = open_max
         self._open: OrderedDict[tuple[str, str], set[int]] = OrderedDict()
+        self._finished: deque[tuple[str, str]] = deque(maxlen=_FINISHED_MAX)
 
     def take(self, sender: str, message: bytes) -> str:
         """Store a part; return the line to print once its file is complete, else empty."""
@@ -513,7 +517,11 @@ class _IncomingFiles:
         if len(seen) < part.parts:
             return ""
         del self._open[key]
-        return f"sent the file {printable(part.name[:100])}" + self._finish(sender, part)
+        place, is_saved = self._finish(sender, part)
+        if key in self._finished and not is_saved:
+            return ""
+        self._finished.append(key)
+        return f"sent the file {printable(part.name[:100])}{place}"
 
     def _write(self, sender: str, part: _FilePart) -> None:
         path = self._scratch(sender, part)
@@ -530,20 +538,25 @@ class _IncomingFiles:
         whose = hashlib.sha256(f"{len(sender)}:{sender}:{part.id}".encode()).hexdigest()[:32]
         return self._folder / f".{whose}.part"
 
-    def _finish(self, sender: str, part: _FilePart) -> str:
+    def _finish(self, sender: str, part: _FilePart) -> tuple[str, bool]:
+        """Return where the file is, and whether it was saved now; an equal one is not."""
         if self._folder is None:
-            return "; --save DIR keeps files"
+            return "; --save DIR keeps files", False
+        scratch = self._scratch(sender, part)
         plain = Path(part.name).name.lstrip(".") or "file"
         target = self._folder / plain[:200]
         number = 1
-        while target.exists():
-            target = self._folder / f"{number}-{plain[:200]}"
-            number += 1
         try:
-            move_whole(self._scratch(sender, part), target)
+            while target.exists():
+                if filecmp.cmp(scratch, target, shallow=False):
+                    scratch.unlink()
+                    return f" -> {target}", False
+                target = self._folder / f"{number}-{plain[:200]}"
+                number += 1
+            move_whole(scratch, target)
         except OSError as error:
             raise _unwritten(error, target) from error
-        return f" -> {target}"
+        return f" -> {target}", True
 
 
 def _send(arguments: argparse.Namespace) -> int:
@@ -563,7 +576,7 @@ def _send(arguments: argparse.Namespace) -> int:
         paced = arguments.epoch_size_ms is not None or arguments.messages_per_epoch is not None
         hint = (
             "is another participant in the channel? in a cluster, are two relays running? "
-            "parts already delivered are kept; send it again"
+            "repeat the command; a participant saves the file only once"
         )
         if paced:
             hint = f"each {PART_BYTES:,} bytes count as one message of an epoch; {hint}"

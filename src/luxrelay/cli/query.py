@@ -12,6 +12,7 @@ from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
 from luxrelay.bus._model.stored_records import plain_blob, rows_by_index
 from luxrelay.bus._pack import record_id
+from luxrelay.bus.seq_ranges import minus
 from luxrelay.cli._envelope import envelope_json, labelled
 from luxrelay.cli.arguments import (
     SubParsers,
@@ -48,7 +49,7 @@ def register(commands: SubParsers) -> None:
     query = add_command(
         commands,
         "query",
-        "list the messages of one namespace in sequence order",
+        "list the messages of one namespace in sequence order; exit with 1 if some are missing",
         "luxrelay query --namespace 9a37ec99238e5e156f7cdaca9ab0ed137bdc5fae --limit 20",
         _query,
     )
@@ -138,6 +139,7 @@ def _query(arguments: argparse.Namespace) -> int:
             listed, is_cut = _limited(page.messages, arguments.limit, relay.address)
             statuses[each] = replace(page.status, has_more=True) if is_cut else page.status
             shown += listed
+        lacks_some = any(_lacks_some(relay, *each) for each in statuses.items())
         slots = {(x.header.namespace_id, x.header.seq) for x in shown}
         rivals = [x for each in _displaced(relay, namespace, slots) for x in _listed(*each)]
         if arguments.sidecars:
@@ -159,7 +161,7 @@ def _query(arguments: argparse.Namespace) -> int:
                 ],
             }
         )
-        return 0
+        return int(lacks_some)
     rows = [
         (
             h.namespace_id.hex()[:12],
@@ -185,7 +187,13 @@ def _query(arguments: argparse.Namespace) -> int:
     for name, status in statuses.items():
         if words := _missing(status):
             print(f"luxrelay: {name.hex()[:12]} is not complete: {words}", file=sys.stderr)
-    return 0
+    return int(lacks_some)
+
+
+def _lacks_some(relay: RelaySyncClient, namespace: NamespaceId, status: SyncStatus) -> bool:
+    """Return whether a page has gaps that no erasure explains."""
+    gaps = [(each.first, each.last) for each in status.gaps]
+    return bool(gaps and minus(gaps, relay.get_head(namespace).erased))
 
 
 def _limited(

@@ -274,6 +274,7 @@ def test_a_file_goes_beside_a_chat_with_one_key(
     file.write_bytes(os.urandom(300_000))
 
     done = people.send("alice", file, "--json")
+    assert people.send("alice", file).returncode == 0
     bob.say("thank you")
     eventually(lambda: "thank you" in alice.heard())
     eventually(lambda: bob.events("reliable:message:sent"))
@@ -285,6 +286,8 @@ def test_a_file_goes_beside_a_chat_with_one_key(
     eventually((saved / "photo.jpg").exists)
     assert (saved / "photo.jpg").read_bytes() == file.read_bytes()
     assert (alice.end(), bob.end()) == (0, 0)
+    assert [each.name for each in saved.iterdir()] == ["photo.jpg"]
+    assert sum('"file":' in line for line in bob.out) == 1
 
 
 def test_one_state_has_one_command(people: People, eventually: Callable[..., Any]) -> None:

@@ -132,8 +132,8 @@ def test_a_file_is_never_written_elsewhere(tmp_path: Path, name: str) -> None:
     """A sender chooses a name, not a place, and replaces nothing that is there."""
     folder = tmp_path / "saved"
     files = _IncomingFiles(folder)
-    for _ in range(2):
-        files.take("x", _FilePart(name.replace("\x00", "_"), "id/../..", 0, 1, b"data").encode())
+    for data in b"data", b"other", b"data":
+        files.take("x", _FilePart(name.replace("\x00", "_"), "id/../..", 0, 1, data).encode())
 
     inside = [path for path in folder.iterdir() if path.is_file()]
     assert len(inside) == 2

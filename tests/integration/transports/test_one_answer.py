@@ -218,10 +218,10 @@ def test_every_door_names_the_same_gaps(
         asked = gateway_pb.GapsRequest(namespace_id=lane)
         assert pairs(RelayGatewayStub(channel).ListGaps(asked, timeout=60).gaps) == gaps
     words = ["query", "--relay", relay.at.sync, "--namespace", lane.hex()]
-    assert main([*words, "--json"]) == 0
+    assert main([*words, "--json"]) == bool(gaps)
     said = json.loads(capsys.readouterr().out)
     assert (pairs(said["gaps"]), said["complete"]) == (gaps, complete)
-    assert main(words) == 0
+    assert main(words) == bool(gaps)
     assert ("is not complete" not in capsys.readouterr().err) == complete
 
 
@@ -251,7 +251,7 @@ def test_descending_pages_have_the_same_messages_and_gaps(
     assert sorted(gap for page in found for gap in page.gaps) == gaps
     assert (found[-1].complete and not gaps) == complete
     words = ["query", "--relay", relay.at.sync, "--namespace", lane.hex()]
-    assert main([*words, "--descending", "--json"]) == 0
+    assert main([*words, "--descending", "--json"]) == bool(gaps)
     said = json.loads(capsys.readouterr().out)
     assert [each["header"]["seq"] for each in said["messages"]] == seqs
     assert (pairs(said["gaps"]), said["complete"]) == (gaps, complete)
