@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 from luxrelay._relay.cluster.erasure.book import OrderAuthority
 from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay._relay.core.clock import wall_ms
+from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus._erase_keys import (
     NOT_KEPT,
@@ -33,8 +35,9 @@ from luxrelay.cli.output import print_json, printable
 from luxrelay.cli.passphrase import add_passphrase_file, open_key
 from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
+from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node.config import NodeConfig, load_config
-from luxrelay.node.folder import DataFolder
+from luxrelay.node.folder import IDENTITY_FILE, DataFolder, peer_id_of
 
 _KEY_BYTES_MAX: Final = 65_536
 
@@ -123,7 +126,8 @@ def register(actions: SubParsers) -> None:
     parser.add_argument(
         "--whole-pack",
         action="store_true",
-        help="with --message: erase all records of the pack that has the named one",
+        help="with --message: erase all records of the pack that has the named one; for an "
+        "unmatched id, accept that this may happen",
     )
     parser.add_argument("--dry-run", action="store_true", help="only show what would be deleted")
     parser.add_argument("--yes", action="store_true", help="do not ask before deleting")
@@ -186,7 +190,7 @@ def _warn(warnings: Sequence[str]) -> None:
 def _relay_of(config: NodeConfig) -> _Relay:
     asked_ms, status = wall_ms(), status_of(config.data_dir)
     if status is None:
-        return _Relay(OrderAuthority.of(config))
+        return _Relay(OrderAuthority.of(config), older=_older_peers(config))
     view = status.get("erasure", {})
     if "file" not in view:
         hint = "restart it with this release"
@@ -197,6 +201,15 @@ def _relay_of(config: NodeConfig) -> _Relay:
     clock = status["network_health"]["clock"]
     behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
     return _Relay(authority, offset_ms, behind_ms, view.get("wholePacks", ["this relay"]))
+
+
+def _older_peers(config: NodeConfig) -> list[str]:
+    """Return the peers that a stopped relay has not met with a release that erases records."""
+    known = KnownPeers(config.data_dir, "", store_is_new=False)
+    older = set(map(peer_text, listed_peers(config))) - known.reading_records
+    if older and (identity := (config.keys_dir or config.data_dir) / IDENTITY_FILE).exists():
+        older.discard(peer_id_of(open_key(identity, None)))
+    return sorted(older)
 
 
 def _erasing(
@@ -223,9 +236,11 @@ def _erasing(
         "originals": originals,
         "untilMs": preview.orders[0].until_ms,
     }
-    refusal = _refusal(arguments, preview, _never_ordered(file, scope, preview.unmatched, targets))
-    if not arguments.whole_pack:
-        refusal = _pack_refusal(preview, relay.older) or refusal
+    unknown = _never_ordered(file, scope, preview.unmatched, targets)
+    refusal = _refusal(arguments, preview, unknown)
+    if scope is OrderScope.MESSAGE and not arguments.whole_pack:
+        unchecked = unknown if arguments.allow_unmatched else []
+        refusal = _pack_refusal(preview, relay.older, unchecked) or refusal
     stays = ""
     if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
         stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
@@ -269,7 +284,9 @@ def _refusal(
     return None
 
 
-def _pack_refusal(preview: ErasePreview, older: Sequence[str]) -> UsageError | None:
+def _pack_refusal(
+    preview: ErasePreview, older: Sequence[str], unchecked: Sequence[str]
+) -> UsageError | None:
     """Refuse to take the other records of a pack along, unless the operator has said so."""
     hint = "add --whole-pack to erase all its records"
     if preview.named_packs:
@@ -282,6 +299,9 @@ def _pack_refusal(preview: ErasePreview, older: Sequence[str]) -> UsageError | N
         why = "a relay of 0.7.0 cannot erase a record of a pack, and these run it or have not been "
         why += f"met since: {', '.join(older)}"
         hint = f"upgrade or start them, or {hint}"
+    elif unchecked:
+        why = f"this relay cannot check whether {unchecked[0]} would take a whole pack along"
+        hint = "give the order at a relay that has the message, or add --whole-pack to accept that"
     else:
         return None
     return UsageError(f"nothing was erased: {why}", hint=hint)

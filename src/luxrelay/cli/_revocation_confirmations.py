@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from luxrelay._relay.cluster.revocations import NEEDS_UPGRADE
 from luxrelay._relay.core.access.revocations import Revocations, digest_of
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
@@ -11,6 +12,10 @@ from luxrelay.node.config import NodeConfig
 
 _LOOK_S: Final = 0.2
 _AGAIN: Final = "the revocation is kept and passed on; repeat this command until it succeeds"
+_BY_HAND: Final = (
+    "run this command at each relay of 0.7.0 too, or the token works there; here it exits with 1 "
+    "until they are upgraded"
+)
 
 
 def unconfirmed(config: NodeConfig, revocations: Revocations, wait_s: int) -> list[str]:
@@ -20,16 +25,16 @@ def unconfirmed(config: NodeConfig, revocations: Revocations, wait_s: int) -> li
     deadline = Deadline(wait_s)
     while (status := status_of(config.data_dir)) is not None:
         if "revocations" not in status:
-            return ["the running relay cannot tell what its peers have; upgrade it", _AGAIN]
+            return ["this relay runs 0.7.0, and cannot tell what its peers have", _BY_HAND]
         revocations.check()  # the relay adds what its peers send
         digest = digest_of(revocations.current())
-        lines = [
-            f"{peer} has not confirmed: {each['obstacle'] or 'it has not answered yet'}"
+        obstacles = {
+            peer: each["obstacle"] or "it has not answered yet"
             for peer, each in status["revocations"][revocations.subjects].items()
             if each["confirmed"] != digest
-        ]
-        if not lines:
-            return []
-        if not deadline.pause(_LOOK_S):
-            return [*lines, _AGAIN]
+        }
+        remedies = {_BY_HAND if each == NEEDS_UPGRADE else _AGAIN for each in obstacles.values()}
+        if _AGAIN not in remedies or not deadline.pause(_LOOK_S):
+            lines = [f"{peer} has not confirmed: {why}" for peer, why in obstacles.items()]
+            return lines + sorted(remedies)
     return ["this relay does not run here, so its peers have not been told", _AGAIN]

@@ -377,6 +377,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
     parts.health.add(
         parts.network.problems,
         parts.first.problems,
+        parts.revocations.problems,
         lambda: provider_problems(provider) if provider else (),
         lambda: finality.problems() if finality else (),
         partial(parts.catch_up.loop.behind.problems, parts.load.is_high),

@@ -418,6 +418,7 @@ class Node:
                 # The ports for readers open after this, so they serve nothing that was erased.
                 # An archive or a partner may have that even if the store is empty.
                 if parts.store.lanes or self._config.gateway.archive or parts.membership.closed:
+                    await parts.revocations.wait_if_restored()
                     await parts.erasure_streams.wait_for_peers()
                 ready.started(None)
 

@@ -294,6 +294,8 @@ def test_node_check_fails_for_the_files_that_a_start_refuses(run: Any, tmp_path:
         for name in ("bans.json", "followed.json"):
             (home / "data" / name).write_text('{"version": 1}')
         (home / "log").unlink()
+        # Or each copy would count as restored, and wait for a peer.
+        (home / "data" / "store" / "luxrelay-original").unlink(missing_ok=True)
         wrong = []
         intact = shutil.copytree(home, tmp_path / "intact")
         for path in sorted(each for each in intact.rglob("*") if each.is_file()):

@@ -193,8 +193,12 @@ def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
     which = "--message", id_of(records, 0), "--yes"
     assert "a relay of 0.7.0 cannot" in erase(relays, *which).stderr
 
-    # A stopped relay cannot say what its peers run.
     relays.stop(1)
+    assert f"met since: {relays.at(3).peer_id}" in erase(relays, *which).stderr
+
+    # The peer may have gone back to 0.7.0 since the stopped relay has met it.
+    known = json.loads((path := data(relays, 1) / "peers.json").read_text())
+    path.write_text(json.dumps(known | {"records": [relays.at(x).peer_id for x in (2, 3)]}))
     erase(relays, *which)
     relays.start(1)
     eventually(lambda: relays.status(3)["erasure"]["orders"] == 1, WAIT_S)

@@ -112,6 +112,8 @@ def test_it_holds_at_relays_that_ran_come_from_a_backup_or_have_lost_their_data(
     relays.kill(1)
     relays.kill(2)
     shutil.copytree(tmp_path / "backup", data(relays, 3))
+    # As after a snapshot of the whole disk; a relay that notices a copy waits for a peer.
+    (data(relays, 3) / "store" / "luxrelay-original").unlink(missing_ok=True)
     Cluster.start(relays, 3)
     alone = json.loads(erase(relays, "--wait-s", 0, number=3).stdout)
     assert [each["confirmed"] for each in alone["relays"]] == [True, False, False]
@@ -191,7 +193,9 @@ def test_a_second_process_of_a_key_does_not_publish_into_an_erased_slot(relays):
         one.publish(ROOM, b"first")
         secret = two.publish(ROOM, SECRET)
         targets = "--message", secret.content_id.hex(), "--message", "ab" * 32
-        done = confirmed(relays, *targets, "--allow-unmatched")
+        unchecked = erase(relays, *targets, "--allow-unmatched", "--yes")
+        assert (unchecked.returncode, "take a whole pack along" in unchecked.stderr) == (1, True)
+        done = confirmed(relays, *targets, "--allow-unmatched", "--whole-pack")
         assert (done["messages"], done["unmatched"]) == (1, ["ab" * 32])
         last = one.publish(ROOM, b"last")
         assert (secret.seq, last.seq) == (2, 3)

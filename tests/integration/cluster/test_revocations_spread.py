@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import jwt
 import pytest
@@ -116,6 +117,41 @@ def test_two_new_stores_vouch_for_each_other_only_at_their_first_start(relays, e
     Cluster.start(relays, 1)
     eventually(lambda: not any(relays.folder.glob("*/data/*.pending")), WAIT_S)
     assert admits(relays, 3, token=relays.token)
+
+
+def test_a_first_start_vouches_for_no_cluster_that_has_a_past(relays, eventually):
+    Cluster.start(relays, 1, 2)
+    assert admits(relays, 2, token=relays.token)
+    relays.kill(1), relays.destroy(2)
+
+    Cluster.start(relays, 2, 3)
+    for number in 2, 3:
+        eventually(lambda x=number: "*.pending" in str(relays.status(x)["problems"]), WAIT_S)
+        with pytest.raises(ClientRefusedError, match="asks its peers which tokens are revoked"):
+            admits(relays, number, token=relays.token)
+
+    Cluster.start(relays, 1)
+    eventually(lambda: "*.pending" not in str(relays.status(3)["problems"]), WAIT_S)
+    assert admits(relays, 3, token=relays.token)
+
+
+@pytest.mark.long
+def test_a_restored_relay_opens_no_port_before_it_has_heard_a_peer(relays, eventually):
+    relays.start(1, 2)
+    relays.publish(1, [ROOM], b"may be erased")
+    relays.kill(1), relays.kill(2)
+    home = relays.folder / "relay-1"
+    (home / "data/store/luxrelay-original").write_bytes(b"")
+
+    with ThreadPoolExecutor() as pool:
+        starting = pool.submit(Cluster.start, relays, 1)
+        try:
+            eventually(lambda: "its ports stay closed" in (home / "log").read_text(), WAIT_S)
+            assert ".pending" in run_command("doctor", "--config", home / "relay.toml").stdout
+            assert not starting.done()
+        finally:
+            Cluster.start(relays, 2)
+    assert admits(relays, 1, token=relays.token)
 
 
 def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually):

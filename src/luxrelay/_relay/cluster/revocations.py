@@ -2,11 +2,12 @@
 
 A relay that starts asks each peer for its list, and admits end users once they have answered.
 It does not wait long for a peer that is down, or one lost relay would lock every user out. But a
-relay with a new store waits until one peer has vouched for its list, all have answered, or the
-operator deletes its pending file. It vouches for nothing meanwhile.
+relay with a new or restored store waits until one peer has vouched for its list, all have answered,
+or the operator deletes its pending file. It vouches for nothing meanwhile.
 
-A relay at its very first start has forgotten nothing, and no revocation can have succeeded without
-it. So it vouches, and any answer will do for it. A peer without the protocol vouches likewise.
+A relay at its very first start cannot know whether its cluster is new too. It takes that for
+granted once most relays of the cluster say the same of themselves. A peer without the protocol
+vouches, since no revocation can have succeeded beside it.
 
 A relay that knows a revocation keeps one stream to each peer. It sends all of them on a new stream,
 and later those that have changed, also those that it has from another peer. Each frame is answered
@@ -19,7 +20,6 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
@@ -29,6 +29,7 @@ import trio
 
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.core.access.revocations import (
+    Pending,
     Revocations,
     RevokedUsers,
     digest_of,
@@ -50,14 +51,17 @@ FRAME_USERS_MAX: Final = 512
 _FRAME_BYTES_MAX: Final = 64 * 1024
 _NEXT, _SAVED, _REFUSED = b'"next"', b'"saved"', b'"refused"'
 _UNSURE: Final = b'"unsure"'
+_FIRST: Final = b'"first"'
+_VOUCHED: Final = b"{}"
 CONNECT_WAIT_S: Final = 3.0
 """How long after the start end users wait for a peer that is not connected."""
 FETCH_WAIT_S: Final = 15.0
 """The same for one that is connected and has not answered."""
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 60.0
+NEEDS_UPGRADE: Final = "it runs 0.7.0, and neither takes nor confirms this until it is upgraded"
 _OBSTACLES: Final = {
-    Obstacle.UNSUPPORTED: "it takes no such revocation; upgrade it, or revoke there too",
+    Obstacle.UNSUPPORTED: NEEDS_UPGRADE,
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
     None: "it is not connected",
 }
@@ -72,14 +76,16 @@ class RevocationStreams:
         listed: Collection[bytes],
         revoked: Revocations,
         protocol: str,
-        *,
-        is_first_start: bool,
     ) -> None:
         self._host, self._revoked = host, revoked
         self._protocol = protocol
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._unasked = set(self._listed)
-        self._is_first_start = is_first_start
+        self._is_first_start = revoked.pending() is Pending.FIRST_START
+        self._first_starts: set[PeerId] = set()
+        """The peers that have said the same of themselves."""
+        self.is_stalled = False
+        """The pending file keeps callers out for longer than a start takes; any thread."""
         self._is_informed = False
         """Whether the answers so far make up for a new store."""
         self._inbound = InboundStreams()
@@ -110,6 +116,7 @@ class RevocationStreams:
         if await trio.to_thread.run_sync(self._revoked.is_pending):
             await self._wait_for_a_peer()
             self._revoked.lacks_peers = False
+            self.is_stalled = False
         else:
             await trio.sleep(CONNECT_WAIT_S if self._unasked else 0)
         with trio.move_on_after(FETCH_WAIT_S - CONNECT_WAIT_S):
@@ -119,17 +126,12 @@ class RevocationStreams:
 
     async def _wait_for_a_peer(self) -> None:
         began = trio.current_time()
-        warn_at = began + FETCH_WAIT_S
         while self._listed and not self._is_informed:
             if not await trio.to_thread.run_sync(self._revoked.is_pending):
                 return
             if trio.current_time() >= began + CONNECT_WAIT_S:
                 self._revoked.lacks_peers = not any(map(self._host.is_connected, self._unasked))
-            if trio.current_time() >= warn_at:
-                words = f"no peer knows which {self._revoked.subjects} are revoked, so none works"
-                remedy = "start the other relays; if they are lost, delete *.pending in data_dir"
-                log(logging.WARNING, words, remedy=remedy)
-                warn_at = math.inf
+                self.is_stalled = True
             await trio.sleep(_LOOK_S / 4)
         with suppress(TokenFileError):  # the next start then waits again
             await trio.to_thread.run_sync(self._revoked.heard_a_peer)
@@ -139,7 +141,7 @@ class RevocationStreams:
 
             def ended(obstacle: Obstacle | None) -> None:
                 if obstacle is not None:
-                    self._answered(peer, vouches=obstacle is Obstacle.UNSUPPORTED)
+                    self._answered(peer, _VOUCHED if obstacle is Obstacle.UNSUPPORTED else _UNSURE)
                 if peer not in self._unasked:
                     asking.cancel()
 
@@ -153,15 +155,20 @@ class RevocationStreams:
         report = partial(self._ended, peer)
         await OutboundStream(self._host, peer, [self._protocol], self._send, ended=report).keep()
 
-    def _answered(self, peer: PeerId, *, vouches: bool) -> None:
+    def _answered(self, peer: PeerId, last: bytes) -> None:
         self._unasked.discard(peer)
-        if vouches or self._is_first_start or not self._unasked:
+        if last == _FIRST:
+            self._first_starts.add(peer)
+        first_starts = len(self._first_starts) + self._is_first_start
+        is_new_cluster = 2 * first_starts > len(self._listed) + 1
+        if last == _VOUCHED or is_new_cluster or not self._unasked:
             self._is_informed = True
 
-    async def _vouches(self) -> bool:
-        if self._is_first_start or self._is_informed:
-            return True
-        return not await trio.to_thread.run_sync(self._revoked.is_pending)
+    async def _last_frame(self) -> bytes:
+        """Return the frame that ends this relay's list, and says what that list is worth."""
+        if self._is_informed or not await trio.to_thread.run_sync(self._revoked.is_pending):
+            return _VOUCHED
+        return _FIRST if self._is_first_start else _UNSURE
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
         self._confirmed[peer], self._obstacles[peer] = "", _OBSTACLES[obstacle]
@@ -175,10 +182,10 @@ class RevocationStreams:
                 await stream.send_all(encode_frame(_NEXT))
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _REFUSED:
                     return Obstacle.REFUSED
-                if frame == _UNSURE or not (users := _decode(frame)):
-                    self._answered(stream.peer, vouches=frame != _UNSURE)
+                if frame in {_VOUCHED, _UNSURE, _FIRST}:
+                    self._answered(stream.peer, frame)
                     return None
-                await self._merge(users)
+                await self._merge(_decode(frame))
 
     async def _send(self, stream: RelayStream) -> Obstacle:
         sent: RevokedUsers = {}
@@ -201,7 +208,7 @@ class RevocationStreams:
             await refuse(stream, _REFUSED)
             return
         with self._inbound.serving(stream):
-            last = b"{}" if await self._vouches() else _UNSURE  # before the list, which may grow
+            last = await self._last_frame()  # before the list, which may grow
             ours = _encode(self._revoked.current())
             while True:
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _NEXT:

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from typing import Final
+
 import trio
 
 from luxrelay._relay.cluster.revocations import REVOCATIONS, REVOKED_TOKENS, RevocationStreams
-from luxrelay._relay.core.access.revocations import Revocations
+from luxrelay._relay.core.access.revocations import Pending, Revocations
 from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
 from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay._relay.core.fitness.assessment import Problem
+from luxrelay._relay.core.log import field_log
 from luxrelay.node._parts.foundation import BaseParts
 from luxrelay.store.durability import copies
+
+log = field_log(logging.getLogger("luxrelay.node.gateway"))
+
+_LOOK_S: Final = 0.1
+_REMEDY: Final = "start the other relays; if they are lost, delete *.pending in node.data_dir"
 
 
 class RevocationParts:
@@ -22,15 +33,21 @@ class RevocationParts:
         self.users = Revocations(config.data_dir, has_peers=bool(peers))
         self.tokens = RevokedTokens(config.data_dir, token_file, has_peers=bool(peers))
         self._streams: dict[str, RevocationStreams] = {}
+        is_restored = copies.is_copy(base.store._folder.path)  # noqa: SLF001  no user needs it
         for each, protocol in (self.users, REVOCATIONS), (self.tokens, REVOKED_TOKENS):
             each.check()
+            if peers and is_restored:
+                each.await_a_peer(Pending.RESTORED)
+            elif peers and base.is_first_start:
+                each.await_a_peer(Pending.FIRST_START)
             if config.peering.on_open_network and each.is_pending():
                 each.heard_a_peer()  # an import marks the folder without knowing the network
-            self._streams[each.subjects] = RevocationStreams(
-                host, peers, each, protocol, is_first_start=base.is_first_start
-            )
-        is_restored = copies.is_copy(base.store._folder.path)  # noqa: SLF001  no user needs it
-        if not (is_restored or self.tokens.is_pending()):
+            self._streams[each.subjects] = RevocationStreams(host, peers, each, protocol)
+        self._has_gateway = bool(config.gateway.listen)
+        self._may_lack_orders = (
+            bool(config.erase_keys) and self.tokens.pending() is Pending.RESTORED
+        )
+        if not self.tokens.is_pending():
             # Every revocation that has succeeded is in its file, so a restart delays no operator.
             self.tokens.fetched.set()
 
@@ -44,6 +61,24 @@ class RevocationParts:
         async with trio.open_nursery() as nursery:
             for each in self._streams.values():
                 nursery.start_soon(each.run)
+
+    async def wait_if_restored(self) -> None:
+        """Return once a restored relay has met a peer that can tell what was erased since."""
+        is_logged = False
+        while self._may_lack_orders and await trio.to_thread.run_sync(self.tokens.is_pending):
+            if self._streams[self.tokens.subjects].is_stalled and not is_logged:
+                words = "the store is restored, so its ports stay closed until a peer is heard"
+                log(logging.WARNING, words, remedy=_REMEDY)
+                is_logged = True
+            await trio.sleep(_LOOK_S)
+
+    def problems(self) -> Iterator[Problem]:
+        """Say why the gateway refuses tokens; any thread."""
+        stalled = [subjects for subjects, each in self._streams.items() if each.is_stalled]
+        if stalled and self._has_gateway:
+            text = "the store is new or restored, and refuses tokens until a peer that has kept "
+            text += f"its data says which {' and '.join(stalled)} are revoked"
+            yield Problem("revocations", text, _REMEDY, failing=False)
 
     def view(self) -> dict[str, dict[str, dict[str, str]]]:
         """Return what ``/status`` shows; any thread."""

@@ -6,7 +6,7 @@ order. Users are listed by a hash of their name, the one by which a group record
 
 A running relay forgets no revocation because its file has lost it. One that starts may have missed
 some, or lost its file, so it admits no end user before it has asked its peers. One with a new
-store knows nothing of earlier revocations, and waits for as long as its *pending file* exists.
+or restored store may lack any of them, and waits for as long as its *pending file* exists.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from enum import Enum
 from hashlib import sha3_256
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -46,6 +47,14 @@ _SHORT_HOLD_S: Final = 1.0
 _VERSION: Final = 1
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TIME_MAX_MS: Final = 2**53
+
+
+class Pending(Enum):
+    """Why a relay waits for a peer; the value is the content of its pending file."""
+
+    NEW_STORE = b""
+    FIRST_START = b"first start"
+    RESTORED = b"restored"
 
 
 class Revocation(NamedTuple):
@@ -135,6 +144,20 @@ class Revocations:
         """Return whether the relay has to hear a peer before it admits anybody. Blocks."""
         return self._pending_path.exists()
 
+    def pending(self) -> Pending | None:
+        """Return why it has to, if it does. Blocks."""
+        try:
+            return Pending(read_bounded(self._pending_path, _FILE_BYTES_MAX))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            return Pending.NEW_STORE
+
+    def await_a_peer(self, why: Pending) -> None:
+        """Write the pending file; raises `TokenFileError`."""
+        with self._locked():
+            write_whole(self._pending_path, why.value)
+
     def heard_a_peer(self) -> None:
         """Delete the pending file; raises `TokenFileError`."""
         with self._locked():
@@ -184,7 +207,7 @@ class Revocations:
             error = RevocationsPendingError(
                 f"the relay has just started, and asks its peers which {self.subjects} are revoked",
                 where=f"revoked {self.subjects}",
-                hint="try again shortly, or at another relay; a new store needs its peers to run",
+                hint="try again shortly, or at another relay; a new or restored store needs peers",
                 code="gateway.busy",
             )
             error.hold = self.hold
