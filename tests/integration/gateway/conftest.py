@@ -204,7 +204,9 @@ class RunningGateway:
         # A busy machine is no archive that is away.
         patient = SyncClientConfig(call_s=60, page_s=60, connect_s=60)
         named = self.config.archive
-        self.older = older = OlderMessages(named, config=patient) if named else None
+        self.older = older = (
+            OlderMessages(named, config=patient, erasures=self.store.erasures) if named else None
+        )
 
         parts = RelayParts(
             replicas=self._replicas(),

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import pytest
 from archives import archive_of
+from packed import id_of, payloads_of, signed_pack
 from plain_stream import Subscribe, subscribe
 
 from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
@@ -29,6 +30,7 @@ from luxrelay.bus import (
     sender_address,
     sha3_commitment,
 )
+from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.client import (
     Client,
     LaneSigner,
@@ -83,6 +85,28 @@ def old(stand_with: Callable[..., RunningGateway], tmp_path: Path) -> Iterator[O
     stand.publish(line[5:])
     yield Old(stand, signer, server, line)
     server.stop(0)
+
+
+def test_an_archived_pack_is_served_without_its_erased_record(stand_with, tmp_path):
+    signer, now = LaneSigner(SigningKey.generate(), PARENT), now_ms()
+    pack, lane = signed_pack(signer, b"a", b"secret", b"c"), signer.namespace_id
+    archived = [WireMessage(pack.header, pack.blob, now, now + 1)]
+    path = archive_of(tmp_path / "archive", archived, parents={lane: PARENT})
+    server = SearchRpcServer(ArchiveStore(path), SyncServerConfig(port=0), clock_ms=now_ms)
+    with ExitStack() as stack:
+        stand = stand_with(archive=f"127.0.0.1:{server.start()}")
+        stack.callback(server.stop, 0)
+        stand.store.skip_to(lane, PARENT, 1)
+        client = stack.enter_context(stand.client("read"))
+        blob = f"/v1/blobs/{MsgHeader.decode(pack.header).blob_commitment.hex()}"
+
+        def served():
+            page = client.messages(Query(namespace_id=lane))
+            return [y for x in page for y in payloads_of(x.header, x.blob, x.excerpt)]
+
+        assert (served(), stand.fetch(blob).status) == ([b"a", b"secret", b"c"], 200)
+        stand.store.eraser.enforce([Order(OrderScope.MESSAGE, bytes.fromhex(id_of(pack, 1)), 1)])
+        assert (served(), stand.fetch(blob).status) == ([b"a", b"c"], 404)
 
 
 def _pages(ask: Callable[[bytes], Any]) -> list[int]:

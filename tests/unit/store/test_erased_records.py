@@ -148,6 +148,18 @@ def test_an_excerpt_may_exceed_the_quota_and_goes_as_its_pack_would(open_store, 
     assert (stored(store, message, now), store.verify()) == (None, [])
 
 
+def test_an_excerpt_expires_when_its_pack_would(store, packed, forge, now):
+    store.put_many([message := packed(1, FIRST, SECOND)], now)
+    expires_at = stored(store, message, now).expires_at
+    erase(store, order_for(message, 0))
+
+    assert payloads(stored(store, message, expires_at - 1)) == {1: SECOND}
+    assert stored(store, message, expires_at) is None
+    store.expire(expires_at + 86_400_000)
+    head = store.head(forge.lane(1))
+    assert (head.messages, head.size_bytes, store.verify()) == (0, 0, [])
+
+
 @pytest.mark.parametrize("scope", [OrderScope.SENDER, OrderScope.TOPIC])
 def test_a_wider_order_takes_the_excerpt(store, packed, parent, now, tmp_path, *, scope):
     store.put_many([message := packed(1, FIRST, SECOND)], now)
