@@ -192,6 +192,9 @@ def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
     relays.wait_until_all_hold(1)
     which = "--message", id_of(records, 0), "--yes"
     assert "a relay of 0.7.0 cannot" in erase(relays, *which).stderr
+    unseen = "--message", "ab" * 32, "--allow-unmatched", "--whole-pack", "--yes"
+    done = erase(relays, *unseen, "--wait-s", 3)
+    assert (done.returncode, "upgrade it" in done.stdout) == (1, True)
 
     relays.stop(1)
     assert f"met since: {relays.at(3).peer_id}" in erase(relays, *which).stderr
@@ -201,7 +204,7 @@ def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
     path.write_text(json.dumps(known | {"records": [relays.at(x).peer_id for x in (2, 3)]}))
     erase(relays, *which)
     relays.start(1)
-    eventually(lambda: relays.status(3)["erasure"]["orders"] == 1, WAIT_S)
+    eventually(lambda: relays.status(3)["erasure"]["orders"] == 2, WAIT_S)
     eventually(lambda: "no erased payloads" in (data(relays, 3).parent / "log").read_text(), WAIT_S)
     eventually(lambda: "upgrade it" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
 

@@ -190,7 +190,9 @@ class ErasureStreams:
         own = Confirmation(self._eraser.done, self._eraser.fault)
         relays = {self._host.peer_id: own, **self._peers}
         older = [peer for peer in self._peers if not self._erases_records(peer)]
-        for peer in older if self._store.erasures.has_records else ():
+        erasures = self._store.erasures
+        # An id that the ordering relay did not have may be a record's.
+        for peer in older if erasures.has_records or erasures.unplaced else ():
             relays[peer] = Confirmation(obstacle=relays[peer].obstacle or _NO_RECORDS)
         return {
             "keys": [key.hex() for key in self._book.authority.keys],
