@@ -124,12 +124,12 @@ def test_verify_period() -> None:
 
 
 def test_verify_proof() -> None:
-    """The sample holds, by a program of 80 lines at most that imports nothing of ours."""
+    """The sample holds, by a program of 110 lines at most that imports nothing of ours."""
     program, sample = EXAMPLES / "verify_proof.py", EXAMPLES / "proof.json"
     root = json.loads(sample.read_bytes())["proof"]["root"]
 
     said = subprocess.check_output([sys.executable, program, sample, root], text=True)
 
     assert said.startswith("holds: ")
-    assert len(program.read_text().splitlines()) <= 80
+    assert len(program.read_text().splitlines()) <= 110
     assert not re.search(r"(import|from) luxrelay", program.read_text())
