@@ -63,7 +63,6 @@ TYPED = {
     "docs/how-to/ask-the-archive.md": "archive/test_archive_people.py",
     "docs/how-to/prove-a-message.md": "cli/test_proof_files.py",
     "docs/how-to/prove-a-period.md": "manual/test_period_guide.py",
-    "docs/how-to/operate.md": "manual/test_docs_commands.py",
     "docs/how-to/backup.md": "manual/test_docs_commands.py",
     "docs/how-to/deploy.md": "manual/test_docs_commands.py",
     "docs/how-to/containers.md": "../deployment/test_platforms.py",

@@ -67,7 +67,7 @@ def test_the_page(run: Any, tmp_path: Path, capsys: Any, eventually: Any) -> Non
         shown.check(run(can_stop))
         log = (cluster.folder / "relay-1/log").read_text()
         cluster.destroy(3)
-        (by_hand,) = blocks("docs/how-to/operate.md", "sh")
+        (by_hand,) = blocks("docs/how-to/backup.md", "sh")
         local = by_hand.replace("192.0.2.7", "127.0.0.1").replace("192.0.2.8:964", "127.0.0.1:966")
         run(cluster.moved(local.replace("relay.toml", "cluster/relay-3/relay.toml")))
         assert run("luxrelay store export cluster/relay-3/data").count("\n") == 3

@@ -273,19 +273,17 @@ def test_how_to_operate(terminal: Terminal, eventually: Callable[..., Any]) -> N
         "LUXRELAY_GATEWAY_LISTEN": terminal.moved("127.0.0.1:9643"),
         "LUXRELAY_GATEWAY_ADMIN_LISTEN": terminal.moved("127.0.0.1:9644"),
     }
-    for line in typed("docs/how-to/operate.md"):
-        if " node run" in line:
-            terminal.run_node(line, terminal.folder, eventually, gateway)
-        elif " namespace " in line:
-            terminal.type(f"{line} --gateway 127.0.0.1:9644")
-        else:
-            terminal.type(line)
+    terminal.run_node("luxrelay node run --config relay.toml", terminal.folder, eventually, gateway)
+    admin_token, *topics = (x for x in typed("docs/how-to/deploy.md") if "admin.token" in x)
+    terminal.type(admin_token)
+    for line in topics:
+        terminal.type(f"{line} --gateway 127.0.0.1:9644")
     (new_token,) = typed("docs/how-to/write-a-client.md")
-    terminal.type(f"{new_token} --out t")
-    terminal.type("luxrelay pub /chat/1/room hello --gateway 127.0.0.1:9643 --token-file t")
+    terminal.type(f"{new_token} --out app.token")
+    terminal.type("luxrelay pub /chat/1/room hello --gateway 127.0.0.1:9643 --token-file app.token")
     (events,) = blocks("docs/how-to/write-a-client.md", "sh")
     stored = events.replace("?", "?follow=false&")
-    assert '"aGVsbG8="' in terminal.type(f"GATEWAY=127.0.0.1:9643 TOKEN=$(cat t); {stored}")
+    assert '"aGVsbG8="' in terminal.type(f"GATEWAY=127.0.0.1:9643 TOKEN=$(cat app.token); {stored}")
     for page in ("monitor", "sizing", "backup"):
         for line in typed(f"docs/how-to/{page}.md"):
             if " keys new " in line:

@@ -4,7 +4,7 @@ Loading takes seconds, during which the default handlers would end the process w
 a traceback. Until the node installs its own, SIGTERM and SIGINT exit with 0, because nothing is
 open yet. SIGHUP is remembered, and the node reloads its configuration once it is ready.
 
-Source: LP-6490; docs/how-to/operate.md.
+Source: LP-6490; docs/how-to/deploy.md.
 """
 
 from __future__ import annotations
