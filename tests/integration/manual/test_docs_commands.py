@@ -194,21 +194,25 @@ def test_how_to_deploy(
         if line.startswith("openssl "):
             terminal.type(line)
     (second,) = blocks(page, "toml")
-    first = re.sub(r'peers = \["/ip4.*', "", second).replace("192.0.2.1", "OTHER")
+    first = second.replace("ID_OF_RELAY_1", "ID_OF_RELAY_2").replace("192.0.2.1", "OTHER")
     first = first.replace("192.0.2.2", "192.0.2.1").replace("OTHER", "192.0.2.2")
     _, check, context, publish, read, token, can_stop, *_ = map(local, typed(page))
     monkeypatch.setenv("LUXRELAY_CA_FILE", str(terminal.folder / "ca.pem"))
     free = {"LUXRELAY_HTTP_LISTEN": "127.0.0.1:0", "LUXRELAY_GATEWAY_ADMIN_LISTEN": "127.0.0.1:0"}
-    peer_id, absent = "", peer_id_of(signing_key(SignatureScheme.ED25519, 3))
-    for name, config in (("1", first), ("2", second)):
+    ids = {"3": str(peer_id_of(signing_key(SignatureScheme.ED25519, 3)))}
+    configs = {"1": terminal.moved(local(first)), "2": terminal.moved(local(second))}
+    for name, config in configs.items():
         folder = terminal.folder / name
         folder.mkdir()
         for file in ("ca.pem", "relay.pem", "relay.key"):
             shutil.copy(terminal.folder / file, folder)
-        text = local(config).replace("ID_OF_RELAY_1", peer_id).replace("ID_OF_RELAY_3", absent)
-        (folder / "relay.toml").write_text(terminal.moved(text))
-        run = f"luxrelay node run --config {name}/relay.toml"
-        peer_id = terminal.run_node(run, folder, eventually, free).peer_id
+        (folder / "relay.toml").write_text(re.sub(r'peers = \["/ip4.*', "", config))
+        ids[name] = terminal.type(f"luxrelay node id --config {name}/relay.toml").strip()
+    for name, config in configs.items():
+        folder = terminal.folder / name
+        text = re.sub(r"ID_OF_RELAY_(\d)", lambda match: ids[match[1]], config)
+        (folder / "relay.toml").write_text(text)
+        terminal.run_node(f"luxrelay node run --config {name}/relay.toml", folder, eventually, free)
 
     for line in (check, token, context, publish):
         terminal.type(line)
