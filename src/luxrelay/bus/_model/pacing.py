@@ -10,7 +10,7 @@ bytes, and the answer confirms them. The shortest round trip is the link's own; 
 one was spent in a queue. The window grows while that queue is short, and shrinks when it is not.
 *Does not know* sockets or clocks. `clients/js/src/uplink.ts` follows the same rules.
 
-Source: docs/reference/slow-links.md; the idea is that of LEDBAT (RFC 6817).
+Source: docs/reference/failover.md; the idea is that of LEDBAT (RFC 6817).
 """
 
 from __future__ import annotations

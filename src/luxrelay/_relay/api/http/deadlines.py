@@ -6,7 +6,7 @@ request would hold memory and a slot at no cost.
 The head of a request, the TLS handshake and gRPC calls have fixed deadlines. A token must stay
 valid for the whole upload of one message.
 
-Source: docs/reference/slow-links.md.
+Source: docs/reference/failover.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ together. Small batches have room of their own, and so pass the backlogs.
 A client moves a message's timestamp forward by what it expects the upload to take beyond 10 s. On a
 link that it has not measured yet, the first such message may be signed and sent twice.
 
-Source: docs/reference/slow-links.md.
+Source: docs/reference/failover.md.
 """
 
 from __future__ import annotations
