@@ -243,8 +243,8 @@ def _without_refused(
 ) -> Sequence[PublishedLetter]:
     """Leave out the jobs that would count only because the retry has another signer."""
     if owners := chosen_owners(arguments, [arguments.topic]):
-        counting = admitted(chosen_relays(arguments), owners, [x.letter.header for x in letters])
-        kept = [x for x in letters if x.letter.proven and x.letter.header.content_id in counting]
+        counting = admitted(chosen_relays(arguments), owners, [x.signed_header for x in letters])
+        kept = [x for x in letters if x.letter.proven and x.signed_header.content_id in counting]
     elif arguments.all:
         refused = {each.id for each in letters if each.letter.error.startswith(REFUSED_JOB)}
         kept = [each for each in letters if each.id not in refused]

@@ -41,6 +41,11 @@ class PublishedLetter(NamedTuple):
         """The original's content id, so that it is retried once however many groups failed."""
         return self.letter.header.content_id.hex()
 
+    @property
+    def signed_header(self) -> MsgHeader:
+        """The job's header with the content id that was signed: for a record, that of its pack."""
+        return MsgHeader.decode(self.letter.header.encode())
+
 
 def signer_of(header: MsgHeader) -> str:
     """Return the peer id of the relay that has published a dead letter."""

@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._retry import originals_after
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -82,8 +81,7 @@ class RetryCopies:
         named = replace(bare, groups=tuple(names))
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
-        # A record's header shows the record's id; decoded again, it has the pack's.
-        originals = originals_after(MsgHeader.decode(letter.header.encode()), sent, letter.index)
+        originals = originals_after(letters[0].signed_header, sent, letter.index)
         whole = replace(named, cluster=tuple(sorted(cluster)), originals=originals)
         for envelope in (whole,) if must_stay else (whole, named):
             with suppress(BusArgumentError):

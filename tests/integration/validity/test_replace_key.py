@@ -42,6 +42,7 @@ class Firm:
 
     def __init__(self, node, folder):
         self.first = listing(1, STAYS, OUTSIDER, start_ms=1)
+        node.patterns = [f"{TOPIC}/*"]  # for dead letters
         self.relay = Relay(node, self.first)
         self.connection = connect(self.relay.at.gateway, self.relay.token)
         self.key = folder / "owner.pem"
@@ -101,6 +102,23 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
     with Client(firm.connection, owners=OWNERS) as client:
         jobs = client.subscribe(TOPIC, group="workers")
         assert sorted(jobs.receive(120).text for _ in range(3)) == ["a", "b", "c"]
+
+
+def test_a_packed_job_of_a_retired_key_is_retried(firm, tmp_path):
+    publish(firm.connection, STAYS, TOPIC, *map(str, range(50)), pack=True)
+    with Client(firm.connection) as client:
+        jobs = client.subscribe(TOPIC, group="workers")
+        while not (job := jobs.receive(120)).index:
+            job.ack()
+        job.reject()
+        assert client.subscribe(f"{TOPIC}/dead-letters").receive(120)
+    assert firm.replace(STAYS, JOINS, UNUSED) == 0
+    create_key_file(key := tmp_path / "new.pem", signing_key(number=JOINS))
+
+    where = "--gateway", firm.relay.at.gateway, "--key", str(key)
+    assert main(["group", "retry", TOPIC, "--all", "--owner", address(OWNER).hex(), *where]) == 0
+
+    assert firm.counted().count(job.text) == 2
 
 
 def test_a_long_past_counts_everywhere_and_a_new_content_for_an_old_slot_nowhere(
