@@ -8,14 +8,21 @@ import { type Content, recordOf } from "../message.js";
 import { rowsOf } from "../pack.js";
 import type { MessageRecord } from "../records.js";
 
-/** Twice as many as a relay counts on. */
-const KEPT_MAX = 16;
+/** A third more than a relay counts on, since fetched blobs take room here too. */
+const KEPT_BYTES_MAX = 16 * 1024 * 1024;
+/** A smaller pack counts as this much, which bounds their number. */
+const LEAST_BYTES = 48 * 1024;
+const UNPACKED_MIN = 16;
 /** A relay has no more jobs under way to one member. */
 const ANNOUNCED_MAX = 256;
 
 export class PackDeliveries {
   readonly #announced: { packId: string; indexes: number[] }[] = [];
-  readonly #kept = new Map<string, Excerpt>();
+  readonly #blobs = new Map<string, Uint8Array>();
+  #keptBytes = 0;
+  readonly #unpacked = new Map<string, Excerpt>();
+  /** Rows take several times the memory of a blob, so this grows only with the need. */
+  #unpackedMax = UNPACKED_MIN;
 
   /** Takes a `records` frame. */
   announce(frame: JsonObject): void {
@@ -34,7 +41,12 @@ export class PackDeliveries {
   }
 
   kept({ contentId }: Header): Excerpt | undefined {
-    return this.#kept.get(contentId);
+    const rows = this.#unpacked.get(contentId);
+    if (rows) return this.#use(contentId, rows);
+    const blob = this.#blobs.get(contentId);
+    if (!blob) return undefined;
+    this.#unpackedMax = Math.min(this.#unpackedMax + 1, ANNOUNCED_MAX);
+    return this.#use(contentId, rowsOf(blob) ?? []);
   }
 
   /** Returns some records of a pack; throws if it lacks one. */
@@ -48,9 +60,19 @@ export class PackDeliveries {
   }
 
   #keep({ contentId }: Header, blob: Uint8Array): Excerpt {
-    const [kept, rows] = [this.#kept, rowsOf(blob) ?? []];
-    kept.delete(contentId);
-    if (kept.set(contentId, rows).size > KEPT_MAX) kept.delete(kept.keys().next().value ?? "");
+    if (!this.#blobs.delete(contentId)) this.#keptBytes += Math.max(blob.length, LEAST_BYTES);
+    for (const [oldest, { length }] of this.#blobs.set(contentId, blob)) {
+      if (this.#keptBytes <= KEPT_BYTES_MAX) break;
+      this.#blobs.delete(oldest);
+      this.#keptBytes -= Math.max(length, LEAST_BYTES);
+    }
+    return this.#use(contentId, rowsOf(blob) ?? []);
+  }
+
+  #use(packId: string, rows: Excerpt): Excerpt {
+    const unpacked = this.#unpacked;
+    unpacked.delete(packId);
+    if (unpacked.set(packId, rows).size > this.#unpackedMax) unpacked.delete(unpacked.keys().next().value ?? "");
     return rows;
   }
 }

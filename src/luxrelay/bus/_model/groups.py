@@ -21,8 +21,6 @@ WINDOW_MAX: Final = 256
 """Most unacknowledged messages of one member."""
 REPORTED_MAX: Final = 4096
 """Most messages in each list of one `MemberReport`."""
-PACKS_KEPT: Final = 8
-"""A member is expected to keep so many of the last packs that came on its connection."""
 ACK_WAIT_MS_MIN: Final = 100
 WAIT_MS_MAX: Final = 86_400_000
 """Longest acknowledgement timeout, and longest delay before a retry."""

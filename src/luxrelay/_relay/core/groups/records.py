@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 from luxrelay._relay.core.groups.values import JobId, LaneKey, SavedJob
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus._model.events import Missed
-from luxrelay.bus._model.groups import PACKS_KEPT, Blocked, id_of_job
+from luxrelay.bus._model.groups import Blocked, id_of_job
+from luxrelay.bus._model.recent_packs import RecentPacks
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.store import StoredMessage
@@ -263,7 +264,7 @@ class MemberRecord:
     """The code of the store's error that ends its connection."""
     takes_records: bool = False
     """Otherwise a pack is one job for it."""
-    packs: OrderedDict[ContentId, None] = field(default_factory=OrderedDict)
+    packs: RecentPacks[bool] = field(default_factory=RecentPacks)
     """The last packs that it was sent with their blobs."""
 
     @property
@@ -307,9 +308,7 @@ class MemberRecord:
         """Return whether it was sent lately; otherwise it counts as sent from now."""
         if pack.blob is None:
             return False
-        if (pack_id := pack.header.content_id) in self.packs:
+        if self.packs.get(pack.header):
             return True
-        self.packs[pack_id] = None
-        if len(self.packs) > PACKS_KEPT:
-            self.packs.popitem(last=False)
+        self.packs.put(pack.header, True)
         return False

@@ -13,12 +13,15 @@ from typing import Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._model.groups import PACKS_KEPT
+from luxrelay.bus._model.groups import WINDOW_MAX
+from luxrelay.bus._model.recent_packs import PACKS_KEPT_BYTES, RecentPacks
 from luxrelay.client._core.message import MessageSource
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientRemoteError, ProofError
 
-_KEPT_MAX: Final = 2 * PACKS_KEPT
+_KEPT_BYTES_MAX: Final = PACKS_KEPT_BYTES * 4 // 3
+"""More than a relay counts on, since excerpts and fetched blobs take room here too."""
+_UNPACKED_MIN: Final = 16
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +52,10 @@ class KeptPacks:
     """Gives the jobs of one stream their payloads, and keeps the last packs; on the loop."""
 
     def __init__(self) -> None:
-        self._packs: OrderedDict[ContentId, tuple[Message, MessageSource]] = OrderedDict()
+        self._packs = RecentPacks[Message](_KEPT_BYTES_MAX)
+        self._unpacked: OrderedDict[ContentId, MessageSource] = OrderedDict()
+        self._unpacked_max = _UNPACKED_MIN
+        """Rows take several times the memory of a blob, so this grows only with the need."""
 
     def supply(self, job: QueuedJob, topic: str, bound_network: str) -> None:
         """Set a job's source, unless its payload has to be fetched.
@@ -62,18 +68,28 @@ class KeptPacks:
             if (payload := message.payload) is not None:
                 job.source = MessageSource(message.header, payload, topic, bound_network)
             return
-        pack_id = message.header.content_id
-        kept, source = self._packs.get(pack_id, (None, None))
-        if message is not kept and (content := _content_of(message)) is not None:
-            source = MessageSource(message.header, content, topic, bound_network)
-            self._packs.pop(pack_id, None)
-            self._packs[pack_id] = message, source
-            if len(self._packs) > _KEPT_MAX:
-                self._packs.popitem(last=False)
+        source = self._source_of(message, topic, bound_network)
         if source is not None and not (source.is_pack and job.record in source.indexes):
             where = f"sequence {message.header.seq}"
             raise ClientRemoteError("a job is no record of its message", where=where)
         job.source = source
+
+    def _source_of(self, message: Message, topic: str, bound_network: str) -> MessageSource | None:
+        header = message.header
+        kept = self._packs.get(header)
+        source = self._unpacked.pop(header.content_id, None)
+        if message is not kept and (content := _content_of(message)) is not None:
+            source = MessageSource(header, content, topic, bound_network)
+            self._packs.put(header, message)
+        elif source is None:
+            if kept is None or (content := _content_of(kept)) is None:
+                return None
+            source = MessageSource(header, content, topic, bound_network)
+            self._unpacked_max = min(self._unpacked_max + 1, WINDOW_MAX)
+        self._unpacked[header.content_id] = source
+        if len(self._unpacked) > self._unpacked_max:
+            self._unpacked.popitem(last=False)
+        return source
 
 
 def _content_of(message: Message) -> bytes | Excerpt | None:
