@@ -6,7 +6,7 @@ an ordered group behind such a job. Its age counts from the end of its delay.
 Only a message shows its delay and its records, and a group reads messages only while it has members
 here. So the census reads the others itself, and remembers a summary of each block of them. A block
 is read again when one of its jobs becomes due, expires, is erased or is finished. The census
-changes nothing in the group.
+changes no job; it only tells the group the sizes of the packs, in case they are lost.
 """
 
 from __future__ import annotations
@@ -140,6 +140,7 @@ class JobCensus:
         if lane is not None:
             sizes |= {pack.seq: pack.unfinished.bit_count() for pack in list(lane.packs.values())}
             further += sum(job.size - 1 for job in list(lane.jobs.values()))
+        self._group.losses.sizes.note(name, sizes)
         return further + sum(sizes.values()) - len(sizes)
 
     def _waits(self, job: GroupJob, now: float) -> bool:

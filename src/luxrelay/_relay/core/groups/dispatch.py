@@ -33,7 +33,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._relay.core.groups.records import Delivery, GroupJob, JobQueue, MemberRecord, Output
+from luxrelay._relay.core.groups.records import (
+    Delivery,
+    GroupJob,
+    JobQueue,
+    MemberRecord,
+    OpenPack,
+    Output,
+)
 from luxrelay._relay.core.groups.values import Counts, GroupSettings, LaneKey
 from luxrelay.bus import ContentId
 from luxrelay.bus._model.events import Missed
@@ -97,6 +104,8 @@ class Dispatcher:
         """The packs whose records may be delivered; `OpenPacks` empties it."""
         self.splits = True
         """False while packs are delivered whole."""
+        self.holds_begun = True
+        """Meanwhile, whether begun packs wait for a member that takes records."""
         self.blocked: dict[GroupJob, Blocked] = {}
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
@@ -148,10 +157,13 @@ class Dispatcher:
             job.due = 0.0
             if job.reason:
                 self.dead[job] = None
-            elif job.pack and job.record is None and (self.splits or job.message.excerpt):
+            elif job.pack and job.record is None and not self._goes_whole(job.pack):
                 self.opening[job] = None
             else:
                 self._queue_of(job).add(job)
+
+    def _goes_whole(self, pack: OpenPack) -> bool:
+        return not (self.splits or pack.job.message.excerpt or (self.holds_begun and pack.is_begun))
 
     def _queue_of(self, job: GroupJob) -> JobQueue:
         if not job.suspect:

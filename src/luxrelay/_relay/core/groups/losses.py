@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
+from luxrelay._relay.core.groups.pack_sizes import PackSizes
 from luxrelay._relay.core.groups.values import LostJobs
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
@@ -39,6 +40,7 @@ class GroupLosses:
         self.reported: deque[LostJobs] = deque(maxlen=REPORTED_MAX)
         self.unsaved: deque[LostJobs] = deque(maxlen=REPORTED_MAX)
         self.lacks_jobs = False
+        self.sizes = PackSizes(lanes)
 
     @property
     def lanes(self) -> Collection[NamespaceId]:
@@ -84,6 +86,7 @@ class GroupLosses:
 
     def check(self) -> list[LostJobs]:
         """Remove and return what no peer has; `lanes` have to be offered again."""
+        self.sizes.forget_settled()
         lost, offered, self.lacks_jobs = list[LostJobs](), dict[NamespaceId, SeqRanges](), False
         for name in list(self._waiting):
             losses = self._lanes[name].unreported

@@ -7,7 +7,8 @@ group one at a time. The pack is finished with its last record, and only then do
 its slot is. Whoever ignores the state of a pack therefore repeats records, and skips none.
 
 While only members ask that take no records, packs are delivered whole. An excerpt cannot be, so it
-is blocked.
+is blocked. So is a begun pack, whose finished records would run again, until no member that takes
+records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other records would expire.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from typing import Final
 
 from luxrelay._relay.core.groups.dispatch import Dispatcher
 from luxrelay._relay.core.groups.records import GroupJob, JobQueue, OpenPack
@@ -27,6 +29,9 @@ from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import INDEX_BYTES, layout, record_index
 from luxrelay.errors import ProofError
 from luxrelay.store import StoredMessage
+
+BEGUN_WAIT_S: Final = 60.0
+"""Enough for a worker to restart."""
 
 
 def records_in(message: StoredMessage) -> int:
@@ -76,6 +81,8 @@ class OpenPacks:
         self.advanced: dict[OpenPack, None] = {}
         """Those of which records were finished here; the driver empties it."""
         self.size_bytes = 0
+        self.wake_at: float | None = None
+        """When begun packs are delivered whole; `open` is due then."""
 
     def __len__(self) -> int:
         return len(self._packs)
@@ -171,6 +178,7 @@ class OpenPacks:
         """Make the jobs that the members have room for; call it before each dispatch."""
         dispatcher = self._dispatcher
         if not self._packs:
+            self.wake_at = None
             return
         self._follow_members(now)
         wanted = min(held_max, sum(member.room for member in dispatcher.members))
@@ -195,6 +203,22 @@ class OpenPacks:
             dispatcher.splits = splits
             for pack in self._packs.values():
                 self._offer_again(pack, now)
+        if dispatcher.splits or not members or any(x.takes_records for x in members):
+            dispatcher.holds_begun = True
+            self.wake_at = None
+        elif dispatcher.holds_begun:
+            self._wait_for_member(now)
+
+    def _wait_for_member(self, now: float) -> None:
+        """Let begun packs go whole once the wait for a member that takes records is over."""
+        if self.wake_at is None:
+            self.wake_at = now + BEGUN_WAIT_S
+        elif self.wake_at <= now:
+            self._dispatcher.holds_begun = False
+            self.wake_at = None
+            for pack in self._packs.values():
+                if pack.job in self._dispatcher.blocked:
+                    self._offer_again(pack, now)
 
     def _offer_again(self, pack: OpenPack, now: float) -> None:
         if pack.is_open or self._dispatcher.is_queued(pack.job):
@@ -208,7 +232,8 @@ class OpenPacks:
         if not pack.unfinished:
             self._finish(pack.job.content_id, now)
         elif not dispatcher.splits:
-            detail = "some records of its pack were erased, and no member takes single records"
+            what = "were erased" if pack.job.message.excerpt else "have run"
+            detail = f"some records of its pack {what}, and no member takes single records"
             dispatcher.block(pack.job, "payload", detail)
         elif dispatcher.settings.ordered:
             self._make(pack, islice(_indexes(pack.unmade), 1), now)

@@ -573,11 +573,15 @@ class GroupMachine:
         gaps = []
         for name, own in by_lane(rows).items():
             progress = self.lanes[name].progress
+            self._note_sizes(name, (row.pack for row in own if row.pack))
             gone = within(of_seqs(row.slot[1] for row in own), 1, progress.position)
             gaps += progress.lose(minus(gone, progress.unread), heads[name])
         return self.tell(gaps)
 
     # Losses.
+
+    def _note_sizes(self, name: NamespaceId, packs: Iterable[SavedPack]) -> None:
+        self.losses.sizes.note(name, {each.seq: each.unfinished.bit_count() for each in packs})
 
     def tell(self, gaps: list[Gap]) -> list[Gap]:
         """Report gaps to the members and return them, except losses that wait for the peers."""
@@ -606,7 +610,7 @@ class GroupMachine:
     def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
         """Count losses, report them to the members, and return them as gaps."""
         gaps = self._gaps_of(losses)
-        self.counts.expired += sum(gap.last - gap.first + 1 for gap in gaps)
+        self.counts.expired += sum(map(self.losses.sizes.take, losses))
         self.losses.reported += losses
         self.losses.unsaved += losses
         self.dispatcher.tell(gaps)
@@ -638,7 +642,10 @@ class GroupMachine:
 
     def expire(self, heads: Iterable[NamespaceHead]) -> list[Gap]:
         """Report and return what has left the store unread, up to the floors of some lanes."""
-        gaps = [gap for head in heads for gap in self.lanes.expire(head)]
+        gaps = []
+        for head in heads:
+            self._note_sizes(head.namespace_id, self.lanes.adopt(head).packs.values())
+            gaps += self.lanes.expire(head)
         for gap in gaps:
             self._schedule.end_sleep(gap.namespace_id)
         return self.tell(gaps)
@@ -650,6 +657,8 @@ class GroupMachine:
             if job.content_id in self.jobs and not _is_held(job):
                 gaps += self.lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
                 lost.append(job.content_id)
+                if job.pack is not None:
+                    self.losses.sizes.note(head.namespace_id, {job.seq: job.size})
         told = self.tell(gaps)  # first, since a loss may hold its lane
         for content_id in lost:
             self.jobs.close(content_id, now)
@@ -668,7 +677,7 @@ class GroupMachine:
     def wake_at(self) -> float | None:
         """Return when `wake` is due, in monotonic seconds."""
         times = self.dispatcher.wake_at(), self._rejoin_by, self._schedule.wake_at()
-        return min((each for each in times if each is not None), default=None)
+        return min((x for x in (*times, self.jobs.packs.wake_at) if x is not None), default=None)
 
     def wake(self, now: float, now_ms: int) -> None:
         """End the timeouts, delays and waits that are over."""

@@ -4,18 +4,23 @@ import json
 import random
 from dataclasses import replace
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 
 from luxrelay._relay.core.groups import exchange
 from luxrelay._relay.core.groups.dispatch import MemberRecord
 from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
+from luxrelay._relay.core.groups.open_packs import BEGUN_WAIT_S
 from luxrelay._relay.core.groups.saved_jobs import pack_json, pack_of
 from luxrelay._relay.core.groups.state import GroupLimits
 from luxrelay._relay.core.groups.values import Checkpoint, GroupRecord, GroupSettings, StoredSlots
 from luxrelay.bus._excerpt import Excerpt, sign_pack
 from luxrelay.bus._model.groups import id_of_job
+from luxrelay.bus._model.recent_packs import RecentPacks
 from luxrelay.bus._pack import pack
+from luxrelay.client._core.groups.queued import KeptPacks, QueuedJob
+from luxrelay.client.values import Message
 
 from .test_state import KEY, NOW_MS, A, B, World
 
@@ -229,8 +234,69 @@ def test_a_pack_is_whole_only_while_no_member_takes_records():
     new = join(world, 1)
     world.report(old, ack=list(old.jobs))
     assert (got(new), got(old)) == ([(2, 0)], [])
+    put_pack(world, A, 3, 2)
     world.report(new, ack=list(new.jobs), window=0)
-    assert got(old) == [(2, None)]
+    assert got(old) == [(3, None)]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_begun_pack_goes_whole_only_when_members_that_take_records_stay_away(returns, ordered):
+    world = World(ordered=ordered)
+    put_pack(world, A, 1, 2)
+    new, old = join(world, 1), join(world, 1, records=False)
+    world.report(new, ack=list(new.jobs), window=0)
+    world.run(2 * BEGUN_WAIT_S)
+    world.leave(new)
+    world.run(BEGUN_WAIT_S - 1)
+    assert (got(old), world.group.wake_at()) == ([], world.now + 1)
+    new = join(world, 1) if returns else MemberRecord()
+    world.run(1)
+    assert (got(new), got(old)) == (([(1, 1)], []) if returns else ([], [(1, None)]))
+    assert not world.group.dispatcher.blocked
+
+
+def test_an_ordered_member_gets_and_unpacks_the_packs_of_many_senders_about_once():
+    world, kept, blobs, sources = World(ordered=True), KeptPacks(), 0, []
+    for number in range(1, 41):
+        put_pack(world, bytes([number]) * 20, 1, 10)
+    member = join(world, 40)
+    while member.jobs:
+        for each in member.drain().deliveries:
+            header, blob = each.message.header, each.message.blob
+            message = Message(header=header, blob=blob, parent=A, received_at=0, expires_at=0)
+            kept.supply(job := QueuedJob(message, 1, each.content_id, each.record), "/t", "")
+            assert job.source.rows[each.record][0] == b"%d" % each.record
+            blobs += blob is not None
+            sources.append(job.source)
+        world.report(member, ack=list(member.jobs))
+    assert (len(sources), blobs) == (400, 40)
+    assert len(set(map(id, sources))) <= 80
+
+
+@pytest.mark.parametrize(("blob_len", "count"), [(1, 256), (1024 * 1024, 12)])
+def test_the_kept_packs_are_bounded_in_number_and_bytes(blob_len, count):
+    headers = [SimpleNamespace(content_id=number, blob_len=blob_len) for number in range(300)]
+    packs = RecentPacks()
+    for header in headers:
+        packs.put(header, "first")
+        packs.put(header, "again")
+    assert list(filter(packs.get, headers)) == headers[-count:]
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_a_lost_pack_counts_as_its_unfinished_records(is_read):
+    world = World()
+    put_pack(world, A, 1, 5)
+    member = join(world, 2)
+    world.report(member, ack=list(member.jobs), window=0)
+    head = world.head(A, floor=1)
+    if is_read:
+        world.group.expire_jobs([(job, head) for job in world.group.jobs.values()], world.now)
+    else:
+        restart(world)
+        world.group.expire([head])
+    assert world.group.counts.expired == 3
 
 
 def test_an_excerpt_waits_for_a_member_that_takes_records_and_holds_up_no_other_job():
