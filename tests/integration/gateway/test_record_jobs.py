@@ -8,7 +8,7 @@ import pytest
 from luxrelay import DeadLetter, Group
 from luxrelay._relay.core.groups import census, failure_outbox
 from luxrelay._relay.core.groups.waiting import jobs as waiting
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import MsgHeader, _excerpt
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._erasure import Erasures, Order, OrderScope
 from luxrelay.bus._excerpt import sign_pack
@@ -16,7 +16,7 @@ from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.bus._retry import originals_after
 from luxrelay.errors import ClientRemoteError
 
-from .conftest import PARENT, now_ms
+from .conftest import PARENT, TTL_MS, now_ms
 from .test_consumer_groups import DEAD, delivered, one
 from .test_group_attempts import tell
 from .test_group_lanes import copy, sender, works
@@ -173,3 +173,28 @@ def test_packs_beyond_what_one_count_reads_are_estimated(works, monkeypatch):
     for _ in range(20):
         send_pack(relay, signer, 7)
     assert relay.status().lag == 140
+
+
+def test_unread_packs_that_expire_count_as_their_records(works):
+    relay, signer = works(), sender()
+    for count in (7, 5):
+        send_pack(relay, signer, count)
+        relay.send(signer, b"plain")
+    relay.checked()
+    relay.clock[0] += 2 * TTL_MS
+    relay.stand.store.expire(now_ms())
+    relay.checked()
+    assert (relay.status().lag, relay.status().expired) == (0, 14)
+
+
+def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):
+    relay, hashes, sha256 = works(), [], _excerpt.sha256
+    send_pack(relay, sender(), 1000)
+    jobs = delivered(socket := join(relay, 20), 20)
+    monkeypatch.setattr(_excerpt, "sha256", lambda data: hashes.append(1) or sha256(data))
+    leave(relay, socket, reject=[each["recordId"] for each in jobs])
+    relay.eventually(lambda: relay.status().dead_lettered == 20)
+    assert len(hashes) < 5000
+    letters = relay.subscriber(DEAD)
+    payloads = {DeadLetter.decode(one(letters).payload).payload for _ in jobs}
+    assert payloads == {b"<1.%d>" % index for index in range(20)}

@@ -12,12 +12,12 @@ from typing import Final
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.values import GroupRecord
 from luxrelay._relay.core.parts import RelayParts
-from luxrelay.bus import MsgHeader, lane, sha3_commitment, topic_namespace
+from luxrelay.bus import ContentId, MsgHeader, lane, sha3_commitment, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.dead_letter import DeadLetter, messages_of
 from luxrelay.bus._model.groups import DEAD_LETTERS
-from luxrelay.bus._pack import decode_attributes, record_id, rows_of
+from luxrelay.bus._pack import Row, decode_attributes, record_id, rows_of
 from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.hlc import HybridClock, pack_stamp
@@ -56,8 +56,9 @@ class DeadLetters:
             )
         policy_hash, *_ = policies or [default_policy_hash(parent)]
         letters: list[list[bytes]] = []
+        packs = _FailedPacks(jobs[:_BATCH_MAX])
         for job in jobs[:_BATCH_MAX]:
-            letters.append(self._wrap(group, job))
+            letters.append(self._wrap(group, job, packs))
             if sum(map(len, chain(*letters))) >= _BATCH_BYTES:
                 break
         own, now_ms = lane(parent, parts.identity.public_field), parts.clock_ms()
@@ -89,7 +90,7 @@ class DeadLetters:
             return sign_header_bound(key, header, info["network"]).encode()
         return key.sign_header(header).encode()
 
-    def _wrap(self, group: GroupRecord, job: GroupJob) -> list[bytes]:
+    def _wrap(self, group: GroupRecord, job: GroupJob, packs: _FailedPacks) -> list[bytes]:
         header, payload = job.message.header, job.message.blob
         letter = DeadLetter(
             topic=group.topic,
@@ -101,29 +102,44 @@ class DeadLetters:
             payload=None,
         )
         if job.record is not None:
-            return messages_of(_of_record(letter, job.message, job.record))
+            return messages_of(packs.of_record(letter, job.message, job.record))
         if payload is None:
             payload = self._parts.blob(header.blob_commitment)
         return messages_of(replace(letter, payload=payload))
 
 
-def _of_record(letter: DeadLetter, pack: StoredMessage, index: int) -> DeadLetter:
-    """Return a letter with one record of a pack, and nothing of the others."""
-    header, blob = pack.header, (pack.blob or b"")[: pack.header.blob_len]
-    shown = header_with_id(header, record_id(header.content_id, index))
-    letter = replace(letter, header=shown, index=index)
-    held = Excerpt.decode(header, pack.excerpt) if pack.excerpt else Excerpt.of_pack(header, blob)
-    if held is not None:
-        return replace(letter, excerpt=held.only([index]).encode())
-    (envelope, _), rows = unwrap(blob), rows_of(blob)
-    if envelope is None or rows is None:
-        return letter
-    payload, attributes = rows[index]
-    # If the pack is a retry, its envelope names the originals whose erasure covers this letter.
-    own = replace(envelope, attributes=decode_attributes(attributes), pack=False)
-    with suppress(BusArgumentError):
-        return replace(letter, payload=wrap(payload, own))
-    return replace(letter, payload=wrap(payload, MessageEnvelope(own.attributes)))
+class _FailedPacks:
+    """Unpacks, hashes and verifies each pack once for all its records among some jobs."""
+
+    def __init__(self, jobs: Sequence[GroupJob]) -> None:
+        self._jobs = jobs
+        self._opened: dict[ContentId, Excerpt | list[Row] | None] = {}
+
+    def of_record(self, letter: DeadLetter, pack: StoredMessage, index: int) -> DeadLetter:
+        """Return a letter with one record of a pack, and nothing of the others."""
+        header, blob = pack.header, (pack.blob or b"")[: pack.header.blob_len]
+        shown = header_with_id(header, record_id(header.content_id, index))
+        letter = replace(letter, header=shown, index=index)
+        if header.content_id not in self._opened:
+            self._opened[header.content_id] = self._open(header, blob, pack.excerpt)
+        if isinstance(held := self._opened[header.content_id], Excerpt):
+            return replace(letter, excerpt=held.only([index]).encode())
+        if held is None or (envelope := unwrap(blob)[0]) is None:
+            return letter
+        payload, attributes = held[index]
+        # If the pack is a retry, its envelope names the originals whose erasure covers this letter.
+        own = replace(envelope, attributes=decode_attributes(attributes), pack=False)
+        with suppress(BusArgumentError):
+            return replace(letter, payload=wrap(payload, own))
+        return replace(letter, payload=wrap(payload, MessageEnvelope(own.attributes)))
+
+    def _open(self, header: MsgHeader, blob: bytes, excerpt: bytes) -> Excerpt | list[Row] | None:
+        """Return an excerpt of the failed records; without a second signature, all rows."""
+        held = Excerpt.decode(header, excerpt) if excerpt else Excerpt.of_pack(header, blob)
+        if held is None:
+            return rows_of(blob)
+        own = (x for x in self._jobs if x.message.header.content_id == header.content_id)
+        return held.only([job.record for job in own if job.record is not None])
 
 
 def _limits_writers(policy: NamespacePolicy | None) -> bool:
