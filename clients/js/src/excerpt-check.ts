@@ -12,10 +12,10 @@ export function excerptOf({ payload }: MessageRecord): Excerpt | undefined {
   return payload instanceof Uint8Array ? undefined : payload;
 }
 
-/** Returns the event for the records from an index that a message's excerpt leaves out, if there are any. */
-export function erasedOf(record: MessageRecord, from = 0): Gap | undefined {
+/** Returns the event for the records that a message's excerpt leaves out, if there are any. */
+export function erasedOf(record: MessageRecord): Gap | undefined {
   const { namespaceId: lane, seq } = record.header;
-  const records = excerptOf(record)?.flatMap((row, index) => (row || index < from ? [] : index));
+  const records = excerptOf(record)?.flatMap((row, index) => (row ? [] : index));
   const gap = { type: "gap", lane, first: seq, last: seq, reason: "evicted", topic: record.topic.name } as const;
   return records?.length ? { ...gap, erased: true, records } : undefined;
 }

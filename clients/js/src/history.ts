@@ -22,7 +22,7 @@ const BEFORE = /^([0-9a-f]{136})([0-9a-f]{4})?$/;
 const EMPTY_PAGES_MAX = 8;
 /** Verifying more at once would freeze a page. */
 const AT_ONCE = 100;
-/** With `senders`, a call ends once it has passed over so many messages of other keys. */
+/** With `senders`, a call ends once it has passed over so many records of other keys. */
 const PASSED_MAX = 10_000;
 const HAS_HOLES = "no relay has some messages between two of one sender";
 const UNCONFIRMED = "one relay has no messages here, and no other has answered";
@@ -128,7 +128,8 @@ export async function readHistory(
       const accepted = await wanted(records);
       page.unshift(...accepted);
       for (const record of accepted) total += record.payload ? messagesOf(record).length : 1;
-      passed += records.length - accepted.length;
+      for (const record of records)
+        if (!accepted.includes(record)) passed += contentsOf(record.payload ?? []).length || 1;
       if (!records.length) empty++;
       if (!(cursor = next)) break;
     }

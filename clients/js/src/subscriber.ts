@@ -267,19 +267,19 @@ export class Subscriber implements AsyncIterable<Message> {
   /** Returns the next record of a signed message that the position has not passed. */
   #nextOf(record: MessageRecord): Message | undefined {
     const { header, payload, late, topic } = record;
-    if (!this.#contents) {
-      const from = this.#position.openPacks.get(header.contentId);
-      this.#contents = contentsOf(payload ?? [], from).reverse();
-      const gap = erasedOf(record, from);
-      if (gap) this.#onEvent(gap);
-    }
-    const contents = this.#contents;
+    const contents = (this.#contents ??= contentsOf(
+      payload ?? [],
+      this.#position.openPacks.get(header.contentId),
+    ).reverse());
+    const gap = contents.length < 2 && erasedOf(record);
     if (!contents.length) {
       this.#deliver({ type: "passed", record });
       this.#contents = undefined;
+      if (gap) this.#onEvent(gap);
       return undefined;
     }
-    const to = contents.at(-2)?.index ?? Infinity;
+    // A pack stays open until its gap is reported, or a restart would lose the gap.
+    const to = contents.at(-2)?.index ?? (gap ? (contents[0]?.index ?? 0) + 1 : Infinity);
     const mark = this.#acks?.give(record, to);
     if (!mark) this.#position.passTo(record, to);
     const message = new Message(header, contents.pop() as Content, late, topic.name);

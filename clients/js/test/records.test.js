@@ -7,6 +7,7 @@ import { promisify } from "node:util";
 
 import { memoryStore } from "../dist/index.js";
 import { Client } from "../dist/node.js";
+import { PackDeliveries } from "../dist/server/pack-deliveries.js";
 import { PYTHON } from "./dev-relay.js";
 import { a, b, direct, excerptWithout, frameOf, keyNumber, Network, numbered } from "./support.js";
 import { openSubscriber, put, signed, signedPack, take, topicOf, untilEvent } from "./support.js";
@@ -149,6 +150,39 @@ for (const [what, atA, atB, erased] of [
   });
 }
 
+for (const ack of ["auto", "explicit"]) {
+  test(`the gap of a pack follows its records, also over a restart (${ack})`, async (t) => {
+    const [pack] = await stored(t, a);
+    const relay = erasing(pack, new Map([[a, excerptWithout(pack, 1)]])).connect([a]);
+    const options = { relay, store: memoryStore(), ...(ack === "explicit" && { ack }) };
+    const first = await openSubscriber(t, options);
+    assert.deepEqual([await take(first, 4), first.eventsOf("gap")], [[texts[0], ...texts.slice(2, 5)], []]);
+    await first.ack();
+    await first.close();
+    const second = await openSubscriber(t, options);
+    assert.deepEqual(await take(second, 1), [texts[5]]);
+    assert.deepEqual(erasedIn(second.eventsOf("gap")), [[1, 1, "evicted", true, [1]]]);
+  });
+}
+
+test("a page ends after 10,000 records of other senders", async (t) => {
+  const rows = Array(4000).fill("x");
+  for (let seq = 1; seq <= 5; seq++) await put(a, signedPack(t, keyNumber(1), seq, rows));
+  const network = new Network();
+  const senders = [keyNumber(2).address];
+  const page = await new Client(network.connect([a])).history(topicOf(t), { senders });
+  assert.equal(network.requests.filter(({ url }) => url.includes("/history?")).length, 3);
+  assert.ok(page.cursor);
+});
+
+test("a member keeps the packs that a relay counts on, and not all", (t) => {
+  const [packs, payload] = [new PackDeliveries(), signedPack(t, keyNumber(1), 1, ["x"]).payload];
+  const headers = numbered(400).map((_, number) => ({ contentId: number.toString(16).padStart(64, "0") }));
+  for (const header of headers) packs.records(header, payload, [0]);
+  assert.ok(headers.slice(-256).every((header) => packs.kept(header)));
+  assert.equal(packs.kept(headers[0]), undefined);
+});
+
 test("an excerpt waits for a relay that is away", async (t) => {
   const [pack] = await stored(t, a, b);
   const excerpt = excerptWithout(pack, 1);
@@ -192,7 +226,9 @@ test("a record that this client has sent is erased alone", async (t) => {
 
   for (const topic of [topicOf(t), { pattern: topicOf(t) }]) {
     const subscriber = await openSubscriber(t, {}, topic);
-    assert.deepEqual([await take(subscriber, 10), erasedIn(subscriber.eventsOf("gap"))], [left, gaps]);
+    assert.deepEqual(await take(subscriber, 10), left);
+    await untilEvent(subscriber, "gap");
+    assert.deepEqual(erasedIn(subscriber.eventsOf("gap")), gaps);
   }
   const page = await client.history(topicOf(t));
   assert.deepEqual([page.messages.map(({ text }) => text), erasedIn(page.gaps)], [left, gaps]);
