@@ -246,7 +246,9 @@ def test_a_begun_pack_goes_whole_only_when_members_that_take_records_stay_away(r
     put_pack(world, A, 1, 2)
     new, old = join(world, 1), join(world, 1, records=False)
     world.report(new, ack=list(new.jobs), window=0)
+    assert got(old) == []
     world.run(2 * BEGUN_WAIT_S)
+    assert got(old) == []
     world.leave(new)
     world.run(BEGUN_WAIT_S - 1)
     assert (got(old), world.group.wake_at()) == ([], world.now + 1)
