@@ -49,7 +49,7 @@ RATIO_ONLY: Final = re.compile(r", with speedups$|^packed, three relays listed$"
 PEER_REPEATS: Final = frozenset({"ten times the records"})
 """The same for the figure that a row is compared with."""
 
-# The assumptions of the plan; the performance page states them.
+# The assumptions of the plan; bench/figures.md states them.
 FLEETS: Final = (10_000, 100_000)
 INTERVAL_S: Final = 60
 RETENTION_S: Final = 3_600
