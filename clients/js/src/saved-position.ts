@@ -1,7 +1,8 @@
 /**
  * A position in a store: a snapshot of all lanes and ids, and a log of what has changed since.
  *
- * A store cannot append, so the log is a row of small values, of which a message rewrites the last.
+ * The log is a row of small values. A message appends a line to the last if the store can, and otherwise rewrites it.
+ * A value is rewritten before the next one begins, so a power cut can only take the end of the log.
  * A new snapshot replaces the log once that is as long as the snapshot would be. So the cost of a
  * message does not grow with the number of lanes. The log does not record dropped lanes, which only
  * come back to be dropped again; a snapshot follows when they are the greater part.
@@ -11,11 +12,13 @@ import { array, hex, integer, type JsonObject, object } from "./json.js";
 import { HANDLED_MAX, IDS_MAX, type Position } from "./position.js";
 import { CLOCKS_APART_MS } from "./reader/lanes.js";
 import { KEEP_MS_UNKNOWN, lockSoon, type Release, type Store, storing } from "./store.js";
-import { positionOfTimes, storedPosition, storedValue } from "./stored-formats.js";
+import { positionOfTimes, storedPosition, storedSegment, storedValue } from "./stored-formats.js";
 
 /** A segment of the log is full beyond so many lanes, or ids. */
 const RECENT_MAX = 64;
 const RECENT_IDS_MAX = 256;
+/** A segment is rewritten once so much was appended to it. */
+const APPENDED_CHARS_MAX = 4_000_000;
 /** Retired positions in each of sixteen values. The oldest is forgotten beyond this, and its reader starts again. */
 const RETIRED_MAX = 1024;
 
@@ -25,6 +28,8 @@ export class SavedPosition {
   /** The index of the log's last segment, and its lanes. */
   #segment = 0;
   readonly #recent = new Set<string>();
+  /** The characters appended to it since it was written whole; -1 if this run has not written it. */
+  #appended = -1;
   #failed = false;
   #savedIds = 0;
   #savedWhole = "";
@@ -69,10 +74,11 @@ export class SavedPosition {
       if (!snapshot) return !!saved;
       this.#generation = integer(snapshot["generation"]);
       for (let index = 0; ; index++) {
-        const segment = await this.#read(this.#segmentName(index), storedPosition);
-        if (segment?.["generation"] !== this.#generation) break;
+        const parts = await this.#read(this.#segmentName(index), storedSegment);
+        if (parts?.[0]?.["generation"] !== this.#generation) break;
         this.#beginSegment(index);
-        this.#restore(segment); // counts as changed, so the next write of the segment has it again
+        // It counts as changed, so the next write of the segment has it again.
+        for (const part of parts) this.#restore(part);
       }
       return true;
     });
@@ -111,10 +117,13 @@ export class SavedPosition {
     return moved || this.#failed || !this.#generation || this.#shrunk;
   }
 
-  /** Saves the position as it is at the call. After a failure, it takes the lock again and writes all of it. */
-  async save(signal = new AbortController().signal): Promise<void> {
+  /**
+   * Saves the position as it is at the call; `lazily`, a power cut may still undo that.
+   * After a failure, it takes the lock again and writes all of it.
+   */
+  async save(signal = new AbortController().signal, lazily = false): Promise<void> {
     // The lock may be lost, as after a long pause of the process.
-    if (!this.#failed) await this.#save().catch(() => undefined);
+    if (!this.#failed) await this.#save(lazily).catch(() => undefined);
     if (this.#failed) await (this.#relocking ??= this.#relock(signal).finally(() => (this.#relocking = undefined)));
   }
 
@@ -125,16 +134,24 @@ export class SavedPosition {
     this.#failed = false;
   }
 
-  #save(): Promise<void> {
+  #save(lazily: boolean): Promise<void> {
     const { changed, lanes, handled, contested } = this.position;
-    if (!this.behind) return this.#writing;
+    if (!this.behind && (lazily || this.#appended <= 0)) return this.#writing;
+    const moved = [...changed];
+    const added = this.#freshIds - this.#savedIds;
     for (const lane of changed) this.#recent.add(lane);
     changed.clear();
     this.#savedIds = this.#freshIds;
     const full = this.#recent.size > RECENT_MAX || this.#savedIds > RECENT_IDS_MAX;
     const next = this.#segment + 1;
     if (this.#generation && !this.#shrunk && (!full || (next + 1) * RECENT_MAX <= lanes.size)) {
-      const written = this.#write(this.#segmentName(this.#segment), [...this.#recent], handled.fresh, contested.fresh);
+      const name = this.#segmentName(this.#segment);
+      if (lazily && this.store.append && !full && this.#appended >= 0 && this.#appended < APPENDED_CHARS_MAX) {
+        const last = (ids: string[] = []): string[] => (added ? ids.slice(-added) : []);
+        return this.#write(name, moved, last(handled.fresh), last(contested.fresh), true);
+      }
+      this.#appended = 0;
+      const written = this.#write(name, [...this.#recent], handled.fresh, contested.fresh);
       if (full) this.#beginSegment(next);
       return written;
     }
@@ -193,6 +210,7 @@ export class SavedPosition {
     const { changed, handled, contested } = this.position;
     changed.clear();
     this.#recent.clear();
+    this.#appended = -1;
     [this.#segment, this.#savedIds, handled.fresh, contested.fresh] = [index, 0, [], []];
   }
 
@@ -212,12 +230,18 @@ export class SavedPosition {
     this.position.contested.restore(saved["contested"]);
   }
 
-  async #read(name: string, parse: (text: string) => JsonObject): Promise<JsonObject | undefined> {
+  async #read<T>(name: string, parse: (text: string) => T): Promise<T | undefined> {
     const text = await this.store.get(name);
     return text === undefined ? undefined : parse(text);
   }
 
-  #write(name: string, lanes: string[], handled: string[] = [], contested: string[] = []): Promise<void> {
+  #write(
+    name: string,
+    lanes: string[],
+    handled: string[] = [],
+    contested: string[] = [],
+    appends = false,
+  ): Promise<void> {
     const { position } = this;
     const rows = lanes.filter((lane) => position.lanes.has(lane)).map((lane) => position.row(lane));
     this.#savedWhole = this.#whole;
@@ -231,8 +255,9 @@ export class SavedPosition {
       ...ids,
       ...(name === this.name && { retired: position.retired }),
     });
+    if (appends) this.#appended += text.length;
     const write = async (): Promise<void> => {
-      await this.store.set(name, text);
+      await (appends ? this.store.append?.(name, `\n${text}`) : this.store.set(name, text));
       if (name === this.name) await this.#deleteLog();
     };
     this.#writing = this.#writing.then(() => storing(name, write));

@@ -13,6 +13,11 @@ export interface Store {
   /** Replaces a value atomically, and resolves once it is durable. */
   set(name: string, value: string): Promise<void>;
   /**
+   * Adds text to a value that was set under the caller's lock. Resolves once it outlives the process, and makes it
+   * durable within about a second. With this, a subscriber need not call `set` for each message.
+   */
+  append?(name: string, text: string): Promise<void>;
+  /**
    * Waits for an exclusive lock among all users of the store, and returns its release. Rejects on
    * abort. The lock of a tab or process that dies must become free.
    */

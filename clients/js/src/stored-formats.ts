@@ -29,6 +29,17 @@ export function storedPosition(text: string): JsonObject {
   return { ...positionOfTimes(saved), ...saved, lanes: array(saved["lanes"]).map(array).map(withUnreadTo) };
 }
 
+/** Returns a segment and the changes that were appended to it, up to the first that a crash has torn. */
+export function storedSegment(text: string): JsonObject[] {
+  const parts = [];
+  try {
+    for (const line of text.split("\n")) parts.push(storedPosition(line));
+  } catch (error) {
+    if (!parts.length) throw error;
+  }
+  return parts;
+}
+
 /** Returns a position that has only these times. It has forgotten every lane at the horizon. */
 export function positionOfTimes(times: JsonObject): JsonObject {
   return {

@@ -158,10 +158,10 @@ export class Subscriber implements AsyncIterable<Message> {
     return readStatus(this.#relays.current.http.connection, [this], timeoutMs);
   }
 
-  async #acknowledge(mark: () => void): Promise<void> {
+  async #acknowledge(mark: () => void, lazily?: boolean): Promise<void> {
     if (this.#closed) throw new ArgumentError("the subscriber is closed");
     mark();
-    await this.#saved?.save(this.#stop.signal);
+    await this.#saved?.save(this.#stop.signal, lazily);
   }
 
   /** Closes without acknowledging the last message. */
@@ -238,7 +238,7 @@ export class Subscriber implements AsyncIterable<Message> {
   async #saveOrReport(): Promise<void> {
     const startedAt = performance.now();
     try {
-      await this.#saved?.save(this.#stop.signal);
+      await this.#saved?.save(this.#stop.signal, true);
       this.#saveAt = 0;
     } catch (error) {
       if (!(error instanceof StoreError)) throw error;
@@ -289,6 +289,6 @@ export class Subscriber implements AsyncIterable<Message> {
     }
     this.#inHandMs = header.timestamp;
     // Not enumerable, so that the message can still be cloned for a worker thread.
-    return mark ? Object.defineProperty(message, "ack", { value: () => this.#acknowledge(mark) }) : message;
+    return mark ? Object.defineProperty(message, "ack", { value: () => this.#acknowledge(mark, true) }) : message;
   }
 }

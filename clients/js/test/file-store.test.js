@@ -1,13 +1,14 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { mkdtempSync, readdirSync, rmSync, statSync, utimesSync } from "node:fs";
+import { appendFileSync, mkdtempSync, readdirSync, rmSync, statSync, utimesSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
 import { fileStore } from "../dist/node.js";
-import { a, b, inSequence, openPublisher, storedIn, topicOf } from "./support.js";
+import { a, b, inSequence, keyNumber, numbered, openPublisher, openSubscriber, put } from "./support.js";
+import { signed, signedPack, storedIn, take, topicOf } from "./support.js";
 
 function folderOf(t) {
   const parent = mkdtempSync(join(tmpdir(), "luxrelay-store-"));
@@ -53,6 +54,53 @@ test("a message of a process that was killed while sending it is stored by the n
   assert.deepEqual(await storedIn(a, publisher.lane), [[1, "orphan"]]);
 });
 
+/** Stores two packs with plain messages between them; returns all texts. */
+async function storedRecords(t) {
+  const [key, texts] = [keyNumber(1), numbered(250)];
+  const first = signedPack(t, key, 1, texts.slice(0, 100));
+  const plain = texts.slice(100, 150).map((text, at) => signed(t, key, 2 + at, text));
+  await put(a, first, ...plain, signedPack(t, key, 52, texts.slice(150)));
+  return texts;
+}
+
+test("a killed subscriber gets only the message in progress again, also behind a torn line", async (t) => {
+  const [folder, texts] = [folderOf(t), await storedRecords(t)];
+  let from = 0;
+  for (const last of [40, 120, 200]) {
+    const statements = `for await (const { text } of await client.subscribe(topic, { store: fileStore(folder) })) {
+      (await import("node:fs")).writeSync(1, text + " ");
+      if (text === "${texts[last]}") process.kill(process.pid, "SIGKILL");
+    }`;
+    const stdout = texts.slice(from, last + 1).join(" ") + " ";
+    await assert.rejects(elsewhere(t, folder, a, statements), { signal: "SIGKILL", stdout });
+    from = last;
+    for (const name of readdirSync(folder)) {
+      if (name.endsWith("~lock")) utimesSync(join(folder, name), 0, 0);
+      if (name.endsWith(".recent")) appendFileSync(join(folder, name), '\n{"format":1,"gene');
+    }
+  }
+});
+
+for (const ack of ["next", "explicit"]) {
+  test(`a subscriber waits for the disk only in its own ack(), with ack: ${ack}`, async (t) => {
+    const [store, texts] = [fileStore(folderOf(t)), await storedRecords(t)];
+    const subscriber = await openSubscriber(t, { store, ack });
+    const { mock } = t.mock.method(store, "set");
+    for (let count = 0; count < 240; count++) {
+      const message = await subscriber.receive(60_000);
+      if (ack === "explicit") await message.ack();
+    }
+    assert.equal(mock.callCount(), 1);
+    await subscriber.ack();
+    assert.equal(mock.callCount(), 2);
+    await subscriber.close();
+
+    const next = await openSubscriber(t, { store });
+    assert.deepEqual(await take(next, 10), texts.slice(240));
+    await next.close();
+  });
+}
+
 test("a process whose lock was taken writes nothing under it, and takes it again", async (t) => {
   const folder = folderOf(t);
   const [paused, other] = [fileStore(folder), fileStore(folder)];
@@ -64,6 +112,7 @@ test("a process whose lock was taken writes nothing under it, and takes it again
   t.mock.method(Date, "now", () => now() + 14_000);
 
   await assert.rejects(paused.set("name.part", "stale"), { code: "ECOMPROMISED" });
+  await assert.rejects(paused.append("name.part", "stale"), { code: "ECOMPROMISED" });
   await paused.set("unrelated", "written");
   assert.equal(await other.get("name.part"), "the other's");
   await release();

@@ -14,10 +14,10 @@ if (pack) {
   const client = new Client(relay, { store, pack, replicas: 2 });
   await client.flush(topic);
   for (let [round, number] = [0, 0]; !existsSync(stop); await sleep(500)) {
-    const words = Array.from({ length: [1, 15, 60][round++ % 3] }, () => `${name}.${run}.${++number}`);
+    const words = Array.from({ length: [1, 30, 800][round++ % 3] }, () => `${name}.${run}.${++number}`);
     tell("sending");
     try {
-      await Promise.all(words.map((word) => client.send(topic, word.padEnd(1000))));
+      await Promise.all(words.map((word) => client.send(topic, word.padEnd(100))));
       await client.flush();
       tell("acknowledged", { words });
     } catch (error) {

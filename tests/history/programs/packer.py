@@ -18,12 +18,12 @@ def write():
     rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
     with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), replicas=2, pack=pack) as client:
         while not asked_to_stop():
-            size = rng.choice((1, 15, 60) if pack else (2,))
+            size = rng.choice((1, 30, 800) if pack else (2,))
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
             tell("sending")
             try:
                 for word in words:  # one with an id is a plain message between two packs
-                    client.send(TOPIC, f"{word:1000}", id=word if word.endswith("00") else None)
+                    client.send(TOPIC, f"{word:100}", id=word if word.endswith("00") else None)
                 client.flush()
             except PublishError as error:
                 tell("error", text=str(error)[:300])

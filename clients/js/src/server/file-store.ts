@@ -8,6 +8,7 @@ import { lock } from "#file-lock";
 
 import type { Store } from "../store.js";
 import { sleep } from "../wait.js";
+import { Appender } from "./appender.js";
 
 /** The holder of a lock that was not refreshed for so long counts as dead. */
 const STALE_MS = 10_000;
@@ -63,6 +64,14 @@ class HeldLock {
 export function fileStore(folder: string): Store {
   const root = resolve(folder);
   const held = new Map<HeldLock, string>();
+  const appenders = new Map<string, Appender>();
+
+  /** Comes before a value's file is replaced, here or by the next holder of its lock. */
+  async function endAppending(name: string): Promise<void> {
+    const appender = appenders.get(name);
+    appenders.delete(name);
+    await appender?.close();
+  }
 
   /** A lock guards the values whose names begin with its own. They fail until it is released and taken again. */
   async function requireLocks(name: string): Promise<void> {
@@ -79,6 +88,7 @@ export function fileStore(folder: string): Store {
     async set(name, value) {
       const path = join(root, name);
       await requireLocks(name);
+      await endAppending(name);
       await mkdir(root, { recursive: true, mode: 0o700 });
       // A paused process may still have the earlier file open.
       await rm(`${path}~`, { force: true });
@@ -88,10 +98,18 @@ export function fileStore(folder: string): Store {
       if (process.platform !== "win32") await sync(root, "r");
     },
 
+    async append(name, text) {
+      await requireLocks(name);
+      const appender = appenders.get(name) ?? new Appender(join(root, name));
+      appenders.set(name, appender);
+      await appender.append(text);
+    },
+
     names: async () => ((await unlessAbsent(readdir(root))) ?? []).filter((name) => !name.includes("~")),
 
     async delete(name) {
       await requireLocks(name);
+      await endAppending(name);
       for (const suffix of ["~", ""]) await rm(join(root, name + suffix), { force: true });
     },
 
@@ -107,6 +125,7 @@ export function fileStore(folder: string): Store {
           const ticks = setInterval(own.tick.bind(own), REFRESH_MS).unref();
           held.set(own, name);
           return async () => {
+            for (const each of appenders.keys()) if (each.startsWith(name)) await endAppending(each);
             await own.checked();
             clearInterval(ticks);
             if (held.delete(own) && !own.lost) await release();
