@@ -31,10 +31,15 @@ def test_history_under_load(seed):
     assert not history.broken(), str(history)
 
 
-@pytest.mark.parametrize("seed", [*range(20), 122])
+@pytest.mark.parametrize("seed", [*range(20), 122, 233])
 def test_history_of_packs(seed):
     history = play(PackedHistory(seed))
     assert not history.broken(), str(history)
+
+
+def test_an_excerpt_that_gets_no_verdict_is_followed_by_its_gap():
+    gaps = play(PackedHistory(302)).gaps
+    assert (7, (0,), "unanswered") in [(each.first, each.records, each.reason) for each in gaps]
 
 
 @pytest.mark.slow

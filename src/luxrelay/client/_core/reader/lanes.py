@@ -300,8 +300,20 @@ class LaneTable:
         if self.senders.wants(message):
             self.emit(replace(message, late=message.contested or seq <= lane.seq))
             lane.is_fresh = False
+            self._end_excuse(lane, seq)
         elif seq > lane.seq and (refused := self.senders.refusal(message)):
             self.emit(refused)
+
+    def _end_excuse(self, lane: Lane, seq: int) -> None:
+        """Have what was excused from a delivered excerpt upwards count as missing."""
+        excused_to, origin_ms = lane.origin
+        if origin_ms or not inside(within(lane.quiet, 1, excused_to), seq):
+            return
+        for first, last in within(lane.quiet, seq + 1, excused_to):
+            self.emit(Gap(lane.name, first, last, "missing", None, lane.parent))
+        lane.quiet = minus(lane.quiet, [(seq, excused_to)])
+        lane.origin = seq - 1, 0
+        self.emit(self.position(lane.name))
 
     def _note_found(self, lane: Lane, seq: int, time_ms: int) -> None:
         if not (doubt := lane.doubt) or time_ms <= doubt.date_ms:

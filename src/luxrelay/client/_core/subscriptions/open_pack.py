@@ -6,15 +6,18 @@ which is atomic, and a call of `OpenPack.save`. There is no lock, for the reason
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import length_hint
 from typing import Final
 
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.client._core.activity import Receiving
 from luxrelay.client._core.message import MessageSource, TopicMessage
 from luxrelay.client._core.reader.handled import short_id
 from luxrelay.client._core.subscriptions.handled_records import Records
+from luxrelay.client.values import Message
 
 RETURNED: Final = Receiving()
 """Stands for a call that does nothing after `OpenPack.take` but return its result."""
@@ -89,6 +92,29 @@ class OpenPack:
         if self._call.raised:
             # One statement, since Ctrl-C between two would give back two records.
             self._rest, self._call = iter(self.due[self.taken - 1 :]), RETURNED
+
+
+def unreported_gap(
+    excerpt: Message, topic: str, handled: SeqRanges, following: Iterable[object]
+) -> Gap | None:
+    """Return the gap of what an excerpt omits, unless it is among the items that follow it.
+
+    The reader judges only a sequence that it lacks. It gives no verdict on another candidate for a
+    slot, or on an excerpt that comes after the gap of its pack.
+    """
+    header = excerpt.header
+    lane, seq = header.namespace_id, header.seq
+    omitted = set(Excerpt.decode(header, excerpt.excerpt).omitted)
+    for each in following:
+        if isinstance(each, Message):
+            if each.header != header or not each.excerpt:
+                break
+            omitted.intersection_update(Excerpt.decode(header, each.excerpt).omitted)
+        elif isinstance(each, Gap) and each.namespace_id == lane and each.first <= seq <= each.last:
+            return None
+    if not (records := tuple(sorted(each for each in omitted if not inside(handled, each)))):
+        return None
+    return Gap(lane, seq, seq, "unanswered", topic, excerpt.parent, records=records)
 
 
 Claim = Receiving | OpenPack

@@ -35,7 +35,7 @@ from weakref import WeakValueDictionary
 
 from luxrelay.bus._model.events import Beyond, Live, Missed
 from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX
-from luxrelay.bus.seq_ranges import union
+from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.event_log import summarize
@@ -52,7 +52,7 @@ from luxrelay.client._core.subscriptions.acks import PendingAcks, UnackedMessage
 from luxrelay.client._core.subscriptions.feed import Queued, Reached, StreamFeed
 from luxrelay.client._core.subscriptions.handled_records import HandledRecords, Records
 from luxrelay.client._core.subscriptions.handover import Opened, ThreadHandover
-from luxrelay.client._core.subscriptions.open_pack import Claim, OpenPack
+from luxrelay.client._core.subscriptions.open_pack import Claim, OpenPack, unreported_gap
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max
 from luxrelay.client._core.subscriptions.place import LANES_MAX
 from luxrelay.client._core.subscriptions.position import (
@@ -339,13 +339,24 @@ class ClientSubscription(Activity):
         source = MessageSource(message.header, content_of(message), topic, network)
         if not source.is_pack:
             return self._make(source, message.late, number, 0), receiving
-        name = short_id(message.header)
-        handled = union(self.position.packs.of(name), self._excerpts.of(name))
+        handled = self._handled_of(message)
         if self.acks or message.late:
             pack = OpenPack(source, handled, partial(self._make, source, message.late, number))
         else:
             pack = OpenPack(source, handled, source.message)
         return None if (first := pack.take(receiving)) is None else (first, pack)
+
+    def _handled_of(self, pack: Message) -> SeqRanges:
+        name = short_id(pack.header)
+        return union(self.position.packs.of(name), self._excerpts.of(name))
+
+    def _report_omitted(self, excerpt: Message) -> None:
+        """See to it that a gap follows the excerpt at the front of the queue."""
+        following = islice(self._queue, 1, None)
+        topic = self._topics.of(excerpt)
+        if gap := unreported_gap(excerpt, topic, self._handled_of(excerpt), following):
+            self._queued_bytes += _size_bytes(gap)
+            self._queue.insert(1, gap)
 
     def _make(self, source: MessageSource, late: bool, number: int, index: int) -> TopicMessage:
         if not self.acks:
@@ -540,6 +551,8 @@ class ClientSubscription(Activity):
             report = self._note(event)
         elif opened := self._open(event, self.acks.count if self.acks else 0, receiving):
             taken, claim = opened
+            if event.excerpt:
+                self._report_omitted(event)
             self._claim, self._in_hand = claim, event
             self._dequeue()
             if isinstance(claim, OpenPack):
