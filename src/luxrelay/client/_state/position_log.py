@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import io
 import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,11 +30,18 @@ import anyio
 
 from luxrelay._base.os.files import DISK
 from luxrelay._base.os.formats import log_lines, log_records, log_seed
+from luxrelay._base.os.mounts import overwrites_in_place
 from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
-from luxrelay.client._state.position_cell import PositionCell, cell_line, cell_record
+from luxrelay.client._state.position_cell import (
+    MappedCell,
+    PositionCell,
+    WrittenCell,
+    cell_line,
+    cell_record,
+)
 from luxrelay.client._state.state_file import StateFile, in_thread
 
 VERSION: Final = 4
@@ -86,7 +94,10 @@ class LogAppender:
         self._owner = _Descriptor(self._handle, "w")
         self._seed = log_seed(snapshot.rstrip(b"\n"))
         self._cell: PositionCell | None = None
-        self._may_map = True
+        self._path = path
+        self._may_have_cell = hasattr(os, "pwrite")
+        self._cell_failure = threading.Event()
+        """The cell must not refer to this object: a cycle would keep the file open."""
         self._synced = len(snapshot), b""
         """The file's size and the cell's content at the last sync."""
         self.free_bytes = max(_LOG_BYTES_MIN, len(snapshot))
@@ -111,21 +122,32 @@ class LogAppender:
 
     def cell(self) -> PositionCell | None:
         """Return the log's cell, which the first call appends; None if there can be none."""
-        if self._cell is None and self._may_map and not self.failed:
+        if self._cell_failure.is_set():
+            self.failed = True
+        if self._cell is None and self._may_have_cell and not self.failed:
             try:
                 line = cell_line(self._seed, os.fstat(self._handle).st_size)
                 if self._write(line):
-                    self._cell = PositionCell(self._handle, line)
+                    self._cell = self._cell_at(line)
             except (OSError, ValueError):
-                self._may_map = False
+                self._may_have_cell = False
         return self._cell
+
+    def _cell_at(self, line: bytes) -> PositionCell:
+        if overwrites_in_place(self._handle):
+            return MappedCell(self._handle, line)
+        # With O_APPEND, Linux appends whatever the offset.
+        file = _Descriptor(open_file(self._path, os.O_RDWR), "r+")
+        if not os.path.sameopenfile(file.fileno(), self._handle):
+            raise ValueError("the file was replaced")
+        return WrittenCell(file, line, self._cell_failure.set)
 
     async def sync(self) -> None:
         """Make the records durable, or set `failed`."""
         try:
             found = os.fstat(self._handle)
             written = found.st_size, b"" if self._cell is None else bytes(self._cell)
-            if not found.st_nlink:  # somebody has deleted the file
+            if not found.st_nlink or self._cell_failure.is_set():  # without a link it is deleted
                 self.failed = True
             elif written != self._synced:
                 await in_thread(lambda: DISK.sync(self._handle))
