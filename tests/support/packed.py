@@ -1,6 +1,5 @@
 """Packs with exactly the records that a test names, and what a relay has of them."""
 
-import os
 import time
 
 from luxrelay.bus import MsgHeader
@@ -9,10 +8,14 @@ from luxrelay.bus._pack import pack, record_id, rows_of
 from luxrelay.client import LaneSigner, Outgoing
 
 
-def signed_pack(signer: LaneSigner, *payloads: bytes, twice: bool = True) -> Outgoing:
-    """Return a lane's next message; unless signed ``twice`` it is as a client of 0.7.0 makes it."""
-    blob, seed = pack([(each, b"") for each in payloads]), os.urandom(SEED_BYTES * twice)
-    header, _, blob = signer._sign(blob, time.time_ns() // 1_000_000, seed=seed)
+def signed_pack(signer: LaneSigner, *records, twice: bool = True, time_ms: int = 0) -> Outgoing:
+    """Return a lane's next message; unless signed ``twice`` it is as a client of 0.7.0 makes it.
+
+    A record is a payload or a whole row.
+    """
+    blob = pack([(each, b"") if isinstance(each, bytes) else each for each in records])
+    time_ms = time_ms or time.time_ns() // 1_000_000
+    header, _, blob = signer._sign(blob, time_ms, seed=bytes(SEED_BYTES * twice))
     return Outgoing(header=header.encode(), blob=blob, parent=signer.parent)
 
 

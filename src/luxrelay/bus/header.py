@@ -131,9 +131,9 @@ class TFHESidecarRef:
         _check_int("tfhe_sidecar.epoch", self.epoch, c.MAX_U64)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class MsgHeader:
-    """A message header of LP-6411; equal when every field is equal.
+    """A message header of LP-6411; equal when every field and the `content_id` are equal.
 
     The constructor checks only types and ranges, so that tools can build invalid headers; `decode`
     applies every structural rule.
@@ -198,6 +198,15 @@ class MsgHeader:
                 where="MsgHeader",
                 hint="shorten fee_proof; 860 bytes fit with ML-DSA-87",
             )
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, MsgHeader):
+            return NotImplemented
+        # The records of a pack differ only in their ids.
+        return self.encode() == other.encode() and self.content_id == other.content_id
+
+    def __hash__(self) -> int:
+        return hash(self.content_id)
 
     def _size(self) -> int:
         sidecar = c.SIDECAR_BYTES if self.tfhe_sidecar is not None else 0

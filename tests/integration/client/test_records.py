@@ -1,5 +1,6 @@
 """Readers get the records of a pack one by one, each with its own id, cursor and position."""
 
+import errno
 import json
 import mmap
 import os
@@ -13,13 +14,16 @@ from http.client import HTTPConnection
 
 import anyio
 import pytest
-from signed_packs import signed_pack  # in tests/support
+from packed import signed_pack  # in tests/support
 
 from luxrelay import AsyncClient, Client, LaneSigner, Last, SigningKey
 from luxrelay._base.os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.inclusion import MessageProof
+from luxrelay.cli.main import main
 from luxrelay.client import SubscriberConfig
+from luxrelay.client._state import position_log
+from luxrelay.node.folder import read_runtime
 
 from .conftest import PATIENCE_S, now_ms, numbered
 from .test_interrupts import LINES, interrupted_at
@@ -35,7 +39,7 @@ def fill(relay, topic, *sizes):
         own, at = payloads[at : at + size], at + size
         plain = size == 1
         made.append(
-            signer.sign(own[0], time_ms) if plain else signed_pack(signer, key, own, time_ms)[0]
+            signer.sign(own[0], time_ms) if plain else signed_pack(signer, *own, time_ms=time_ms)
         )
     with relay.client() as client:
         client.publish(made)
@@ -66,14 +70,16 @@ def test_records_have_their_own_ids_and_proofs(relay, topic):
     assert payloads[0] in MessageProof.decode(messages[1].proof(whole_pack=True)).blob
 
 
-@pytest.mark.parametrize(("every", "maps"), [(1, True), (3, True), (1, False)])
-def test_a_kill_repeats_only_the_record_in_hand(
-    relay, topic, tmp_path, monkeypatch, *, every, maps
-):
-    def refuse(*_):
-        raise OSError("this file system maps no files")
+def refuse(*_):
+    raise OSError(errno.ENOSPC, "the file system refuses")
 
-    if not maps:
+
+@pytest.mark.parametrize(
+    ("every", "way"), [(1, "mapped"), (3, "mapped"), (1, "written"), (1, "appended")]
+)
+def test_a_kill_repeats_only_the_record_in_hand(relay, topic, tmp_path, monkeypatch, *, every, way):
+    monkeypatch.setattr(position_log, "overwrites_in_place", lambda _: way != "written")
+    if way == "appended":
         monkeypatch.setattr(mmap, "mmap", refuse)
     file, config = tmp_path / "position", SubscriberConfig(save_every=every)
     payloads = fill(relay, topic, 3, 2, 3)
@@ -81,6 +87,17 @@ def test_a_kill_repeats_only_the_record_in_hand(
         for payload in payloads:
             assert next(reader).payload == payload
             assert after_a_kill(relay, topic, file) == payload
+
+
+def test_a_full_disk_that_copies_on_write_raises_no_signal(relay, topic, tmp_path, monkeypatch):
+    payloads, file, refused = fill(relay, topic, 4), tmp_path / "position", []
+    monkeypatch.setattr(position_log, "overwrites_in_place", lambda _: False)
+    monkeypatch.setattr(os, "pwrite", lambda *x: refused.append(x) or refuse())
+    with Client(relay) as client, client.subscribe(topic, position=file) as reader:
+        assert read(reader, 3) == payloads[:3]
+        reader.ack()
+        assert after_a_kill(relay, topic, file) == payloads[3]
+    assert refused
 
 
 KILLED = """
@@ -169,6 +186,7 @@ def test_a_forked_child_takes_no_record(relay, topic):
 
 def test_a_record_costs_a_few_calls_and_no_write(relay, topic, tmp_path, monkeypatch):
     fill(relay, topic, 1000)
+    monkeypatch.setattr(position_log, "overwrites_in_place", lambda _: True)
     calls, writes, write = [], [], DISK.write
     with Client(relay) as client, client.subscribe(topic, position=tmp_path / "p") as subscriber:
         next(subscriber)
@@ -208,6 +226,23 @@ def test_pages_of_history_are_cut_inside_packs(relay, topic, limit):
     assert [each.payload for each in older] == payloads[:8]
 
 
+def test_query_lists_records_up_to_the_end_of_a_pack(relay, topic, module_node, capsys):
+    payloads = fill(relay, topic, 2, 1, 3, 2)
+    with Client(relay) as client:
+        messages = client.history(topic).messages[:6]
+    sync, lane = read_runtime(module_node.folder / "data").sync, messages[0].header.namespace_id
+    query = ["query", "--relay", sync, "--namespace", lane.hex(), "--limit", "4"]
+    assert main([*query, "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)["messages"]
+    assert [bytes.fromhex(each["blob"][2:]) for each in shown] == payloads[:6]
+    assert [(x["index"], x["contentId"]) for x in shown if "index" in x] == [
+        (x.index, f"0x{x.header.content_id.hex()}") for x in messages if x.packed
+    ]
+    assert main(query) == 0
+    printed = capsys.readouterr().out
+    assert [printed.count(each.decode()) for each in payloads] == [1] * 6 + [0] * 2
+
+
 def get(relay, target, body=None):
     headers = {"Authorization": f"Bearer {relay.token}", "Content-Type": "application/json"}
     with closing(HTTPConnection(relay.url, timeout=PATIENCE_S)) as connection:
@@ -231,6 +266,14 @@ def test_a_relay_ends_a_page_with_the_pack_that_reaches_the_limit(relay, topic):
     fill(relay, topic, 5, 1, 4, 4)
     page = json.loads(get(relay, f"/v1/history?topic={topic}&limit=5"))
     assert (len(page["messages"]), page["hasMore"]) == (2, True)
+
+
+def test_a_relay_takes_the_cursor_of_a_record(relay, topic):
+    fill(relay, topic, 2, 1, 2, 2)
+    with Client(relay) as client:
+        cursors = [each.cursor for each in client.history(topic)]
+    pages = [json.loads(get(relay, f"/v1/history?topic={topic}&before={x}")) for x in cursors]
+    assert [len(each["messages"]) for each in pages] == [0, 1, 1, 2, 3, 3, 4]
 
 
 @pytest.mark.parametrize("start", ["after=0", "last=7"])

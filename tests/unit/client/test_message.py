@@ -3,17 +3,19 @@
 import copy
 import dataclasses
 import pickle
+import tracemalloc
 from types import SimpleNamespace
 
 import pytest
-from tests.support.signed_packs import signed_pack
+from tests.support.packed import signed_pack
 
 from luxrelay._relay.api.http.dashboard.state import previews_json
 from luxrelay._relay.core.feed import RECENT_MAX, Preview
-from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import cursor_of
 from luxrelay.bus._pack import encode_attributes, pack, record_id
+from luxrelay.bus.inclusion import MessageProof
 from luxrelay.client import LaneSigner, TopicMessage
 from luxrelay.client._core.message import MessageSource
 
@@ -24,8 +26,8 @@ ROWS = [(b"first", b""), (b"second", encode_attributes({"a": "1"})), (b"third", 
 def signed(rows=ROWS):
     key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
     signer = LaneSigner(key, topic_namespace(TOPIC))
-    made, header = signed_pack(signer, key, rows, 7)
-    return header, made.blob
+    made = signed_pack(signer, *rows, time_ms=7)
+    return MsgHeader.decode(made.header), made.blob
 
 
 def test_each_record_has_its_own_id_cursor_and_attributes():
@@ -45,6 +47,27 @@ def test_each_record_has_its_own_id_cursor_and_attributes():
     assert len(set(messages)) == 3
     with pytest.raises(dataclasses.FrozenInstanceError):
         messages[0].payload = b""
+
+
+def test_equal_records_of_a_pack_have_different_headers():
+    header, blob = signed([b"same"] * 3)
+    first, again = (MessageSource(header, blob, TOPIC, "").messages() for _ in range(2))
+    assert first[0].header != first[1].header
+    assert len({header, *(each.header for each in first + again)}) == 4
+
+
+def test_a_record_that_is_kept_holds_no_unpacked_neighbours():
+    header, blob = signed([b"%040d" % x for x in range(1000)] + ROWS)
+    tracemalloc.start()
+    try:
+        before = tracemalloc.get_traced_memory()[0]
+        kept = [MessageSource(header, blob, TOPIC, "").message(1001) for _ in range(10)]
+        held_bytes = tracemalloc.get_traced_memory()[0] - before
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < len(kept) * len(blob) / 2
+    assert kept[0].attributes == {"a": "1"}
+    assert MessageProof.decode(kept[0].proof()).record.payload == b"second"
 
 
 def test_an_excerpt_gives_the_same_messages_as_its_pack():

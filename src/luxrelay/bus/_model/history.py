@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from luxrelay.bus import MsgHeader
@@ -9,6 +10,8 @@ from luxrelay.bus import constants as c
 
 HISTORY_LIMIT_DEFAULT: Final = 50
 CURSOR_BYTES: Final = 8 + c.NAMESPACE_BYTES + 8 + c.HASH_BYTES
+CURSOR: Final = re.compile(f"([0-9a-f]{{{2 * CURSOR_BYTES}}})([0-9a-f]{{4}})?")
+"""Its groups are the cursor of a signed message and, for a record, the index."""
 
 
 def cursor_of(header: MsgHeader, index: int | None = None) -> str:
@@ -19,3 +22,11 @@ def cursor_of(header: MsgHeader, index: int | None = None) -> str:
     lane, content = header.namespace_id.hex(), header.content_id.hex()
     cursor = f"{header.timestamp:016x}{lane}{header.seq:016x}{content}"
     return cursor if index is None else f"{cursor}{index:04x}"
+
+
+def whole_bound(cursor: str, index: int) -> str:
+    """Return the cursor below which the signed messages have all that precedes a record."""
+    if not index:
+        return cursor
+    digits = len(cursor)
+    return f"{min(int(cursor, 16) + 1, 16**digits - 1):0{digits}x}"

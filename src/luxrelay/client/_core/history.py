@@ -4,7 +4,7 @@ A relay ends its page at a size in bytes, so one page here may be several there.
 at every relay, so each request may go to another. A relay that may lack messages says so in
 its page, which is used only if no other relay can do better. `PageHoles` checks its sequences.
 If a sequence was signed twice, both messages are in the history, each at its own timestamp.
-Relays send whole packs, and know no cursor of a record, so a page is cut to its records here.
+Relays send whole packs, so a page is cut to its records here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._model.events import Refused
 from luxrelay.bus._model.fitness import Service
-from luxrelay.bus._model.history import CURSOR_BYTES, cursor_of
+from luxrelay.bus._model.history import CURSOR, CURSOR_BYTES, cursor_of, whole_bound
 from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.bus._model.stored_records import pack_indexes
 from luxrelay.bus.answers import Gap
@@ -40,8 +40,7 @@ from luxrelay.client._core.topics import Topics, name_or_id
 from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 
-_CURSOR: Final = re.compile(f"[0-9a-f]{{{2 * CURSOR_BYTES}}}")
-_RECORD_CURSOR: Final = re.compile(f"({_CURSOR.pattern})([0-9a-f]{{4}})?")
+_PAGE_CURSOR: Final = re.compile(f"[0-9a-f]{{{2 * CURSOR_BYTES}}}")
 _EMPTY_PAGES_MAX: Final = 8
 """Most empty pages in one call; a relay returns them while it skips expired messages."""
 _UNCONFIRMED: Final = "one relay has no messages here, and no other has answered"
@@ -93,7 +92,7 @@ class _Bound(NamedTuple):
     def of(cls, before: object) -> _Bound:
         if before is None:
             return cls()
-        if not (found := _RECORD_CURSOR.fullmatch(before) if type(before) is str else None):
+        if not (found := CURSOR.fullmatch(before) if type(before) is str else None):
             what = "the cursor of a page or a message is expected"
             raise ClientArgumentError(what, where="before")
         return cls(found[1], int(found[2] or "0", 16))
@@ -101,10 +100,7 @@ class _Bound(NamedTuple):
     @property
     def for_relay(self) -> str | None:
         """The cursor below which a relay also sends the pack that it lies in."""
-        if not self.place:
-            return self.cursor or None
-        digits = len(self.cursor)
-        return f"{min(int(self.cursor, 16) + 1, 16**digits - 1):0{digits}x}"
+        return whole_bound(self.cursor, self.place) or None
 
     def below(self, header: MsgHeader, indexes: Sequence[int]) -> Sequence[int]:
         """Return those of a message's ascending indexes that lie below it."""
@@ -125,18 +121,20 @@ class _Records:
         self.room = limit
         self.messages: list[TopicMessage] = []
         self.unavailable: list[MsgHeader] = []
-        """Both have the newest first."""
+        self.contested: list[MsgHeader] = []
+        """These three have the newest first."""
         self.cursor = ""
         """Of the oldest."""
         self.is_cut = False
         """The oldest message has further records."""
 
-    def add(self, versions: Sequence[Message]) -> None:
+    def add(self, versions: Sequence[Message], *, is_contested: bool) -> None:
         """Take the next older message, or several excerpts of it."""
         header = versions[0].header
         self.cursor = cursor_of(header)
         if versions[0].payload is None and not versions[0].excerpt:
             self.unavailable.append(header)
+            self.contested += [header] * is_contested
             self.room -= 1
             return
         sources = (
@@ -148,7 +146,10 @@ class _Records:
         if len(indexes) > self.room:
             indexes, self.is_cut = indexes[-self.room :], True
             self.cursor = cursor_of(header, indexes[0])
-        self.messages += [by_index[index].message(index) for index in reversed(indexes)]
+        messages = [by_index[index].message(index) for index in reversed(indexes)]
+        self.messages += messages
+        if is_contested:
+            self.contested += [each.header for each in messages]
         self.room -= len(indexes)
 
 
@@ -178,9 +179,10 @@ async def read_history(
     while older and records.room:
         found.append(message := older.pop())
         if message.excerpt:
-            records.add(await holes.versions(message))
+            versions = await holes.versions(message)
         else:
-            records.add([await with_payload(core.runtime, relays, message)])
+            versions = [await with_payload(core.runtime, relays, message)]
+        records.add(versions, is_contested=message.contested)
     found.reverse()
     if older or records.is_cut:
         before = records.cursor
@@ -206,7 +208,7 @@ async def read_history(
         gaps
         + [replace(x, topic=topic, parent_id=parent) for x in dropped if x.namespace_id in lanes],
         wanted.refused(before),
-        [each.header for each in found if each.contested],
+        records.contested[::-1],
     )
 
 
@@ -285,7 +287,7 @@ async def _page(
         topics.of(message)
     cursors = [*(cursor_of(each.header) for each in page.messages), before or "g"]
     following = page.next_cursor
-    leads_back = _CURSOR.fullmatch(following) and cursors[-1] > following <= cursors[0]
+    leads_back = _PAGE_CURSOR.fullmatch(following) and cursors[-1] > following <= cursors[0]
     in_order = len(page.messages) <= limit and all(a < b for a, b in pairwise(cursors))
     if not in_order or (page.has_more and not leads_back):
         raise ClientRemoteError("the relay sent a page that is out of order", where=place)

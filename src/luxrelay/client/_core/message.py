@@ -8,6 +8,7 @@ first read.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Generator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field, fields
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
@@ -27,8 +28,9 @@ from luxrelay.errors import ClientArgumentError
 class _Sourced:
     """The source is no field, so that no copy of a record contains the rest of its pack."""
 
-    __slots__ = ("_source",)
+    __slots__ = ("_encoded_attributes", "_source")
     _source: MessageSource
+    _encoded_attributes: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ class TopicMessage(_Sourced):
                 source = self._source
                 value = header_with_id(source.header, source.id_of(self.index))
             elif name == "attributes":
-                value = decode_attributes(self._source.rows[self.index][1])
+                value = decode_attributes(self._encoded_attributes)
             else:
                 return object.__getattribute__(self, name)
             object.__setattr__(self, name, value)
@@ -178,6 +180,7 @@ class MessageSource:
     __slots__ = (
         "_envelope_attributes",
         "_id",
+        "_without_rows",
         "bound_network",
         "envelope",
         "header",
@@ -218,6 +221,11 @@ class MessageSource:
                 self._id = found.id
         self.pack = content if self.is_pack else None
         """The whole blob of a pack, or its excerpt."""
+        self._without_rows: MessageSource | None = None
+        """What a record refers to; rows take several times the memory of their blob."""
+        if self.is_pack:
+            self._without_rows = copy(self)
+            self._without_rows.rows = ()
 
     def id_of(self, index: int) -> ContentId:
         """Return the ``header.content_id`` of a message."""
@@ -248,8 +256,10 @@ class MessageSource:
         made.id = self._id
         made.packed = self.is_pack
         made.index = index
-        made._source = self  # noqa: SLF001
-        if not attributes:
+        made._source = self._without_rows or self  # noqa: SLF001
+        if attributes:
+            made._encoded_attributes = attributes  # noqa: SLF001
+        else:
             made.attributes = self._envelope_attributes or {}
         if not self.is_pack:
             made.header = self.header

@@ -9,15 +9,16 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 
 import trio
-from tests.support.signed_packs import signed_pack
+from tests.support.packed import signed_pack
 
+from luxrelay.bus import MsgHeader
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import record_id
 from luxrelay.client import Message
 from luxrelay.client._core.activity import Receiving
 
 from .histories import BUSY_S, LAG_S, History
-from .relays import key_of, seq_of
+from .relays import seq_of
 
 
 def _without(message, indexes):
@@ -41,10 +42,9 @@ class PackedHistory(History):
 
     def _signed(self, number, time_ms):
         count = self._draws.randint(2, 5)
-        lane = self.signers[number]
-        made, header = signed_pack(
-            lane, key_of(number + 1), [b"%d" % x for x in range(count)], time_ms
-        )
+        records = [b"%d" % x for x in range(count)]
+        made = signed_pack(self.signers[number], *records, time_ms=time_ms)
+        header = MsgHeader.decode(made.header)
         self.counts[header] = count
         times = {"received_at": time_ms, "expires_at": 2**50}
         return Message(header=header, blob=made.blob, parent=made.parent, **times)
@@ -89,7 +89,8 @@ class PackedHistory(History):
         try:
             while True:
                 message = await reader.take(None, Receiving())
-                if (entry := self.published.get(message.header)) is None:
+                signed = MsgHeader.decode(message.header.encode())
+                if (entry := self.published.get(signed)) is None:
                     message.ack() if self.is_explicit else None
                     continue
                 self._note_record(entry, message)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from luxrelay._base.parsing.wire import from_hex
+from luxrelay.bus._model.history import CURSOR, whole_bound
 from luxrelay.bus._patterns import NAME_BYTES_MAX, TopicPattern
 from luxrelay.errors import BusArgumentError, GatewayError
 
@@ -81,6 +82,18 @@ def cursor_of(maximum: int) -> ParameterForm:
         return bytes.fromhex(text)
 
     return ParameterForm({"type": "string", "pattern": f"^([0-9a-f]{{2}}){{0,{maximum}}}$"}, parse)
+
+
+def _history_bound(text: str) -> bytes:
+    if not (found := CURSOR.fullmatch(text.removeprefix("0x").lower())):
+        raise ValueError("the cursor of a page or a message")
+    return bytes.fromhex(whole_bound(found[1], int(found[2] or "0", 16)))
+
+
+HISTORY_CURSOR: Final = ParameterForm(
+    {"type": "string", "pattern": f"^(0x)?{CURSOR.pattern.replace('a-f', 'a-fA-F')}$"},
+    _history_bound,
+)
 
 
 def text_of(minimum: int, maximum: int) -> ParameterForm:

@@ -23,6 +23,7 @@ from luxrelay._relay.api.http.exchange import (
 from luxrelay._relay.api.http.handlers import Handlers
 from luxrelay._relay.api.http.parameters import (
     FLAG,
+    HISTORY_CURSOR,
     PATTERN,
     Param,
     cursor_of,
@@ -38,7 +39,7 @@ from luxrelay._relay.api.http.streams import Streams
 from luxrelay._relay.core.access.auth import Scope
 from luxrelay._relay.core.queries import LIMIT_DEFAULT
 from luxrelay.bus import constants as c
-from luxrelay.bus._model.history import CURSOR_BYTES, HISTORY_LIMIT_DEFAULT
+from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus._model.requests import LAST_MAX
 from luxrelay.store.config import OFFSET_MAX
 
@@ -272,8 +273,9 @@ def _history(handlers: Handlers) -> Route:
             replace(LIMIT, default=HISTORY_LIMIT_DEFAULT),
             Param(
                 name="before",
-                kind=hex_of(CURSOR_BYTES),
-                sentence="nextCursor of a page from any relay, or the cursor of a message.",
+                kind=HISTORY_CURSOR,
+                sentence="nextCursor of a page from any relay, or the cursor of a message. If that "
+                "is inside a pack, the page ends with the whole pack.",
             ),
             Param(
                 name="displaced",
