@@ -25,13 +25,15 @@ def test_every_page_is_in_an_index() -> None:
     """Sphinx says so too, but `make test` does not run it."""
     docs = ROOT / "docs"
     indexes = [docs / "index.md", *docs.rglob("README.md")]
-    named = {
+    named = [
         (index.parent / target).resolve()
         for index in indexes
-        for target in re.findall(r"(?m)^- \[[^]]+\]\(([^)#]+)\)", index.read_text())
-    }
+        for entry in re.findall(r"(?m)^- .*", index.read_text())
+        for target in re.findall(r"\]\(([^)#]+\.md)\)", entry)
+    ]
 
-    assert named == set(docs.rglob("*.md")) - {docs / "index.md"}
+    assert set(named) == set(docs.rglob("*.md")) - {docs / "index.md"}
+    assert len(named) == len(set(named))
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,8 @@ html_copy_source = False
 html_show_sourcelink = False
 
 _LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#\s]+)\)")
-_ENTRY = re.compile(r"^- \[[^]]+\]\(([^)#]+)\.md\)", re.MULTILINE)
+_ENTRY = re.compile(r"^- .*", re.MULTILINE)
+_PAGE = re.compile(r"\]\(([^)#]+)\.md\)")
 
 
 def _add_contents(_app: Sphinx, name: str, text: list[str]) -> None:
@@ -30,7 +31,7 @@ def _add_contents(_app: Sphinx, name: str, text: list[str]) -> None:
     if name != root_doc and not name.endswith("/README"):
         return
     for section in text[0].split("\n## ")[1:]:
-        if pages := _ENTRY.findall(section):
+        if pages := _PAGE.findall("".join(_ENTRY.findall(section))):
             options = ["```{toctree}", ":hidden:", f":caption: {section.splitlines()[0]}"]
             text[0] += "\n".join(["", *options, "", *pages, "```", ""])
 
