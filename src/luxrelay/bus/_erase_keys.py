@@ -36,7 +36,7 @@ STILL_LISTED: Final = "it retires a key that node.erase_keys still lists"
 _TAG: Final = b"luxrelay/retirement/1"
 
 
-class Retirement(NamedTuple):
+class RetiredKey(NamedTuple):
     """An operator's statement of what stays in force of a former key."""
 
     retired: bytes
@@ -53,7 +53,7 @@ class Retirement(NamedTuple):
         fields = _TAG, self.retired, *lists, self.network.encode(), self.key
         return sha3_256(b"".join(len(x).to_bytes(2) + x for x in fields)).digest()
 
-    def signed(self, key: SigningKey) -> Retirement:
+    def signed(self, key: SigningKey) -> RetiredKey:
         """Return it with a key and that key's signature."""
         unsigned = self._replace(key=key.public_field)
         return unsigned._replace(signature=key.sign(unsigned.digest))
@@ -72,7 +72,7 @@ class Retirement(NamedTuple):
         ).encode()
 
     @classmethod
-    def decode(cls, line: bytes) -> Retirement:
+    def decode(cls, line: bytes) -> RetiredKey:
         """Parse a line, without checking its signature; raises `ValueError`."""
         match parse_json(line) if len(line) <= LINE_BYTES_MAX else None:
             case {
@@ -88,7 +88,7 @@ class Retirement(NamedTuple):
         raise ValueError(UNREADABLE)
 
 
-Statement = Order | Retirement
+Statement = Order | RetiredKey
 """One line of a file of orders."""
 
 
@@ -98,7 +98,7 @@ def _hashes(texts: list[object]) -> tuple[bytes, ...]:
 
 def statement_of(line: bytes) -> Statement | None:
     """Parse a line, without checking its signature; None if it is unreadable."""
-    for kind in (Order, Retirement):
+    for kind in (Order, RetiredKey):
         with suppress(ValueError):
             return kind.decode(line)
     return None
@@ -111,14 +111,14 @@ def is_genuine(statement: Statement) -> bool:
     return False
 
 
-def retirements(key: bytes, kept: Sequence[bytes], dropped: Sequence[bytes]) -> list[Retirement]:
+def retirements(key: bytes, kept: Sequence[bytes], dropped: Sequence[bytes]) -> list[RetiredKey]:
     """Return the unsigned lines that retire a key; one at least."""
 
     def parts(hashes: Sequence[bytes]) -> Iterator[tuple[bytes, ...]]:
         return (tuple(hashes[at : at + HASHES_MAX]) for at in range(0, len(hashes), HASHES_MAX))
 
-    lines = [Retirement(key, dropped=each) for each in parts(dropped)]
-    return lines + [Retirement(key, kept=each) for each in parts(kept)] or [Retirement(key)]
+    lines = [RetiredKey(key, dropped=each) for each in parts(dropped)]
+    return lines + [RetiredKey(key, kept=each) for each in parts(kept)] or [RetiredKey(key)]
 
 
 class EraseKeys:
@@ -135,7 +135,7 @@ class EraseKeys:
     def __init__(
         self,
         listed: Collection[bytes],
-        genuine: Iterable[Retirement] = (),
+        genuine: Iterable[RetiredKey] = (),
         obeyed: Container[bytes] = (),
     ) -> None:
         self._listed, self._obeyed = listed, obeyed
@@ -158,7 +158,7 @@ class EraseKeys:
 
     def objection(self, statement: Statement) -> str:
         """Return why its key does not make it count; empty if it does."""
-        if isinstance(statement, Retirement) and statement.retired in self._listed:
+        if isinstance(statement, RetiredKey) and statement.retired in self._listed:
             return STILL_LISTED
         key = statement.key
         return "" if key in self._listed else self._objection(key, statement.digest)
@@ -186,7 +186,7 @@ def orders_in_force(
     """
     read = {number: statement_of(line) for number, line in enumerate(lines, 1) if line.strip()}
     found = {number: each for number, each in read.items() if each and is_genuine(each)}
-    genuine = [each for each in found.values() if isinstance(each, Retirement)]
+    genuine = [each for each in found.values() if isinstance(each, RetiredKey)]
     if signers is None:
         signers = {each.key for each in found.values()} - {each.retired for each in genuine}
     keys = EraseKeys(signers, genuine)

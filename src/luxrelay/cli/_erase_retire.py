@@ -9,7 +9,7 @@ from luxrelay._base.times import time_text
 from luxrelay._relay.cluster.erasure.book import OrderAuthority, due_ms
 from luxrelay.bus._erase_keys import (
     EraseKeys,
-    Retirement,
+    RetiredKey,
     Statement,
     is_genuine,
     statement_of,
@@ -32,7 +32,7 @@ class Review(NamedTuple):
 
 
 def _row(statement: Statement, fate: str) -> tuple[str, ...]:
-    if isinstance(statement, Retirement):
+    if isinstance(statement, RetiredKey):
         return statement.digest.hex(), fate, "retirement", statement.retired.hex(), ""
     about = statement.scope.value, statement.target.hex(), time_text(statement.until_ms)
     return statement.digest.hex(), fate, *about
@@ -41,7 +41,7 @@ def _row(statement: Statement, fate: str) -> tuple[str, ...]:
 def keys_in(lines: Sequence[bytes], authority: OrderAuthority) -> EraseKeys:
     """Return the listed keys with the retirements in a file."""
     found = (statement_of(line) for line in lines if b'"retired"' in line)
-    genuine = [x for x in found if isinstance(x, Retirement) and is_genuine(x)]
+    genuine = [x for x in found if isinstance(x, RetiredKey) and is_genuine(x)]
     return EraseKeys(authority.keys, genuine)
 
 
@@ -74,6 +74,6 @@ def review_of(
 
 
 def _is_void(statement: Statement, authority: OrderAuthority, now_ms: int) -> bool:
-    if isinstance(statement, Retirement):
+    if isinstance(statement, RetiredKey):
         return statement.retired in authority.keys
     return due_ms(statement) > now_ms

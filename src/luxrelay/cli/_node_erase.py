@@ -18,7 +18,7 @@ from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus._erase_keys import (
     NOT_KEPT,
     UNLISTED,
-    Retirement,
+    RetiredKey,
     Statement,
     retirements,
     statement_of,
@@ -391,7 +391,7 @@ def _give(config: NodeConfig, file: OrderFile, statements: Sequence[Statement]) 
     DataFolder(config.data_dir, config.keys_dir).identity()
     with file.locked():
         present = file.read()
-        if not isinstance(statements[0], Retirement) and _is_full(present.lines, len(statements)):
+        if not isinstance(statements[0], RetiredKey) and _is_full(present.lines, len(statements)):
             raise UsageError(f"the relay has {ORDERS_MAX:,} orders, the most", where=str(file.path))
         file.append(present, [each.encode() for each in statements])
     if present.is_torn:
@@ -403,5 +403,5 @@ def _is_full(lines: Sequence[bytes], more: int) -> bool:
         return False
     # A stolen key may have filled the file.
     return excess > sum(
-        len(x.dropped) for x in map(statement_of, lines) if isinstance(x, Retirement)
+        len(x.dropped) for x in map(statement_of, lines) if isinstance(x, RetiredKey)
     )

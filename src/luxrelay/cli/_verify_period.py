@@ -172,7 +172,10 @@ def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
         others = f"; {verdict.uncompared:,} beside them can no longer be compared with the seals"
         yield "erased", _messages(verdict.erased) + others * bool(verdict.uncompared)
     if verdict.without_payload:
-        yield "omitted", f"the payloads of {_messages(verdict.without_payload)}"
+        yield (
+            "omitted",
+            f"the payloads of {_messages(verdict.without_payload)}, plain or packed",
+        )
     if verdict.unsigned:
         what = "with a fee proof or a sidecar reference that no signature covers"
         yield "unsigned", f"{_messages(verdict.unsigned)} {what}"

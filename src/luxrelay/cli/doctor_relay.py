@@ -251,7 +251,8 @@ def _of_folder(
     found = (
         f"{why}; rates, topics and policies below come from the file, positions are not compared"
     )
-    yield Finding("gateway", "note", found, "set gateway.listen; give --gateway and --token-file")
+    remedy = "give --token-file, and --gateway for TLS" if runtime.gateway else "set gateway.listen"
+    yield Finding("gateway", "note", found, remedy)
     yield diagnosis.of_rates(message_rates(config.limits))
     policies = [
         {

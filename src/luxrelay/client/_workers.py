@@ -40,7 +40,7 @@ _SLOW_STOP_S: Final = 10.0
 """A stop that waits longer for a handler says so, before a supervisor kills it after 30 s."""
 ABANDONED_MAX: Final = 100
 """Threads that may still run a handler after its time limit; only the process's end frees them."""
-_FAILED: Final = "attempt %d of message %d of %s has failed"
+_FAILED: Final = "attempt %d of job %s of %s has failed"
 _Item = TypeVar("_Item")
 
 
@@ -166,7 +166,7 @@ class JobRules(NamedTuple):
 
     def fail_and_log(self, job: TopicMessage, error: str) -> None:
         """Do as `fail` does, for a failure that is no exception."""
-        LOG.error(f"{_FAILED}: %s", job.attempt, job.header.seq, job.topic, error)
+        LOG.error(f"{_FAILED}: %s", job.attempt, job.header.content_id.hex(), job.topic, error)
         self.fail(job, error)
 
     def time_out(self, job: TopicMessage) -> None:
@@ -209,7 +209,7 @@ class _Running:
             self._fail_unless_stopped(job, *doubt.args)
         except Exception as raised:  # noqa: BLE001 - the application's, and only this job's
             error = _original(raised)
-            LOG.error(_FAILED, job.attempt, job.header.seq, job.topic, exc_info=error)
+            LOG.error(_FAILED, job.attempt, job.header.content_id.hex(), job.topic, exc_info=error)
             self._rules.fail(job, describe_at(error))  # its text may hold secrets, and is stored
         else:
             if time.monotonic() - began < self._rules.timeout_s:

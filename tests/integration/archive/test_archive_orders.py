@@ -16,7 +16,7 @@ from luxrelay.archive.upkeep import maintenance
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._erase_keys import Retirement
+from luxrelay.bus._erase_keys import RetiredKey
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._retry import originals_after
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
@@ -77,7 +77,7 @@ def test_orders_erase_messages_and_dead_letters_and_nothing_is_missed_or_fetched
     ]
     kept = orders[0].signed(FORMER)
     forged = Order(OrderScope.TOPIC, topic_namespace(ROOM), SIGNED_MS).signed(FORMER)
-    retirement = Retirement(FORMER.public_field, (kept.digest,), (forged.digest,))
+    retirement = RetiredKey(FORMER.public_field, (kept.digest,), (forged.digest,))
     lines = kept, forged, retirement.signed(OPERATOR), orders[1].signed(OPERATOR)
     file.write_bytes(b"".join(each.encode() + b"\n" for each in lines))
     with bare_relay(tmp_path / "relay") as relay:

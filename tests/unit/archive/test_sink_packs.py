@@ -5,7 +5,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from luxrelay.archive._sink.packs import BYTES, Records, encoded_attributes, packs_of
+from luxrelay.archive._sink.packs import BYTES, RecordColumns, encoded_attributes, packs_of
 from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes, pack, packs, rows_of
 from luxrelay.errors import BusArgumentError
 
@@ -40,7 +40,7 @@ def test_attributes_that_are_no_text_are_left_to_the_client():
 
 
 def packed(rows, cut):
-    records = Records(*(pa.array([b"x", *cells], BYTES) for cells in zip(*rows, strict=True)))
+    records = RecordColumns(*(pa.array([b"x", *cells], BYTES) for cells in zip(*rows, strict=True)))
     parts = records.between(1, 1 + cut), records.between(1 + cut, 1 + len(rows))
     return list(packs_of([each for each in parts if len(each.payloads)], PACK_BYTES_MAX))
 
@@ -60,7 +60,10 @@ def test_full_packs_end_at_the_same_record(row):
 def test_a_copy_shares_no_memory():
     cells = pa.array([b"one", b"two"], BYTES)
 
-    assert Records(cells, cells).copy().payloads.buffers()[2].address != cells.buffers()[2].address
+    assert (
+        RecordColumns(cells, cells).copy().payloads.buffers()[2].address
+        != cells.buffers()[2].address
+    )
 
 
 @given(st.lists(st.tuples(CELLS, st.just(b"") | CELLS), min_size=1))

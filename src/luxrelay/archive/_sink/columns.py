@@ -16,7 +16,7 @@ from luxrelay.archive._sink.envelopes import EnvelopeCells, EnvelopeColumns, env
 from luxrelay.archive._sink.options import SinkOptions, refusal
 from luxrelay.archive._sink.packs import (
     BYTES,
-    Records,
+    RecordColumns,
     by_topic,
     encoded_attributes,
     is_utf8,
@@ -84,7 +84,7 @@ class Columns:
 
     def messages(
         self, rows: Iterable[pa.RecordBatch | Sequence[Any]], invalid: Unpublishable
-    ) -> Iterator[tuple[str, MessageContent | Records]]:
+    ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield the rows that can be published, each topic's in order; raises as ``invalid``."""
         for each in rows:
             if self.options.pack is not False and isinstance(each, pa.RecordBatch):
@@ -94,10 +94,10 @@ class Columns:
 
     def _in_bulk(
         self, batch: pa.RecordBatch, invalid: Unpublishable
-    ) -> Iterator[tuple[str, MessageContent | Records]]:
+    ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield each stretch of records as a whole, and the rows between them one by one."""
         (attributes, job_id, delay), done = self.envelope, 0
-        records = Records(
+        records = RecordColumns(
             batch.column(self.payload).cast(BYTES),
             no_attributes(len(batch))
             if attributes is None

@@ -22,7 +22,7 @@ BYTES: Final = pa.large_binary()
 _NOTHING: Final = pa.scalar(b"", BYTES)
 
 
-class Records(NamedTuple):
+class RecordColumns(NamedTuple):
     """Consecutive records of one topic, as two arrays of `BYTES` without nulls."""
 
     payloads: pa.Array
@@ -34,16 +34,16 @@ class Records(NamedTuple):
         """The memory that they take."""
         return int(self.payloads.nbytes + self.attributes.nbytes)
 
-    def between(self, first: int, end: int) -> Records:
+    def between(self, first: int, end: int) -> RecordColumns:
         """Return some of them, without a copy."""
-        return Records(self.payloads[first:end], self.attributes[first:end])
+        return RecordColumns(self.payloads[first:end], self.attributes[first:end])
 
-    def copy(self) -> Records:
+    def copy(self) -> RecordColumns:
         """Return a copy; a column of a batch keeps all its other columns in memory."""
-        return Records(*(pa.concat_arrays([cells]) for cells in self))
+        return RecordColumns(*(pa.concat_arrays([cells]) for cells in self))
 
 
-def packs_of(parts: Sequence[Records], bytes_max: int) -> Iterator[tuple[bytes, int]]:
+def packs_of(parts: Sequence[RecordColumns], bytes_max: int) -> Iterator[tuple[bytes, int]]:
     """Yield the blobs and counts that `luxrelay.bus._pack.packs` makes of the same records."""
     columns = parts[0] if len(parts) == 1 else map(pa.concat_arrays, zip(*parts, strict=True))
     (payload_ends, payloads), (attribute_ends, attributes) = map(_buffers, columns)
@@ -123,13 +123,13 @@ def _numbers(values: NDArray[np.int64], size: int) -> pa.Array:
     return pa.Array.from_buffers(BYTES, len(values), buffers)
 
 
-def by_topic(topics: pa.Array, records: Records) -> Iterator[tuple[str, Records]]:
+def by_topic(topics: pa.Array, records: RecordColumns) -> Iterator[tuple[str, RecordColumns]]:
     """Yield the records of each topic, in their order."""
     coded = topics.dictionary_encode()
     codes = np.asarray(coded.indices)
     if len(coded.dictionary) > 1:
         order = np.argsort(codes, kind="stable")
-        records = Records(*(cells.take(order) for cells in records))
+        records = RecordColumns(*(cells.take(order) for cells in records))
     first = 0
     for name, count in zip(coded.dictionary.to_pylist(), np.bincount(codes).tolist(), strict=True):
         yield name.decode(), records.between(first, first + count)

@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, cast
 
 from luxrelay.archive._sink.options import WHERE
-from luxrelay.archive._sink.packs import Records, packs_of
+from luxrelay.archive._sink.packs import RecordColumns, packs_of
 from luxrelay.archive._sink.unpublishable import REMEDY, Unpublishable
 from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus._envelope import MessageEnvelope
@@ -27,7 +27,7 @@ CHUNK_ROWS: Final = 16_384
 CHUNK_BYTES: Final = 8 * 1024 * 1024
 """Rows are sorted by topic in chunks of this size, so that mixed topics still go in batches.
 
-`Records` count as one row, so that the end of a chunk cuts few packs short."""
+`RecordColumns` count as one row, so that the end of a chunk cuts few packs short."""
 _FINAL: Final[dict[int, str]] = {
     Code.INVALID_NAMESPACE: "the relay does not carry the topic",
     Code.POLICY_VIOLATION: "the topic's policy forbids it",
@@ -94,7 +94,9 @@ class Sender:
 
 
 def publish(
-    sender: Sender, messages: Iterable[tuple[str, MessageContent | Records]], invalid: Unpublishable
+    sender: Sender,
+    messages: Iterable[tuple[str, MessageContent | RecordColumns]],
+    invalid: Unpublishable,
 ) -> None:
     """Return once a relay has stored every message; those of one topic keep their order.
 
@@ -118,11 +120,13 @@ def publish(
 
 
 def _packed(
-    rows: Iterable[MessageContent | Records], bytes_max: int
+    rows: Iterable[MessageContent | RecordColumns], bytes_max: int
 ) -> Iterator[MessageContent | _Pack]:
     for kind, parts in groupby(rows, type):
-        if kind is Records:
-            yield from map(_Pack._make, packs_of(cast("list[Records]", list(parts)), bytes_max))
+        if kind is RecordColumns:
+            yield from map(
+                _Pack._make, packs_of(cast("list[RecordColumns]", list(parts)), bytes_max)
+            )
         else:
             yield from cast("Iterator[MessageContent]", parts)
 
@@ -166,14 +170,14 @@ def _past_refusals(
 
 
 def _by_topic(
-    messages: Iterable[tuple[str, MessageContent | Records]],
-) -> Iterator[tuple[str, list[MessageContent | Records]]]:
-    chunk: dict[str, list[MessageContent | Records]] = defaultdict(list)
+    messages: Iterable[tuple[str, MessageContent | RecordColumns]],
+) -> Iterator[tuple[str, list[MessageContent | RecordColumns]]]:
+    chunk: dict[str, list[MessageContent | RecordColumns]] = defaultdict(list)
     rows = size = 0
     for topic, row in messages:
         chunk[topic].append(row)
         rows += 1
-        if isinstance(row, Records):
+        if isinstance(row, RecordColumns):
             size += row.size_bytes
         else:
             size += len(row.payload) + row.envelope_bytes

@@ -1,4 +1,4 @@
-"""`ErasedRecords`: the packs of which orders name single records, and their rewriting.
+"""`RecordErasure`: the packs of which orders name single records, and their rewriting.
 
 A record's id shares all but its first bytes with its pack's, so Spark finds the few packs by
 those. They come to the driver, which applies the rule of the relays (`cut_pack`).
@@ -44,7 +44,7 @@ class NamedPack(NamedTuple):
     """See `CutPack`."""
 
 
-class ErasedRecords:
+class RecordErasure:
     """Looks for the packs when it is made.
 
     Args:

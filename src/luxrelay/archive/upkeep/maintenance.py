@@ -92,7 +92,7 @@ from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Location, Root
 from luxrelay.archive.upkeep._closing import erase_names
-from luxrelay.archive.upkeep._erased_records import ErasedRecords
+from luxrelay.archive.upkeep._erased_records import RecordErasure
 from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
 from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
 from luxrelay.bus._erasure import Erasures, Order, OrderScope
@@ -442,7 +442,7 @@ class _Erasure:
         lasting += [Order(OrderScope.LANE, each, MAX_U64) for each in self._gone]
         self._earlier = erasure_orders(run.folder)
         given = orders + [Order(OrderScope.MESSAGE, x, run.now_ms) for x in content_ids]
-        self._records = ErasedRecords(self._rows, Erasures([*self._earlier, *given]), given)
+        self._records = RecordErasure(self._rows, Erasures([*self._earlier, *given]), given)
         emptied = (x.header for x in self._records.packs if x.goes_whole and x.records)
         self._orders = given + [
             Order(OrderScope.MESSAGE, x.content_id, max(1, x.timestamp)) for x in emptied

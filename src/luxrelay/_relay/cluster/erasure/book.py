@@ -25,7 +25,7 @@ from luxrelay.bus._erase_keys import (
     FORGED,
     UNREADABLE,
     EraseKeys,
-    Retirement,
+    RetiredKey,
     Statement,
     is_genuine,
     statement_of,
@@ -71,7 +71,7 @@ class OrderAuthority(NamedTuple):
 def due_ms(statement: Statement) -> int:
     """Return from when it may count: before, it would refuse messages that are yet to be sent."""
     # An order for one message keeps out no other, and a wrong clock may have dated that message.
-    if isinstance(statement, Retirement) or statement.scope is OrderScope.MESSAGE:
+    if isinstance(statement, RetiredKey) or statement.scope is OrderScope.MESSAGE:
         return 0
     return statement.until_ms - LIVE_TOLERANCE_MS
 
@@ -121,7 +121,7 @@ class OrderBook:
         self._ignored: dict[bytes, str] = {}
         self._due_ms: int | None = None
         """When the first of the ignored lines that are dated in the future may count."""
-        self._genuine: dict[bytes, Retirement] = {}
+        self._genuine: dict[bytes, RetiredKey] = {}
         self._marked: set[bytes] = set()
         self._signers: frozenset[bytes] = frozenset()
         """The keys of lines that have counted; it is replaced, and never changed."""
@@ -226,8 +226,8 @@ class OrderBook:
         self._judge({line: statement_of(line) for line in new if line})
         self._note(present, stamp, known)
 
-    def _genuine_among(self, statements: Iterable[Statement | None]) -> dict[bytes, Retirement]:
-        found = {each.digest: each for each in statements if isinstance(each, Retirement)}
+    def _genuine_among(self, statements: Iterable[Statement | None]) -> dict[bytes, RetiredKey]:
+        found = {each.digest: each for each in statements if isinstance(each, RetiredKey)}
         return {
             digest: each
             for digest, each in found.items()

@@ -38,8 +38,8 @@ from luxrelay._relay.core.groups.records import (
     GroupJob,
     JobQueue,
     MemberRecord,
-    OpenPack,
     Output,
+    PackOfJobs,
 )
 from luxrelay._relay.core.groups.values import Counts, GroupSettings, LaneKey
 from luxrelay.bus import ContentId
@@ -162,7 +162,7 @@ class Dispatcher:
             else:
                 self._queue_of(job).add(job)
 
-    def _goes_whole(self, pack: OpenPack) -> bool:
+    def _goes_whole(self, pack: PackOfJobs) -> bool:
         return not (self.splits or pack.job.message.excerpt or (self.holds_begun and pack.is_begun))
 
     def _queue_of(self, job: GroupJob) -> JobQueue:

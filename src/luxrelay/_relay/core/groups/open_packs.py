@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from luxrelay._relay.core.groups.dispatch import Dispatcher
-from luxrelay._relay.core.groups.records import GroupJob, JobQueue, OpenPack
+from luxrelay._relay.core.groups.records import GroupJob, JobQueue, PackOfJobs
 from luxrelay._relay.core.groups.saved_jobs import restore_job, save_jobs, saved_pack
 from luxrelay._relay.core.groups.values import SavedJob, SavedPack
 from luxrelay.bus import ContentId
@@ -74,11 +74,11 @@ class OpenPacks:
         self._changed = changed
         self._finish = finish
         self._epoch_ms = epoch_ms
-        self._packs: dict[bytes, OpenPack] = {}
+        self._packs: dict[bytes, PackOfJobs] = {}
         """By the bytes that their ids share with those of their records."""
         self.waiting = JobQueue()
         """The open packs that have further records to make jobs of."""
-        self.advanced: dict[OpenPack, None] = {}
+        self.advanced: dict[PackOfJobs, None] = {}
         """Those of which records were finished here; the driver empties it."""
         self.size_bytes = 0
         self.wake_at: float | None = None
@@ -96,7 +96,7 @@ class OpenPacks:
         found = self._find(record_id)
         return None if found is None else found[0].jobs.get(found[1])
 
-    def _find(self, record_id: ContentId) -> tuple[OpenPack, int] | None:
+    def _find(self, record_id: ContentId) -> tuple[PackOfJobs, int] | None:
         if (pack := self._packs.get(record_id[INDEX_BYTES:])) is None:
             return None
         index = record_index(pack.job.content_id, record_id)
@@ -110,7 +110,7 @@ class OpenPacks:
         if (pack := job.pack) is None:
             if not stored and saved is None:
                 return
-            pack = job.pack = OpenPack(job, stored if saved is None else saved.unfinished)
+            pack = job.pack = PackOfJobs(job, stored if saved is None else saved.unfinished)
             self._packs[job.content_id[INDEX_BYTES:]] = pack
         if saved is not None:
             pack.attempts = dict(saved.attempts)
@@ -120,20 +120,20 @@ class OpenPacks:
             pack.keep(stored)
             self._count_bytes(pack)
 
-    def _count_bytes(self, pack: OpenPack) -> None:
+    def _count_bytes(self, pack: PackOfJobs) -> None:
         message = pack.job.message
         self.size_bytes -= pack.size_bytes
         pack.size_bytes = len(message.blob or message.excerpt)
         self.size_bytes += pack.size_bytes
 
-    def discard(self, pack: OpenPack, now: float) -> None:
+    def discard(self, pack: PackOfJobs, now: float) -> None:
         """Forget a pack and the jobs of its records."""
         self.shut(pack, now)
         del self._packs[pack.job.content_id[INDEX_BYTES:]]
         self.size_bytes -= pack.size_bytes
         pack.job.pack = None  # or only the garbage collector would free its payload
 
-    def shut(self, pack: OpenPack, now: float) -> None:
+    def shut(self, pack: PackOfJobs, now: float) -> None:
         """End the jobs of a pack's records, and keep their state."""
         save_jobs(pack.jobs.values(), pack.attempts, pack.states, self._epoch_ms())
         for job in pack.jobs.values():
@@ -143,7 +143,7 @@ class OpenPacks:
         pack.is_open = False
         self.waiting.discard(pack.job)
 
-    def shrink(self, pack: OpenPack, excerpt: StoredMessage, now: float) -> None:
+    def shrink(self, pack: PackOfJobs, excerpt: StoredMessage, now: float) -> None:
         """Put an excerpt in a pack's place; the records that it omits are finished."""
         for job in (pack.job, *pack.jobs.values()):
             job.message = excerpt
@@ -220,13 +220,13 @@ class OpenPacks:
                 if pack.job in self._dispatcher.blocked:
                     self._offer_again(pack, now)
 
-    def _offer_again(self, pack: OpenPack, now: float) -> None:
+    def _offer_again(self, pack: PackOfJobs, now: float) -> None:
         if pack.is_open or self._dispatcher.is_queued(pack.job):
             self.shut(pack, now)
             self._dispatcher.remove(pack.job, now)
             self._dispatcher.add(pack.job, now)
 
-    def _begin(self, pack: OpenPack, now: float) -> None:
+    def _begin(self, pack: PackOfJobs, now: float) -> None:
         dispatcher = self._dispatcher
         pack.is_open = True
         if not pack.unfinished:
@@ -242,7 +242,7 @@ class OpenPacks:
             # Their reservations and delays run from now, however many others go before them.
             self._make(pack, sorted(pack.attempts.keys() | pack.states.keys()), now)
 
-    def _make(self, pack: OpenPack, indexes: Iterable[int], now: float) -> None:
+    def _make(self, pack: PackOfJobs, indexes: Iterable[int], now: float) -> None:
         whole, epoch_ms, finished = pack.job, self._epoch_ms(), 0
         time_ms, name, seq, pack_id = whole.order
         for index in indexes:
@@ -275,12 +275,12 @@ class OpenPacks:
         self._go_on(pack, now)
         return True
 
-    def _keep(self, pack: OpenPack, unfinished: int, now: float) -> None:
+    def _keep(self, pack: PackOfJobs, unfinished: int, now: float) -> None:
         for index in _indexes(pack.unfinished & ~unfinished):
             self._end(pack, index, now)
         self._go_on(pack, now)
 
-    def _end(self, pack: OpenPack, index: int, now: float) -> None:
+    def _end(self, pack: PackOfJobs, index: int, now: float) -> None:
         pack.unfinished &= ~(1 << index)
         if (job := pack.jobs.pop(index, None)) is not None:
             self._dispatcher.remove(job, now)
@@ -291,7 +291,7 @@ class OpenPacks:
         if not pack.unmade:
             self.waiting.discard(pack.job)
 
-    def _go_on(self, pack: OpenPack, now: float) -> None:
+    def _go_on(self, pack: PackOfJobs, now: float) -> None:
         self._changed(pack.job)
         if not pack.unfinished:
             self._finish(pack.job.content_id, now)
@@ -300,7 +300,7 @@ class OpenPacks:
 
     # Peers.
 
-    def merge(self, pack: OpenPack, theirs: SavedPack, now: float) -> bool:
+    def merge(self, pack: PackOfJobs, theirs: SavedPack, now: float) -> bool:
         """Take what a peer knows of a pack's records; return whether any of it was news."""
         is_news = bool(pack.unfinished & ~theirs.unfinished)
         for index, attempts in theirs.attempts.items():
@@ -310,7 +310,7 @@ class OpenPacks:
         return is_news
 
     def _merge_failure(
-        self, pack: OpenPack, index: int, attempts: int, state: SavedJob, now: float
+        self, pack: PackOfJobs, index: int, attempts: int, state: SavedJob, now: float
     ) -> bool:
         dispatcher = self._dispatcher
         if (job := pack.jobs.get(index)) is None:

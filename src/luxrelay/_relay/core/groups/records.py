@@ -71,7 +71,7 @@ class GroupJob:
     """The end of the delay that its sender has asked for, Unix milliseconds."""
     is_early: bool = False
     """It waits for that time."""
-    pack: OpenPack | None = None
+    pack: PackOfJobs | None = None
     """The pack that it is, or that it is a record of."""
     record: int | None = None
     """Its index, if it is a record."""
@@ -109,7 +109,7 @@ class GroupJob:
 
 
 @dataclass(slots=True, eq=False)
-class OpenPack:
+class PackOfJobs:
     """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``."""
 
     job: GroupJob

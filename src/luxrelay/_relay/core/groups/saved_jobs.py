@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay._relay.core.groups.records import GroupJob, OpenPack
+from luxrelay._relay.core.groups.records import GroupJob, PackOfJobs
 from luxrelay._relay.core.groups.values import SavedJob, SavedPack
 from luxrelay.bus import ContentId
 from luxrelay.bus._model.groups import WAIT_MS_MAX
@@ -46,7 +46,7 @@ def restore_job(
         job.due = min((due_ms - epoch_ms) / 1000, now + WAIT_MS_MAX / 1000)
 
 
-def saved_pack(job: GroupJob, pack: OpenPack, epoch_ms: int) -> SavedPack:
+def saved_pack(job: GroupJob, pack: PackOfJobs, epoch_ms: int) -> SavedPack:
     """Return the durable form of a job's records."""
     attempts, states = dict(pack.attempts), dict(pack.states)
     save_jobs(pack.jobs.values(), attempts, states, epoch_ms)

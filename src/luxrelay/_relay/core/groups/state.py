@@ -39,7 +39,7 @@ from luxrelay._relay.core.groups.dispatch import (
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
 from luxrelay._relay.core.groups.losses import GroupLosses
 from luxrelay._relay.core.groups.open_jobs import FINISHED_MAX, OpenJobs
-from luxrelay._relay.core.groups.records import GroupJob, OpenPack
+from luxrelay._relay.core.groups.records import GroupJob, PackOfJobs
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.values import (
     Arrival,
@@ -744,6 +744,6 @@ def _is_held(job: GroupJob) -> bool:
     return any(each.holder is not None for each in job.parts)
 
 
-def _progress_of(pack: OpenPack) -> JobFailure:
+def _progress_of(pack: PackOfJobs) -> JobFailure:
     job = pack.job
     return JobFailure((job.order[1], job.seq), job.content_id, 0, unfinished=pack.unfinished)

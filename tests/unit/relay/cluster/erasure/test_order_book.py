@@ -9,7 +9,7 @@ from luxrelay._relay.cluster.erasure import book as books
 from luxrelay._relay.cluster.erasure.book import OrderAuthority, OrderBook
 from luxrelay._relay.cluster.erasure.order_file import OrderFile
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._erase_keys import Retirement, orders_in_force, retirements, statement_of
+from luxrelay.bus._erase_keys import RetiredKey, orders_in_force, retirements, statement_of
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.errors import BusArgumentError, InputError, NodeError
 
@@ -25,7 +25,7 @@ def order(number=0, key=KEY, until_ms=NOW, network=NETWORK):
 
 def retirement(retired, signer, kept=(), dropped=()):
     hashes = (tuple(each.digest for each in part) for part in (kept, dropped))
-    return Retirement(retired.public_field, *hashes, NETWORK).signed(signer)
+    return RetiredKey(retired.public_field, *hashes, NETWORK).signed(signer)
 
 
 def lines(*statements):

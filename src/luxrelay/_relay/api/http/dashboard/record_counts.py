@@ -25,7 +25,7 @@ _MESSAGE_BYTES: Final = 8 * 1024
 _PAGE_MESSAGES: Final = 128
 
 
-class Count(NamedTuple):
+class TopicCount(NamedTuple):
     """The records of a topic."""
 
     records: int
@@ -53,7 +53,7 @@ class RecordCounts:
         self._erasures = store.eraser.changes
         self._bytes_left = self._packs_left = 0
 
-    def count(self, topics: Iterable[Sequence[NamespaceHead]], now_ms: int) -> list[Count]:
+    def count(self, topics: Iterable[Sequence[NamespaceHead]], now_ms: int) -> list[TopicCount]:
         """Count the topics with these lanes, and forget all others; blocks."""
         erasures = self._store.eraser.changes
         known = self._lanes if erasures == self._erasures else {}
@@ -68,7 +68,7 @@ class RecordCounts:
                 self._read(lane, head, now_ms)
                 records += head.messages + lane.further
                 is_complete &= lane.read_to == head.latest_seq
-            counts.append(Count(records, is_complete))
+            counts.append(TopicCount(records, is_complete))
         return counts
 
     def _read(self, lane: _Lane, head: NamespaceHead, now_ms: int) -> None:
