@@ -464,7 +464,7 @@ export class LaneWriter {
       const [count, bytes] = this.#fitting(queue, allowed);
       return uplink.taking(bytes, signal, async () => {
         // Relays judge a message's age when it has arrived.
-        const batch = this.outbox.batch(count, uplink.leadMs(bytes));
+        const batch = this.outbox.batch(gateway.http.url, count, uplink.leadMs(bytes));
         await this.#save();
         sentAt = performance.now();
         return [batch, await this.#exchange(gateway, batch)] as const;

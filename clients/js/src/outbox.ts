@@ -213,7 +213,7 @@ export class Outbox {
   twins = 0;
   /** Relays that must have signed for a stored message; with fewer it is sent again. */
   signersMin = 0;
-  /** The relays that store nothing behind a message that has lost its slot. */
+  /** The relays that store nothing behind a message that has lost its slot, or a pack that is too large. */
   readonly keepingOrder = new Set<string>();
   /** The size of the largest payload that was stored. */
   largestStored = -1;
@@ -341,14 +341,14 @@ export class Outbox {
     this.#timestamp = Math.max(this.#timestamp, latestTimestamp);
   }
 
-  /** Returns what to send next. Messages get sequences only when no earlier one is open. */
-  batch(countMax: number, leadMs = 0): Signed[] {
+  /** Returns what to send to a relay next. Messages get sequences only when no earlier one is open. */
+  batch(relay: string, countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
       if (this.packBytesMax < PACK_BYTES_MAX) this.entries = this.entries.flatMap((entry) => this.#cutAgain(entry));
       let [seq, packBytes] = [0, 0];
       for (const entry of this.entries.slice(0, countMax)) {
         // The parts of a refused pack need the following sequences, so nothing clearly smaller may take one.
-        if (entry.payload.length < SAME_SIZE * packBytes) break;
+        if (entry.payload.length < SAME_SIZE * packBytes && !this.keepingOrder.has(relay)) break;
         if (entry.parts?.[1]) packBytes = Math.max(packBytes, entry.payload.length);
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
         seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;

@@ -56,6 +56,17 @@ for (const [why, packs, options, count] of [
   });
 }
 
+test("packs and other messages share a request", async (t) => {
+  const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), pack: true });
+  let requests = 0;
+  network.onPublish = numbered(300).map(() => (forward) => (requests++, forward()));
+  await Promise.all(numbered(300).map((text, n) => publisher.send(text, n % 3 ? {} : { id: text })));
+  await publisher.flush();
+  assert.ok(requests > 0 && requests < 20, `${requests} requests`);
+  assert.deepEqual(textsOf(await receive(await openSubscriber(t), 300)), numbered(300));
+});
+
 test("other messages keep their place and their form", async (t) => {
   const publisher = await openPublisher(t, { pack: true });
   const options = [{ attributes: { a: "1" } }, undefined, { id: "id" }, { delayMs: 1 }, {}];

@@ -1,14 +1,17 @@
 """When `send` packs without being asked to, and that its results stay those of records."""
 
 import os
+import random
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 import trio
 
+from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay.bus import Code
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import encode_attributes, pack, record_count, rows_of
@@ -16,6 +19,7 @@ from luxrelay.client._core.envelope import PayloadWrapper, arguments_of
 from luxrelay.client._core.lanes.packing import PACKING_FROM
 from luxrelay.errors import PublishError
 
+from . import one_key
 from .test_core import TOPIC, virtual
 from .test_packs import LINES, Relay
 from .virtual import opened
@@ -178,6 +182,43 @@ async def test_finished_packs_follow_the_same_rule(allows):
     await lanes.flush()
     assert relay.payloads() == LINES[:1201]
     assert sum(rows_of(each.blob) is not None for each in relay.log) == 3 * allows
+
+
+@pytest.mark.parametrize("shape", ["with ids", "of uneven size"])
+@virtual
+async def test_packs_need_no_more_requests_than_plain_messages(shape):
+    wrapper, rng, requests = PayloadWrapper(pack=True), random.Random(0), {}
+    calls = [(LINES[n], None, None, None if n % 3 else str(n), 0) for n in range(1100)]
+    if shape == "of uneven size":
+        calls = [(bytes(rng.randint(5000, 24_000)), None, None, None, 0) for _ in calls]
+    for allows in (True, False):
+        lanes = await unasked(relay := PackingRelay(allows=allows, document={"defaultReplicas": 1}))
+        for call in calls:
+            await lanes.send(TOPIC, wrapper.queued(*call))
+        await lanes.flush()
+        assert relay.payloads() == [payload for payload, *_ in calls]
+        assert (len(relay.log) < len(calls)) == allows
+        requests[allows] = [name for name, _ in relay.calls].count("submit")
+    assert requests[True] <= requests[False] + 3  # each new largest size ends a batch
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["one relay", "two relays"])
+@virtual
+async def test_a_relay_keeps_the_sequences_behind_a_pack_that_is_too_large(tmp_path, count):
+    with ExitStack() as stack:
+        relays = [one_key.Relay(x, stack) for x in one_key.open_stores(stack, tmp_path)[:count]]
+        _, lanes = await opened(*relays)
+        await send_all(lanes, LINES[:200], one_key.TOPIC)
+        await lanes.flush()
+        for relay in relays:
+            relay.paths.client_ingest._payloads = PayloadLimit(5000, 0, None)
+        await send_all(lanes, LINES[:100], one_key.TOPIC)
+        await lanes.send(one_key.TOPIC, b"plain")
+        await lanes.flush()
+    log = [each for relay in relays for each in relay.log]
+    payloads = [payload for each in log for payload, _ in arguments_of(each.blob)]
+    assert payloads == [*LINES[:200], *LINES[:100], b"plain"]
+    assert [each.header.seq for each in log] == list(range(1, len(log) + 1))
 
 
 def test_the_nightlys_folder_forces_packs_on():

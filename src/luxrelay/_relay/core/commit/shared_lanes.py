@@ -3,7 +3,8 @@
 Theory of operation
 -------------------
 *Order*: no message is stored behind one of its request that has lost its slot, so the client can
-sign them all again in order. The store does that for the refusals that it makes itself.
+sign them all again in order. The store does that for the refusals that it makes itself. Nor is one
+stored behind a pack that is too large, whose parts need the following sequences.
 *Turns*: a process that has lost a slot must learn the new end of the lane, which a busy winner has
 moved again by then. So one that keeps losing gets a turn, in which the others have to wait. It is
 known by its first payload, which it sends until that is stored.
@@ -39,6 +40,7 @@ _ABSENT_MS: Final = 1500
 """After so long without a request a process has given up; a turn is not held open longer either."""
 _LANES_MAX: Final = 1024
 _WAITERS_MAX: Final = 256
+_MAY_STOP: Final = frozenset({Code.TIMESTAMP_INVALID, Code.BLOB_TOO_LARGE, Code.RATE_LIMITED})
 
 BEHIND_REFUSED: Final = ignore(
     Code.SEQUENCE_GAP, "an earlier message of its lane in the request was refused; sign it again"
@@ -117,7 +119,7 @@ class ContestedLanes:
         batch, verdicts = checked.batch, checked.verdicts
         if batch.own:
             return
-        if Code.TIMESTAMP_INVALID in [each.code for each in verdicts]:
+        if not _MAY_STOP.isdisjoint([each.code for each in verdicts]):
             self._keep_order(batch, verdicts)
         if not (self._turns or self._contested or self._store.losers.mark != self._mark):
             return
@@ -152,13 +154,13 @@ class ContestedLanes:
                     del self._turns[lane]
 
     def _keep_order(self, batch: Batch, verdicts: list[Verdict]) -> None:
-        """Stop a lane at a message that is dated before another process's in the slot below."""
+        """Stop a lane at a message whose sender will sign the later ones again."""
         stopped: set[NamespaceId] = set()
         for row, header in enumerate(batch.headers):
             lane = header.namespace_id
             if verdicts[row].accepted and lane in stopped:
                 verdicts[row] = BEHIND_REFUSED
-            elif verdicts[row].code is Code.TIMESTAMP_INVALID and lane != batch.parents[row]:
+            elif _stops_lane(verdicts[row], batch.blobs[row]) and lane != batch.parents[row]:
                 stopped |= set() if self._store.has(header.content_id) else {lane}
 
     def _note_contests(self, now_ms: int) -> None:
@@ -189,6 +191,15 @@ def _payload_id(batch: Batch, row: int) -> bytes:
     if (found := read_envelope(blob)) is not None and found[0].pack:
         return hashlib.sha3_256(blob[found[1] :]).digest()
     return batch.headers[row].blob_commitment
+
+
+def _stops_lane(verdict: Verdict, blob: bytes | None) -> bool:
+    if verdict.code is Code.TIMESTAMP_INVALID:  # it may be dated before another process's message
+        return True
+    if verdict.code not in _MAY_STOP or verdict.retry_after_ms:
+        return False
+    found = read_envelope(blob or b"")
+    return found is not None and found[0].pack
 
 
 def _is_open(verdict: Verdict) -> bool:

@@ -105,6 +105,7 @@ class PublishBacklog(SigningQueue):
     def follow_relay(self, relay: int, *, signers_min: int, keeps_order: bool) -> None:
         """Take the terms of the relay that gets the next batch."""
         self.signers_min = signers_min
+        self._relay_keeps_order = keeps_order
         (self._keeping_order.add if keeps_order else self._keeping_order.discard)(relay)
 
     def continue_after(self, seq: int) -> None:

@@ -13,7 +13,8 @@ again, so it leaves no hole.
 stored above it.
 *Records* wait together as one *run*, which is cut into messages when they are about to be signed;
 `Packing` decides whether those are packs. The parts of a pack that is refused for its size need the
-following sequences, so a clearly smaller message does not follow a pack in one batch.
+following sequences. Unless the relay keeps those free, a clearly smaller message therefore does not
+follow a pack in one batch.
 *A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
 *Bounds*: the caller bounds `SigningQueue.add` by ``records`` and ``size_bytes``.
 """
@@ -82,6 +83,8 @@ class SigningQueue:
         self._ended: list[QueuedMessage] = []
         self._largest = -1
         """The size of the largest payload that was stored."""
+        self._relay_keeps_order = False
+        """Whether the relay in use stores nothing behind a pack that it refuses for its size."""
         self._has_records = False
         """Whether it has ever had a run or a pack."""
         self._head_ms = 0
@@ -270,7 +273,8 @@ class SigningQueue:
                 self._header_bytes = len(message.header)
                 size += len(message.header) + message.size_bytes
                 if message.count > 1:
-                    pack_bytes = max(pack_bytes, message.size_bytes)
+                    if not self._relay_keeps_order:
+                        pack_bytes = max(pack_bytes, message.size_bytes)
                     packed += message.count
                 if message.size_bytes > self._largest or packed >= self.packing.batch_records_max:
                     break
