@@ -102,7 +102,7 @@ from luxrelay.node._parts.ingest import (
 from luxrelay.node._parts.link import links_of
 from luxrelay.node._parts.message_limits import MessageLimits, make_guards
 from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
-from luxrelay.node._parts.packs import allows_packs_of
+from luxrelay.node._parts.packs import allows_packs_of, pack_problems_of
 from luxrelay.node._parts.refill import refill_of
 from luxrelay.node._parts.repair import repair_notices_of, repairer_of
 from luxrelay.node._parts.replicas import replicas_of
@@ -309,7 +309,7 @@ def assemble(
         confirm_copies=confirming_of(base, only_copies),
         blame=blame,
         replicas=replicas,
-        allows_packs=allows_packs_of(base),
+        allows_packs=allows_packs_of(base, ingest, guards.rates),
         policy_streams=policy_streams,
         membership=base.membership,
         revocations=revocations,
@@ -389,6 +389,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(seal_problems, parts.store, parts.names, parts.clock_ms),
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
+        pack_problems_of(base),
         parts.certificates.problems,
         lambda: parts.consortium.problems() if parts.consortium else (),
         partial(policy_problems, parts.policies.store, base.config),

@@ -8,6 +8,8 @@ from releases import source_of
 from tests.integration.cluster.test_default_receipts import id_of, nowhere
 
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy
+from luxrelay.bus.signed_policy import SignedPolicy
 
 __all__ = ["nowhere"]
 pytestmark = pytest.mark.slow
@@ -34,6 +36,16 @@ packs = false
 """
 TOPICS = [ROOM, "/own/on", "/own/off", "/own/thinned", "/logs/listed", "/logs/a", "/logs/raw/a"]
 EXPLICIT = ["/own/on", "/logs/listed", "/logs/a"]
+RATES = {"/rate/messages": {"messages_per_second": 10}, "/rate/bytes": {"bytes_per_second": 10**6}}
+
+
+def policy(topic, **rate):
+    key = SigningKey.generate()
+    rules = NamespacePolicy(owner=Identity(IdentityType.RAW_KEY, key.public_field), **rate)
+    document = SignedPolicy(
+        network="test", namespace_id=topic_namespace(topic), policy=rules, activation_ms=1
+    )
+    return document.signed_by(key).encode().hex()
 
 
 def started(node, /, **sections):
@@ -57,8 +69,9 @@ def announces(runtime, topic=ROOM):
         ({"node": {"packs": True}}, [ROOM, *EXPLICIT]),
         ({"node": {"packs": True}, "gossip": {"open": True}}, EXPLICIT),
         ({"node": {"packs": True}, "fees": {"prepaid_issuers": "ISSUER"}}, EXPLICIT),
+        ({"node": {"packs": True}, "limits": {"sender_messages_per_s": 10}}, EXPLICIT),
     ],
-    ids=["off", "on", "open network", "fees"],
+    ids=["off", "on", "open network", "fees", "rate"],
 )
 def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected):
     if "fees" in sections:
@@ -66,8 +79,11 @@ def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected)
         sections = sections | {"fees": {"prepaid_issuers": issuers}}
     node = new_node("one")
     node.tables = TABLES
+    node.topics += RATES
+    node.policies = {topic: policy(topic, **rate) for topic, rate in RATES.items()}
     runtime = started(node, **sections)
     assert [each for each in TOPICS if announces(runtime, each)] == expected
+    assert [announces(runtime, each) for each in RATES] == [False, ROOM in expected]
 
 
 def test_no_topic_has_packs_until_every_peer_reads_records(new_node, nowhere, eventually):
