@@ -14,7 +14,8 @@ if (pack) {
   const client = new Client(relay, { store, pack, replicas: 2 });
   await client.flush(topic);
   for (let [round, number] = [0, 0]; !existsSync(stop); await sleep(500)) {
-    const words = Array.from({ length: [1, 30, 800][round++ % 3] }, () => `${name}.${run}.${++number}`);
+    const length = ++round % 30 === 10 ? 800 : [30, 1][round % 2];
+    const words = Array.from({ length }, () => `${name}.${run}.${++number}`);
     tell("sending");
     try {
       await Promise.all(words.map((word) => client.send(topic, word.padEnd(100))));

@@ -18,7 +18,8 @@ def write():
     rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
     with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), replicas=2, pack=pack) as client:
         while not asked_to_stop():
-            size = rng.choice((1, 30, 800) if pack else (2,))
+            # The largest is rare, since the ordered group needs a round trip for each record.
+            size = rng.choices((1, 30, 800), (15, 14, 1))[0] if pack else 2
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
             tell("sending")
             try:
