@@ -35,7 +35,8 @@ def assert_one_sequence(relay, topic):
     with Client(relay) as client:
         messages = client.history(topic, limit=10_000).messages
     assert len({each.sender for each in messages}) == 1
-    assert sorted(each.header.seq for each in messages) == list(range(1, len(messages) + 1))
+    signed = {each.header.digest: each.header.seq for each in messages}  # a pack counts once
+    assert sorted(signed.values()) == list(range(1, len(signed) + 1))
 
 
 def program(code):
