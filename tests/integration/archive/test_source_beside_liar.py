@@ -17,7 +17,7 @@ from luxrelay.archive.source._relays import arrivals, survey, verifier
 from luxrelay.archive.source._tasks import reading
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.errors import ArchiveError
+from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.store import RelayStoreConfig
 
 pytestmark = pytest.mark.slow
@@ -289,7 +289,7 @@ def test_a_batch_read_from_offsets_knows_an_empty_lane_while_a_relay_is_down(wor
         return batch(stream.options | {"startingOffsets": json.dumps({lane_of(topic).hex(): 2})})
 
     assert read(B) == []
-    with pytest.raises(ArchiveError, match=r"sequences 3 to 3.*did not answer"):
+    with pytest.raises(SyncUnreachableError, match=r"not on any reachable relay.*sequences 3 to 3"):
         read(A)
 
 

@@ -119,7 +119,9 @@ class CommitFeed:
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
-        losers = [replace(x, displaced=True) for x in _notices(commit.displaced, blob=True)]
+        losers: list[CommitNotice] = []
+        if commit.displaced.headers:
+            losers = [replace(x, displaced=True) for x in _notices(commit.displaced, blob=True)]
         if commit.completed.headers:
             self._arrived(commit.completed, blob=True)
         if count := len((stored := commit.stored).headers):

@@ -246,7 +246,8 @@ class Ingest:
     def _write(self, checked: Checked) -> Commit:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
-        _leave_out_erased(batch, verdicts, self._store.erasures)
+        if (erasures := self._store.erasures).count or batch.excerpts:
+            _leave_out_erased(batch, verdicts, erasures)
         if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
             displaced = self._put(checked, verdicts, now_ms)
         else:
@@ -285,7 +286,7 @@ class Ingest:
                 incoming.append(message)
         if not rows:
             return NO_MESSAGES
-        mark = self._store.losers.mark
+        mark = self._store.losers.mark if replicated else 0
         try:
             if not replicated or self._is_shared is None:
                 outcomes = self._store.put_many(incoming, now_ms)
