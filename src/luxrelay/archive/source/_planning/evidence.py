@@ -133,7 +133,9 @@ def oldest_recalled_ms(
     A position needs the topic of a lane to drop it early. And it needs a relay's word that a
     message was deleted, to tell that an added relay has it only because of a longer retention.
     """
-    listed = {head.namespace_id.hex() for head in chain.from_iterable(survey.stated.values())}
+    # An outdated head is no evidence (`facts_of`), so it does not name the topic either.
+    heads = chain.from_iterable(survey.stated.values())
+    listed = {head.namespace_id.hex() for head in heads if is_current(start, head)}
     dates = (start.dates.get(lane, 0) for lane in start.lasts.keys() - listed - start.left)
     unlisted = (x for x in dates if x > horizon_ms or not start.complete_ms)
     new = survey.dates.keys() - start.lasts.keys() if added_relays(options, start) else ()
