@@ -312,6 +312,7 @@ class History:
             self.copy_offsets: 1.5 * ("copies" in self.has),
             self.large_read: 0.4 * ("large_reads" in self.has),
             self.lie: 3 * (self.kind == "liar"),
+            self.alternate_clusters: 1.5 * (self.has >= {"clusters", "outages"}),
         }
         for step in (self.trigger, *rng.choices([*steps], [*steps.values()], k=rng.randint(8, 24))):
             step()
@@ -554,6 +555,9 @@ class History:
                 setattr(each, kind, frozenset({topic}))
                 self.world.later(time_ms, partial(setattr, each, kind, frozenset()))
             return
+        self._impair(relay, kind, time_ms)
+
+    def _impair(self, relay, kind, time_ms):
         self.tell(f"{relay}: {kind}, for {time_ms / 1000:g} s")
         relay.fault = kind
         self._back_ms[relay] = self.world.now_ms + time_ms
@@ -564,6 +568,26 @@ class History:
         was_down, relay.fault = relay.fault == "down", ""
         if was_down:
             relay.restart()
+
+    def alternate_clusters(self):
+        """Let two runs see one cluster each, while a key publishes a topic at both."""
+        rng, relays, topic = self.rng, self.job.relays, self.rng.choice(sorted(self.job.topics))
+        self.settle()
+        clusters = sorted({x.setting.cluster for x in self._carriers(topic, relays)})
+        if len(clusters) < 2:
+            return
+        sender = len(self.lanes) + 1
+        lanes = [Lane(topic, sender, cluster=x) for x in rng.sample(clusters, 2)]
+        self.lanes += lanes
+        for seen, unseen in (lanes, lanes[::-1]):
+            for relay in (x for x in relays if x.setting.cluster == unseen.cluster):
+                self._impair(relay, "cut off", 8_000)
+            for lane in rng.sample(lanes, 2):
+                if not lane.messages or rng.random() < 0.5:
+                    self.send(lane, rng.choice([1, 2, 4]), plain=True)
+            self.trigger(interrupted=seen is lanes[0] and rng.random() < 0.3)
+            self.stop()
+            self.wait(self.world.last_event_ms)
 
     def wipe(self):
         rng, relays = self.rng, self.world.relays
@@ -670,7 +694,7 @@ class History:
     def _note_faults(self):
         self.law.was_impaired = any(x.is_impaired for x in self.job.relays if not x.setting.lying)
 
-    def trigger(self, batches=0):
+    def trigger(self, batches=0, *, interrupted=False):
         """Let Spark plan and run one micro-batch; return whether there may be more to do."""
         query = self.query
         if query.reader is None or not self._available_now:
@@ -678,7 +702,7 @@ class History:
         try:
             if query.reader is None:
                 self._start()
-            has_batch = self._run_batch()
+            has_batch = self._run_batch(interrupted=interrupted)
         except Killed:
             query.reader = None
             return True
@@ -707,7 +731,7 @@ class History:
         query.reader = None
         return True
 
-    def _run_batch(self):
+    def _run_batch(self, *, interrupted):
         query, law = self.query, self.law
         away = {x.address: x.fault for x in self.job.relays if x.fault}
         is_new = query.logged is None
@@ -720,6 +744,9 @@ class History:
             if is_planned:
                 self._planned_with = law.job
                 law.planned()
+        if interrupted:
+            self.tell("the driver is killed before the tasks")
+            raise Killed
         away = {x.address: x.fault for x in self.job.relays if away.get(x.address) == x.fault}
         if has_batch := query.logged is not None:
             if self._verbose:

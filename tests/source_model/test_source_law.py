@@ -18,7 +18,7 @@ HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "15"))
 AT_ONCE = 50
 NEEDED_IN = {
     "accounted": "--seeds 4",
-    "before start": "--seeds 6",
+    "before start": "--seeds 28",
     "settled": "--seeds 0",
     "erased": "--seeds 58 --features erasure",
     "no later chance": "--seeds 4 --features batch_reads outages eviction stops",

@@ -22,7 +22,8 @@ from luxrelay.archive.source._checkpoint.position import ALL, Position
 from luxrelay.archive.source._ledger.facts import Facts, ReadKind
 from luxrelay.archive.source._ledger.rules import RangeEntry, RangeVerdict
 from luxrelay.archive.source._ledger.steps import Step
-from luxrelay.archive.source.offsets import NAMESPACES_MAX, end_offsets, spans_between
+from luxrelay.archive.source.aliases import alias_of, forked_lanes
+from luxrelay.archive.source.offsets import NAMESPACES_MAX, beside, end_offsets, spans_between
 
 _IDLE_SHARE: Final = 8
 IDLE_MIN_MS: Final = 2_000
@@ -169,16 +170,21 @@ def _with_horizons(
     dates = {**dict.fromkeys(end.left, facts.now_ms), **end.dates}
     over, horizon_ms, horizons = set[str](), max(end.horizon_ms, general_ms), dict(end.horizons)
     by_topic: dict[str, int] = {}
+    owed_ms = _owed_starts_ms(end, facts)
+    pairs = [(x.hex(), alias_of(x, number).hex()) for _, x, _, number in forked_lanes(end.forks)]
+    siblings = dict(pairs) | {alias: lane for lane, alias in pairs}
     for lane in idle:
         date_ms = max(dates.get(lane, 0), end.passed.get(lane, 0))
         if end.lasts[lane] and lane not in dates:
             horizon_ms = max(horizon_ms, facts.now_ms)
         elif date_ms > general_ms:
-            if (topic := facts.topics.get(lane)) is None:
+            # Another numbering of the lane names the topic too.
+            named = lane if lane in facts.topics else siblings.get(lane, lane)
+            if (topic := facts.topics.get(named)) is None:
                 continue
             if topic not in by_topic:
-                by_topic[topic] = facts.horizon_ms(lane, of_carriers=True)
-            if date_ms > by_topic[topic]:
+                by_topic[topic] = facts.horizon_ms(named, of_carriers=True)
+            if date_ms > by_topic[topic] or owed_ms.get(topic, MAX_I64) <= by_topic[topic]:
                 continue
             horizons[topic] = max(horizons.get(topic, 0), by_topic[topic])
         over.add(lane)
@@ -186,6 +192,15 @@ def _with_horizons(
     horizons = {x: y for x, y in horizons.items() if y > all_ms or x == ALL}
     since = {x: y for x, y in end.since.items() if y > general_ms}
     return replace(end, dates=dates, horizon_ms=horizon_ms, horizons=horizons, since=since), over
+
+
+def _owed_starts_ms(end: Position, facts: Facts) -> dict[str, int]:
+    """Return each topic's oldest missing start of a lane; a later horizon would excuse its loss."""
+    found: dict[str, int] = {}
+    for span in beside(end.missing(), end.accounted()):
+        if span.first == 1 and (topic := facts.topics.get(lane := span.namespace.hex())):
+            found[topic] = min(end.passed.get(lane, MAX_I64), found.get(topic, MAX_I64))
+    return found
 
 
 def _is_spent(start: Position, name: str, upto: int, since_ms: int) -> bool:

@@ -88,8 +88,9 @@ class TaskPlanner:
         """Return a batch whose end an earlier run has planned; its step has the corrected end."""
         options, view, begin = self._options, self._view, start.restarted(end.restarts)
         new, late = beside(end.new_since(begin), saved.excused), end.late_since(begin)
-        # Lanes may have begun again since.
-        survey, until_ms = as_planned(options, end, current(begin, self._survey_for(new, end)))
+        # Lanes may have begun again since, and a cluster with another numbering may have returned.
+        survey = view.forks.as_numbered(end, [*new, *late], self._survey_for(new, end))
+        survey, until_ms = as_planned(options, end, current(begin, survey))
         # The end may be the only record of a topic that the token now hides.
         view.reporter.unserved(end, survey)
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms, None)

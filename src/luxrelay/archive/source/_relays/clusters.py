@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from luxrelay.archive.source._relays.asking import ask_each
+from luxrelay.archive.source._relays.resolved import ResolvedQuestions
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus._model.resolution import OPEN_NETWORK, Resolution
 from luxrelay.errors import SyncRemoteError
@@ -37,6 +38,27 @@ def clusters_of(said: Mapping[str, Resolution | None]) -> list[list[str]]:
         groups = [x for x in groups if x not in linked]
         groups.append([relay, *(other for group in linked for other in group)])
     return groups
+
+
+def with_absent(
+    options: SourceOptions, said: Mapping[str, Resolution | None], absent: Collection[str]
+) -> list[list[str]]:
+    """Return `clusters_of` with some relays that have never answered.
+
+    Each is in the group that names it. The others form one more, unless they may be partners.
+    """
+    groups = clusters_of(said)
+    answers = {relay: each for relay, each in said.items() if each}
+    if not absent or not said or len(answers) < len(said):
+        return groups
+    peers = ResolvedQuestions(options).identify({x: [y] for x, y in answers.items()})
+    left = [*absent]
+    for group in groups:
+        named = {name for relay in group for name in answers[relay].cluster}
+        group.extend(relay for relay in left if not named.isdisjoint((relay, peers[relay])))
+        left = [relay for relay in left if relay not in group]
+    has_partners = any(each.firm for each in answers.values())
+    return [*groups, left] if left and not has_partners else groups
 
 
 def _are_linked(one: Resolution | None, other: Resolution | None) -> bool:

@@ -15,13 +15,14 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
 from luxrelay.archive.source._ledger.facts import SKEW_MS
-from luxrelay.archive.source._relays.absence import not_served
-from luxrelay.archive.source._relays.clusters import clusters_of, memberships
+from luxrelay.archive.source._relays.agreement import Heads
+from luxrelay.archive.source._relays.clusters import memberships, with_absent
 from luxrelay.archive.source._relays.headers import firsts_since, head_of, message_near
 from luxrelay.archive.source._relays.survey import Survey, Surveyor
 from luxrelay.archive.source._relays.verifier import Verifier
@@ -125,6 +126,7 @@ class ForkFinder:
         aliases = {alias.hex(): lane.hex() for alias, lane in self.lanes.items()}
         # A read that begins now has an entry for each alias, and has placed none.
         new = aliases.keys() - position.lasts.keys() if position.complete_ms else aliases.keys()
+        position = self._moved_to_aliases(position, survey, {x: aliases[x] for x in new})
         restarts = {}
         with _Probe(self._options) as probe:
             for alias in sorted(new):
@@ -142,6 +144,27 @@ class ForkFinder:
                     restarts[alias] = Restart(after)
         return position.restarted(restarts)
 
+    def _moved_to_aliases(
+        self, position: Position, survey: Survey, new: Mapping[str, str]
+    ) -> Position:
+        """Move what a position says of deleted messages from some lanes to their new aliases."""
+        stated = self._with_forgotten(survey).stated if new else {}
+        copies = (_Copy(relay, head) for relay, held in stated.items() for head in held)
+        for relay, head in (x for x in copies if x.head.namespace_id.hex() in new):
+            alias, top = head.namespace_id.hex(), deleted_upto(head)
+            lane, date_ms = new[alias], head.floor_ms if head.earliest_seq else head.newest_ms
+            if position.gone.get(lane) == top:
+                # Without an entry, the ledger would count the claim as given up.
+                gone = {**position.gone, lane: position.lasts.get(lane, 0)}
+                position = replace(position, gone=gone)
+            # This numbering was read, and the other looked like a restart while this one was away.
+            _, upto, since_ms = position.restarts.get(lane, Restart(0))
+            has_gone_on = relay in position.status.away and date_ms > since_ms and top > upto
+            if since_ms and (date_ms == since_ms or has_gone_on) and alias not in position.lasts:
+                position = position.restarted({alias: Restart(min(top, upto))})
+                position = replace(position, dates={**position.dates, alias: since_ms})
+        return position
+
     def require_known(self, position: Position, survey: Survey) -> None:
         """Raise `NewForks` if a cluster's lane contradicts another's, and has no alias."""
         if len(self._options.relays) == 1 or not _differ(survey := self._with_forgotten(survey)):
@@ -150,8 +173,35 @@ class ForkFinder:
         self._learn_clusters(survey)
         if self.has_clusters and (new := self._joined() or self._found(position, survey)):
             raise NewForks(new)
-        if self.has_clusters:
-            self._require_comparable(position, survey)
+        self._require_comparable(position, survey, position.owed)
+
+    def as_numbered(self, end: Position, spans: Sequence[Span], survey: Survey) -> Survey:
+        """Return the heads for a batch that is read again, without the numberings that it lacked.
+
+        Raises:
+            SyncUnreachableError: a relay fails, or the cluster of one of its lanes is away.
+
+        """
+        if len(self._options.relays) == 1 or not _differ(full := self._with_forgotten(survey)):
+            return survey
+        self._learn_clusters(full)
+        self._require_comparable(end, full, spans)
+        lanes = {span.namespace for span in spans}
+        with _Probe(self._options) as probe:
+            apart = {
+                (relay, lane)
+                for lane, copies in self._shared(full)
+                for copy in (probe.apart(copies, end) if lane in lanes else ())
+                for relay in self._cluster_of(copy.relay)
+            }
+
+        def without(heads: Heads) -> dict[str, list[PeerHead]]:
+            return {x: [y for y in heads[x] if (x, y.namespace_id) not in apart] for x in heads}
+
+        return survey.with_heads(without(survey.heads))._replace(stated=without(survey.stated))
+
+    def _cluster_of(self, relay: str) -> list[str]:
+        return next(each for each in self._clusters if relay in each)
 
     def _with_forgotten(self, survey: Survey) -> Survey:
         """Return a survey whose stated heads include the lanes that relays have forgotten."""
@@ -173,13 +223,17 @@ class ForkFinder:
         with _Probe(self._options) as probe:
             return probe.contradict_dates(copies, position)
 
-    def _require_comparable(self, position: Position, survey: Survey) -> None:
-        """Keep a lane from going on in another numbering while its own cluster is away."""
+    def _require_comparable(self, position: Position, survey: Survey, due: Iterable[Span]) -> None:
+        """Keep a lane from going on in another numbering while its own cluster is away.
+
+        ``due`` has what is still to be read below the position.
+        """
         away = [relay for x in self._clusters if survey.heads.keys().isdisjoint(x) for relay in x]
         if not away:
             self._confirmed.clear()
             return
         known = self._confirmed | self.lanes.keys() | {*self.lanes.values()}
+        owing = {span.namespace for span in due}
         lanes: dict[bytes, list[_Copy]] = {}
         for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
             if copy.head.namespace_id not in known and copy.head.earliest_seq:
@@ -189,17 +243,18 @@ class ForkFinder:
                 last, date_ms = position.lasts.get(lane.hex()), position.dates.get(lane.hex())
                 if not (last and date_ms):
                     continue
-                if any(x.head.latest_seq > last or x.head.newest_ms > date_ms for x in copies):
+                has_more = (x.head.latest_seq > last or x.head.newest_ms > date_ms for x in copies)
+                if lane in owing or any(has_more):
                     if probe.contradict_dates(copies, position):
-                        what = f"the lane {lane.hex()} as it was read"
-                        raise not_served(what, away, self._surveyor.causes(away))
+                        raise _other_numbering(lane, away)
                     self._confirmed.add(lane)
 
     def _learn_clusters(self, survey: Survey) -> None:
         is_due = self._monotonic() >= self._ask_at
         if relays := [relay for relay in survey.heads if is_due or relay not in self._said]:
             self._said |= memberships(self._options, relays)
-            self._clusters = clusters_of(self._said)
+            unheard = [relay for relay in self._options.relays if relay not in self._said]
+            self._clusters = with_absent(self._options, self._said, unheard)
         if is_due:
             self._ask_at = self._monotonic() + _ASK_AGAIN_S
 
@@ -226,7 +281,7 @@ class ForkFinder:
                         continue
                     used = (n for _, x, _, n in forked_lanes(self._options.forks) if x == lane)
                     for number, copy in enumerate(apart, max(used, default=0) + 1):
-                        (cluster,) = (each for each in self._clusters if copy.relay in each)
+                        cluster = self._cluster_of(copy.relay)
                         forks |= {fork_key(lane, relay): number for relay in cluster}
         self._agreeing = agreeing
         return forks
@@ -257,18 +312,21 @@ class _Probe(ExitStack):
     def apart(self, copies: Sequence[_Copy], position: Position) -> list[_Copy]:
         """Return the copies that contradict the one which a position stands for."""
         lane = copies[0].head.namespace_id.hex()
-        # What was deleted before the position was complete is accounted for, or precedes its start.
-        since_ms = position.complete_ms - SKEW_MS if position.complete_ms else MAX_I64
-        current = [x for x in copies if x.head.earliest_seq or x.head.newest_ms > since_ms]
+        current = [x for x in copies if x.head.earliest_seq or _is_unaccounted(x, position)]
         longest = max(copies, key=lambda each: each.head.latest_seq)
-        if not current or not any(self._contradict(x, longest) for x in copies if x is not longest):
+        others = (x for x in copies if x is not longest)
+        if all(x.head.earliest_seq for x in current) and not (
+            current and any(self._contradict(x, longest) for x in others)
+        ):
             return []
         # The lane's date is that of a message which the position has seen.
         date_ms = position.dates.get(lane, 0)
         dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
-        known = copies if lane in position.lasts else current
+        recent = [x for x in copies if x.head.newest_ms >= date_ms]
+        known = (recent or copies) if lane in position.lasts else current
         main = next(dated, None) or max(known, key=lambda each: deleted_upto(each.head))
-        return [x for x in current if x is not main and self._contradict(x, main)]
+        rest = (x for x in current if x is not main)
+        return [x for x in rest if _is_incomparable(x, main) or self._contradict(x, main)]
 
     def contradict_dates(self, copies: Iterable[_Copy], position: Position) -> bool:
         """Return whether a copy has messages from before its lane's date, and none one of it."""
@@ -304,6 +362,9 @@ class _Probe(ExitStack):
 
     def _contradict(self, one: _Copy, other: _Copy) -> bool:
         low, high = sorted((one, other), key=lambda each: each.head.latest_seq)
+        is_later = 0 < high.head.floor_ms < low.head.latest_timestamp
+        if is_later and low.head.latest_seq <= high.head.floor_seq:  # deleted, but still dated
+            return True
         return self._differs_at(low.head.latest_seq, low, high)
 
     def _differs_at(self, seq: int, one: _Copy, other: _Copy) -> bool:
@@ -335,6 +396,36 @@ class _Probe(ExitStack):
         if relay not in self._clients:
             self._clients[relay] = self.enter_context(connect(relay, self._options))
         return self._clients[relay]
+
+
+def _is_unaccounted(deleted: _Copy, position: Position) -> bool:
+    """Return whether a position may not have counted the messages of a deleted copy yet."""
+    if not position.complete_ms:  # they precede its start
+        return False
+    head, lane = deleted.head, deleted.head.namespace_id.hex()
+    since_ms = position.complete_ms - SKEW_MS
+    if deleted.relay in position.status.away:  # the horizon has stood still meanwhile
+        since_ms = min(since_ms, position.horizon_of(head.parent_id.hex()))
+    return head.newest_ms > since_ms or position.gone.get(lane) == head.latest_seq
+
+
+def _is_incomparable(copy: _Copy, main: _Copy) -> bool:
+    """Return whether a copy is deleted, and another has no message to compare with its last.
+
+    That counts as a further numbering, so that a loss is rather overstated than hidden.
+    """
+    own, other = copy.head, main.head
+    is_same = (own.latest_seq, own.newest_ms) == (other.latest_seq, other.newest_ms)
+    is_stored = 0 < other.earliest_seq <= own.latest_seq <= other.latest_seq
+    return not (own.earliest_seq or is_stored or is_same)
+
+
+def _other_numbering(lane: bytes, away: Collection[str]) -> SyncUnreachableError:
+    return SyncUnreachableError(
+        f"no relay that can be read serves the lane {lane.hex()} as it was read",
+        where=", ".join(sorted(away)),
+        hint="its key publishes at two clusters; start this relay, so that they can be compared",
+    )
 
 
 def _copies_at(survey: Survey, relay: str) -> Iterator[_Copy]:
