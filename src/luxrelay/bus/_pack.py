@@ -23,7 +23,13 @@ from itertools import accumulate, pairwise
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, attribute_bytes, read_envelope
+from luxrelay.bus._envelope import (
+    MARKER,
+    PACK_FLAG,
+    MessageEnvelope,
+    attribute_bytes,
+    read_envelope,
+)
 
 PACK_MARKER: Final = b"\xfflux.pack.1\x00"
 """Shows a reader that knows no packs what it has got, and cannot be misread as text."""
@@ -122,6 +128,24 @@ def counts(start: bytes, size: int) -> tuple[int, int] | None:
     is_valid = 0 < count <= RECORDS_MAX and columns in {1, 2}
     fits = ENDS_AT + END_BYTES * count * columns <= size
     return (count, count * columns) if is_valid and fits else None
+
+
+def blob_mark(blob: bytes) -> bytes:
+    """Return the first byte of a blob; of a pack, all that `stated_count` needs."""
+    return blob[: at + ENDS_AT] if (at := _pack_at(blob)) else blob[:1]
+
+
+def stated_count(start: bytes, size: int) -> int:
+    """Return how many records a blob of a size has at most, given its `blob_mark` or more."""
+    packed = counts(start[at : at + ENDS_AT], size - at) if (at := _pack_at(start)) else None
+    return 1 if packed is None else packed[0]
+
+
+def _pack_at(blob: bytes) -> int:
+    """Return the size of a pack's envelope; 0 for any other blob, whose envelope is not parsed."""
+    at = len(MARKER)
+    is_pack = blob.startswith(MARKER) and len(blob) > at and blob[at] & PACK_FLAG
+    return found[1] if is_pack and (found := read_envelope(blob)) else 0
 
 
 def layout(payload: bytes) -> tuple[int, tuple[int, ...]] | None:

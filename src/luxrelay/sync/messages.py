@@ -136,7 +136,7 @@ class PageFlow:
     so_far: Callable[[Sequence[Sequence[WireMessage]]], object] = bool
     """Called after each frame with each lane's messages so far; the lists keep growing."""
     blob_marks: bool = False
-    """Ask only for the first byte of each blob, which shows that the relay has it."""
+    """Ask only for each blob's first byte, which shows that the relay has it, or a pack's count."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,13 +1,16 @@
 """The size of a micro-batch, with mixed sizes, several lanes and several relays; needs no JVM."""
 
 from contextlib import ExitStack
+from itertools import product
 from random import Random
 
 import pytest
 from bare_relay import SIGNED_MS, bare_relay
 from planned_stream import PlannedStream, rows
 
+from luxrelay.archive import stream_status
 from luxrelay.archive.source._planning import batch_size, stream_ends
+from luxrelay.bus._pack import pack
 
 pytestmark = pytest.mark.slow
 TOPICS = ["/logs/a", "/logs/b", "/logs/c"]
@@ -72,3 +75,38 @@ def test_the_limit_in_rows_does_not_shrink_with_the_number_of_relays(relays):
         publish(relays, TOPICS[0], seq, 20)
 
     assert [len(each) for each in batches(stream_of(relays, maxRowsPerTrigger="4"))] == [4, 4, 2]
+
+
+def publish_packs(relays, seqs, count):
+    for relay, seq in product(relays, seqs):
+        relay.publish(TOPICS[:1], seq, payload=pack([(b"%d" % n, b"") for n in range(count)]))
+
+
+@pytest.mark.parametrize("heads", ["contiguous", "latest"])
+@pytest.mark.parametrize("listed", [1, 2])
+def test_the_limit_in_rows_and_the_lag_count_the_records_of_packs(relays, heads, listed):
+    publish_packs(relays, range(1, 8), 40)
+    stream = stream_of(relays[:listed], maxRowsPerTrigger="100", heads=heads)
+
+    assert [len(each) for each in batches(stream)] == [80, 80, 80, 40]
+    _, first_end = stream.batches[0]
+    assert stream_status({"sources": [{"endOffset": first_end}]}).lag == 200
+    assert stream.status.lag == 0
+
+
+def test_only_a_single_pack_exceeds_the_limit_in_rows(relays):
+    for seq in (1, 2, 4):
+        publish(relays, TOPICS[0], seq, 20)
+    publish_packs(relays, [3], 40)
+
+    assert [len(each) for each in batches(stream_of(relays, maxRowsPerTrigger="10"))] == [2, 40, 1]
+
+
+def test_packs_that_come_late_count_too(relays, monkeypatch):
+    monkeypatch.setattr(stream_ends, "_QUICK_S", 0)
+    stream = stream_of(relays, maxRowsPerTrigger="100", holePatienceMs="1")
+    publish_packs(relays, (1, 7), 1)
+    assert len(stream.run()) == 2
+    publish_packs(relays, (2, 3, 4, 5, 6, 8), 40)
+
+    assert [len(each) for each in batches(stream)] == [80, 80, 80]

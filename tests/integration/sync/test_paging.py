@@ -12,6 +12,7 @@ from mixed_traffic import SIZES, Pack, busy_senders, signed
 from luxrelay._base.limits.fairness import FairnessConfig
 from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import message_id
+from luxrelay.bus._pack import ENDS_AT, PACK_MARKER, rows_of
 from luxrelay.sync import SyncClientConfig
 from luxrelay.sync.messages import LaneRange, PageFlow
 from luxrelay.sync.rpc.config import SyncServerConfig
@@ -53,6 +54,11 @@ def served(pages):
     return [(x.header, x.blob) for page in pages for x in page.messages]
 
 
+def mark(blob):
+    """Return a blob's first byte, or a pack up to its counts."""
+    return blob[: blob.index(PACK_MARKER) + ENDS_AT] if rows_of(blob) else blob[:1]
+
+
 def wire(messages, blob=lambda whole: whole):
     return [(x.header.encode(), blob(x.blob)) for x in messages]
 
@@ -80,7 +86,7 @@ def test_each_call_returns_the_store(shapes, config, limits, holes):
             return served(relay.iter_lanes(ranges, count, max_bytes=size, flow=limits))
 
         assert by_lanes() == wire(stored)
-        assert by_lanes(blob_marks=True) == wire(stored, lambda blob: blob[:1])
+        assert by_lanes(blob_marks=True) == wire(stored, mark)
         assert by_lanes(blob_bytes=100) == wire(stored, lambda x: x if len(x) <= 100 else b"")
         for name, messages in zip(names, lanes, strict=True):
             asked = {"page_messages": count, "max_bytes": size}

@@ -102,7 +102,7 @@ class SourceOptions:
     bound_network: str = ""
     """``boundNetwork``: with ``rows=messages``, the network whose signatures are bound."""
     rows_max: int = 200_000
-    """``maxRowsPerTrigger``: messages of a micro-batch, or raw rows of all relays; up to 10^7."""
+    """``maxRowsPerTrigger``: records of a micro-batch, or raw rows of all relays; up to 10^7."""
     read_mode: ReadMode = "all"
     """``readMode``: ``all`` reads each relay, so that copies are counted; ``any`` reads one relay
     a range and the next one when it fails."""
@@ -185,6 +185,11 @@ class SourceOptions:
 
     forks: Mapping[str, int] = field(default_factory=dict)
     """No option: the `Position.forks` that a planner applies to what relays say."""
+
+    @property
+    def gives_records(self) -> bool:
+        """Whether Spark gets a row for each record of a pack."""
+        return self.rows != "raw" and self.deliver == "rows"
 
     @property
     def gives_raw_rows(self) -> bool:

@@ -10,6 +10,8 @@ from luxrelay.archive._tokens import token_file, variable_token
 from luxrelay.archive.source._client import SourceClient
 from luxrelay.archive.source.options import SourceOptions, file_for, value_for
 from luxrelay.bus import constants as c
+from luxrelay.bus._excerpt import EXCERPT_MARKER
+from luxrelay.bus._pack import RECORDS_MAX, stated_count
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import MESSAGE_BYTES_MAX, SyncClientConfig
@@ -92,9 +94,20 @@ def timestamp_of(message: WireMessage) -> int:
     return int.from_bytes(message.header[c.OFFSET_TIMESTAMP :][:8], "big")
 
 
+def records_of(message: WireMessage) -> int:
+    """Return how many records a message has at most, given its payload or the mark of that."""
+    if message.excerpt:
+        return max(1, min(int.from_bytes(message.excerpt[len(EXCERPT_MARKER) :][:2]), RECORDS_MAX))
+    return stated_count(message.blob, _payload_bytes(message)) if len(message.blob) > 1 else 1
+
+
+def _payload_bytes(message: WireMessage) -> int:
+    return int.from_bytes(message.header[c.OFFSET_BLOB_LEN : c.OFFSET_BLOB_LEN + 4], "big")
+
+
 def size_of(message: WireMessage) -> int:
     """Return the bytes of a whole message, given its header."""
-    payload = int.from_bytes(message.header[c.OFFSET_BLOB_LEN : c.OFFSET_BLOB_LEN + 4], "big")
+    payload = _payload_bytes(message)
     # Nothing here is verified, and a false length must not fill a micro-batch by itself.
     return min(len(message.header) + payload + message.sidecar_len, 2 * MESSAGE_BYTES_MAX)
 

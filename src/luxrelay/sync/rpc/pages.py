@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 from luxrelay._base.parsing.wire import varint
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
+from luxrelay.bus._pack import blob_mark
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin, union
 from luxrelay.errors import SyncArgumentError
@@ -115,7 +116,7 @@ class FrameBytes:
                     end += _BLOB_DELETED
                 blob = b""
             elif self._marks:
-                blob = blob[:1]
+                blob = blob_mark(blob)
             heads = _heads(len(header), len(blob), len(end))
             parts += (heads[grouped], header, heads[2], blob, end)
         self.count += len(rows)

@@ -16,11 +16,11 @@ from luxrelay.errors import ArchiveArgumentError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamStatus:
-    """The state of a query's ``luxrelay`` sources. Counts are of messages, and a pack is one."""
+    """The state of a query's ``luxrelay`` sources. But for `lag`, a pack counts as one."""
 
     lag: int
-    """Unread messages at the relays that answer; after a slow micro-batch, at least those that
-    arrived while it ran."""
+    """Unread rows at the relays that answer; after a slow micro-batch, at least those that arrived
+    while it ran. Packs count by the mean of those that the stream has last seen in their lane."""
     away: Mapping[str, int]
     """The relays that cannot be read, each with the Unix milliseconds since when."""
     refused: frozenset[str]

@@ -4,7 +4,7 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
 
     away:<relay>              since when the relay has not answered
     refused:<relay>           the same, if it refuses the token, also for a single topic
-    behind                    the lag: messages that wait at the relays
+    behind                    the lag: rows that wait at the relays
     disputed:<relay>          sequences that it calls deleted, and that another relay never had
     resolved                  with ``waitForResolved``: the time before which rows are delivered
     served:<topic>:<relay>    the relay has had the topic; a date to catch up with (`absence`)

@@ -7,20 +7,27 @@ does not use goes to the others. The ledger decides what becomes of a range that
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import NamedTuple
 
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import PageFindings
-from luxrelay.archive.source._planning.batch_size import candidates, cut_to_bytes
+from luxrelay.archive.source._planning.batch_size import (
+    candidates,
+    candidates_by_records,
+    cut_to_limits,
+    rows_of,
+)
 from luxrelay.archive.source._planning.evidence import findings_of
 from luxrelay.archive.source._planning.time_order import RelayTimes, advance_in_time
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals, Measures
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Offsets, Span, advance, joined, spans_between
 from luxrelay.archive.source.options import SourceOptions
+from luxrelay.bus._pack import END_BYTES
 from luxrelay.bus.constants import MAX_U64
 
 
@@ -48,13 +55,28 @@ class BatchEnd:
     """The limit in bytes, which needs one in sequences beside it."""
     until_ms: int | None = None
     """With a resolved time: only messages that were signed earlier are read."""
+    weights: Mapping[str, float] = field(default_factory=dict)
+    """`found_weights` of earlier plannings."""
     late_bytes: int = 0
     """Of the owed messages that the batch takes out of turn."""
     has_late: bool = False
     """Whether any owed message has come."""
+    _room_rows: int = field(init=False)
+    """Rows that the batch may take beside the owed messages."""
     _found: list[Arrivals] = field(default_factory=list)
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
+
+    def __post_init__(self) -> None:
+        self._room_rows = self.room or 0
+
+    def found_weights(self) -> dict[str, float]:
+        """Return the mean rows of a message, for the lanes that `propose` has looked at."""
+        return {
+            name: fmean([rows_of(self.options, each) for each in lane.values()])
+            for name, lane in self._measures.items()
+            if lane
+        }
 
     def propose(self, start: Position, skips: Offsets, target: Offsets, *, retry: bool) -> Proposal:
         """Return how far the batch goes.
@@ -110,11 +132,14 @@ class BatchEnd:
         if self.until_ms is not None and message.signed_ms >= self.until_ms:
             return False
         size = self.late_bytes + message.size_bytes
-        if self.bytes_max is not None and self.late_bytes and size > self.bytes_max:
+        room_rows = self._room_rows - rows_of(self.options, message)
+        is_full = self.bytes_max is not None and (size > self.bytes_max or room_rows < 0)
+        if is_full and self.late_bytes:
             self.room = 0
         if self.room == 0:
             return False
         self.room, self.late_bytes = self.room and self.room - 1, size
+        self._room_rows = room_rows
         return True
 
     def _measure(self, found: Arrivals, last: int) -> None:
@@ -122,7 +147,7 @@ class BatchEnd:
         self._measures.setdefault(found.span.namespace.hex(), {}).update(taken)
 
     def _earlier_ends(self, begin: Offsets, target: Offsets, passed: Sequence[Span]) -> Offsets:
-        """Return the ends of the lanes that the resolved time or the limit in bytes cuts short."""
+        """Return the ends of the lanes that the resolved time or a limit cuts short."""
         ends: Offsets = {}
         if self.until_ms is not None:
             if self.waiting and self.finder.faults:  # no lane may overtake one that was not listed
@@ -141,14 +166,15 @@ class BatchEnd:
         if self.bytes_max is None:
             return ends
         room, least = self.bytes_max - self.late_bytes, 0 if self.late_bytes else 1
-        cut = cut_to_bytes(self.options, self._measures, room, least)
+        cut = cut_to_limits(self.options, self._measures, room, self._room_rows, least)
         return ends | {name: min(last, ends.get(name, last)) for name, last in cut.items()}
 
     def _may_exceed(self, spans: Sequence[Span]) -> bool:
-        """Return whether the lanes of some spans have more bytes stored than the batch takes."""
+        """Return whether the lanes of some spans may store more than the batch takes."""
         heads = self.survey.by_lane({span.namespace.hex() for span in spans}).values()
         stored = sum(max(head.size_bytes for head in each) for each in heads)
-        return self.bytes_max is not None and stored > self.bytes_max
+        may_have_more_rows = self.options.gives_records and stored // END_BYTES > self._room_rows
+        return self.bytes_max is not None and (stored > self.bytes_max or may_have_more_rows)
 
     def _advance(self, begin: Offsets, target: Offsets) -> tuple[Offsets, list[Span]]:
         """Return the last sequences of the batch, and what it passes unread."""
@@ -198,6 +224,9 @@ class BatchEnd:
         if self.room is not None and self.bytes_max is not None:
             heads = self.survey.by_lane(backlog.keys())
             self.room = min(self.room, candidates(backlog, heads, self.bytes_max))
+            if backlog and self._room_rows > 0:
+                by_records = candidates_by_records(backlog, self.weights, self._room_rows)
+                self.room = min(self.room, by_records)
         if self.room is None or self.options.deliver == "tasks":
             # `ingest` has no watermark, and equal shares keep a busy lane from delaying the others.
             end = advance(start, target, self.room)

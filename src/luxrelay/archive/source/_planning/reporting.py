@@ -110,9 +110,12 @@ class Reporter:
         return due
 
 
-def backlog(reach: Mapping[str, Reach], lasts: Mapping[str, int]) -> int:
-    """Return how many sequences the relays have above some offsets."""
+def backlog(
+    reach: Mapping[str, Reach], lasts: Mapping[str, int], weights: Mapping[str, float]
+) -> int:
+    """Return how many rows the relays have above some offsets, by each lane's rows in a message."""
     ahead = {name: each for name, each in reach.items() if each.last > lasts.get(name, 0)}
     ends = end_offsets(ahead, lasts).items()
-    counts = (max(0, last - max(lasts.get(x, 0), ahead[x].earliest - 1)) for x, last in ends)
-    return min(sum(counts), MAX_I64)
+    counts = {x: max(0, last - max(lasts.get(x, 0), ahead[x].earliest - 1)) for x, last in ends}
+    rows = (round(count * weights[x]) if x in weights else count for x, count in counts.items())
+    return min(sum(rows), MAX_I64)

@@ -9,7 +9,7 @@ payload, for ``holePatienceMs``, while the others go on (`batch_end`).
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -119,6 +119,8 @@ class EndPlanner:
         self._complete_ms = 0  # newer than the offset's value, which changes only with a batch
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
+        self.weights: Mapping[str, float] = {}
+        """The mean rows of a message, in the lanes that had packs when they were last read."""
 
     @property
     def unreadable(self) -> Collection[str]:
@@ -253,9 +255,11 @@ class EndPlanner:
         allowed, until_ms = self._allowed(begin, target, listed, survey)
         waiting = set() if retry else self._waiting
         planner = BatchEnd(
-            options, survey, finder, view.now_ms(), room, waiting, bytes_max, until_ms
+            options, survey, finder, view.now_ms(), room, waiting, bytes_max, until_ms, self.weights
         )
         proposal = planner.propose(begin, ledger.skips(), allowed, retry=retry)
+        weights = {**self.weights, **planner.found_weights()}
+        self.weights = {x: y for x, y in weights.items() if y > 1 and x in survey.reach}
         step = ledger.settle(*proposal)
         refuse_loss(options, step, facts)
         if not planner.waiting:  # no lane waits, so the relays that answered had everything
@@ -294,12 +298,14 @@ class EndPlanner:
         """Return the lag after a batch."""
         if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
             return 0
-        behind = backlog(facts.reach, end.lasts)
+        behind = backlog(facts.reach, end.lasts, self.weights)
         # A job can be slower than its senders although every batch takes the whole backlog. So what
         # has arrived during a slow batch counts as lag too.
         is_slow = run.running and self._view.monotonic() - run.running.since >= _SLOW_BATCH_S
         if is_slow and self._available and not run.fixed:
-            return max(behind, backlog(facts.reach, {**start.lasts, **self._available}))
+            return max(
+                behind, backlog(facts.reach, {**start.lasts, **self._available}, self.weights)
+            )
         return behind
 
     def _finished(self, start: Position, batch: JudgedBatch, run: StreamRun) -> JudgedBatch | None:

@@ -253,7 +253,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _outage(self, start: Position) -> Planning:
         """Return what is known while no relay answers."""
         surveyor = self._view.surveyor
-        behind = backlog(surveyor.last.reach if surveyor.last else {}, start.lasts)
+        reach = surveyor.last.reach if surveyor.last else {}
+        behind = backlog(reach, start.lasts, self._ends.weights)
         down = (*surveyor.faults, *self._view.resting)
         return Planning(None, Survey({}, down, {}, {}), behind=behind)
 
@@ -281,7 +282,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _warn_of_rest(self, end: Position) -> None:
         """Warn if a run ends before the messages that the relays had at its start."""
         survey = self._run.fixed or self._view.surveyor.last
-        unread = backlog(survey.reach, end.lasts) if survey else 0
+        unread = backlog(survey.reach, end.lasts, {}) if survey else 0
         if unread and self._options.deliver == "rows":  # `ingest` reports each relay's lag
             cause = "the resolved time" if self._view.bound else "a missing message or a limit"
             away = f"; {', '.join(end.status.away)} cannot be read" if end.status.away else ""

@@ -1,8 +1,8 @@
 """Tracks which messages some relay has with their payload, and so how far a lane can be read.
 
 A head says neither where the holes of a lane are nor whether a header has its payload. So the
-planner reads the headers of a range first, with one byte of each payload. A lane waits at a hole or
-a bare header until that has become *due*: ``holePatienceMs`` after a relay received the header, or
+planner reads the headers of a range first, with each payload's start. A lane waits at a hole or a
+bare header until that has become *due*: ``holePatienceMs`` after a relay received the header, or
 the one behind the hole. The relay's times show that without any saved state.
 
 The offset of a stream is final, so `ArrivalFinder` follows `agreement` there. A message that the
@@ -32,6 +32,7 @@ from luxrelay.archive.source.relays import (
     Copies,
     due_ms,
     has_arrived,
+    records_of,
     size_of,
     timestamp_of,
 )
@@ -65,6 +66,7 @@ class Measures(NamedTuple):
     size_bytes: int
     signed_ms: int
     received_ms: int
+    records: int
 
 
 @dataclass(slots=True)
@@ -96,7 +98,7 @@ class Arrivals:
             seq, due = message.seq, due_ms(message, patience_ms)
             self.due[seq] = min(due, self.due.get(seq, due))
             self.measures[seq] = Measures(
-                size_of(message), timestamp_of(message), message.received_at
+                size_of(message), timestamp_of(message), message.received_at, records_of(message)
             )
             if not has_arrived(message):
                 self.bare_due.setdefault(seq, [timestamp_of(message) + patience_ms]).append(due)
@@ -108,9 +110,11 @@ class Arrivals:
 
     def add(self, other: Arrivals) -> None:
         """Record what one more relay has."""
+        # A header without its payload does not say how many records that has.
+        filled = {seq: other.measures[seq] for seq in other.whole - self.whole}
+        self.measures = other.measures | self.measures | filled
         self.whole |= other.whole
         self.cut |= other.cut
-        self.measures = other.measures | self.measures
         both = {x: min(self.due[x], other.due[x]) for x in self.due.keys() & other.due.keys()}
         self.due |= other.due | both
         for seq, (signed, *dues) in other.bare_due.items():
