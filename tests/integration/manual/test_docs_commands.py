@@ -677,10 +677,9 @@ def test_the_log_shipper_continues_and_follows_a_rotation(terminal, eventually):
     log.write_bytes(b"four-is-longer-than-the-offset\n")
     ship()
 
-    # Lines share a pack only if they wait together, so the number of messages varies.
-    (topic,) = json.loads(terminal.type("luxrelay topics --json"))["topics"]
-    read = terminal.type(f"luxrelay sub /logs/1/app --count {topic['messages']}").split()
-    assert read == ["one", "two", "three", "four-is-longer-than-the-offset"]
+    terminal.type("luxrelay pub /logs/1/app end")  # a repeated line would come before it
+    read = terminal.type("luxrelay sub /logs/1/app --count 5").split()
+    assert read == ["one", "two", "three", "four-is-longer-than-the-offset", "end"]
 
 
 def _archived(stack: ExitStack, terminal: Terminal) -> tuple[str, str]:

@@ -347,7 +347,9 @@ def test_both_streams_tell_the_same_gaps_as_pages(relay: Relay, kind: str) -> No
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.grpc) as rpc:
         seqs, gaps = to_the_end(subscribe(client, Subscribe(namespaces=[lane]), retry=NO_RETRY))
         assert to_the_end(rpc.subscribe(SubscribeWanted(namespaces=[lane]))) == (seqs, gaps)
-        assert seqs == [each.seq for each in rpc.sync_page(lane).messages]
+        # A stream has displaced messages beside those that have kept their slots.
+        slots = list(dict.fromkeys(seqs)) if kind == "equivocated" else seqs
+        assert slots == [each.seq for each in rpc.sync_page(lane).messages]
     assert within(pairs(gaps)) == sorted(
         {*range(1, min(seqs, default=11)), *within(KINDS[kind][0])}
     )
@@ -436,8 +438,8 @@ def json_names(value: Any, frame: Any, *frame_only: str) -> set[str]:
     found = {f.name: f.json_name for f in frame.DESCRIPTOR.fields if f.name not in frame_only}
     # The client derives `stored_by` from the storage receipts that it has verified, and `seq` and
     # `content_id` from its header. A subscriber over gRPC has named its topics itself. Only the
-    # gateway's JSON has the fields of a budget.
-    derived = {"stored_by", "seq", "content_id", "topic", "budget"}
+    # gateway's JSON has the fields of a budget. A gap's `records` come from an excerpt.
+    derived = {"stored_by", "seq", "content_id", "topic", "budget", "records"}
     assert set(found) - derived == {each.name for each in fields(value)} - derived
     return set(found.values())
 
@@ -456,7 +458,7 @@ def test_a_head_is_one_value_at_every_door(
     shown += json.loads(capsys.readouterr().out)["largest"]
     names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network", "batch")
     names -= {"floorMs", "evictedSeq", "erased"}  # for archives, on the sync port alone
-    optional = {"ready", "newestTimestamp", "peerId"}
+    optional = {"ready", "newestTimestamp", "floorTimestamp", "partlyErased", "peerId"}
     assert [set(each) - optional for each in shown] == [names - optional] * len(shown)
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:
         heads = [client.head(lane), rpc.get_head(lane), *map(Head.of, shown)]
@@ -480,7 +482,7 @@ def test_a_receipt_and_a_gap_are_one_value_at_every_door(
     words = ["sub", "--gateway", relay.at.gateway, "--ordered", "--count", "5", "--json"]
     assert main([*words, "--namespace", relay.lanes["skipped"].hex()]) == 0
     gap = json.loads(capsys.readouterr().out.splitlines()[4])
-    names = json_names(Gap, node_pb.FollowedGap, "expired", "coming", "evicted")
+    names = json_names(Gap, node_pb.FollowedGap, "expired", "coming", "evicted", "rest")
     assert set(gap) == names - {"newestMs", "erased"} | {"gap"}  # a skipped range has no date
     assert pairs([gap]) == KINDS["skipped"][0]
 
