@@ -91,7 +91,7 @@ class SyncRequest(_message.Message):
     descending: _builtins.bool
     """the same range from its upper end; see SyncStatus.descending"""
     blob_marks: _builtins.bool
-    """the first byte of each blob alone"""
+    """the first byte of each blob alone; since 0.8.0 a pack up to its counts"""
     excerpts: _builtins.bool
     """since 0.8.0; without it a partly erased pack is a gap"""
     @_builtins.property
