@@ -23,6 +23,8 @@ EXCUSED = {
     "archive/rows/rules.py: self.parents": "a tuple",
     "archive/source/_relays/listing.py: self._options.parents": "a tuple",
     "archive/source/_tasks/reading.py: answers": "nothing is deleted from it",
+    "cli/_erase_preview.py: self.single": "nothing is deleted from it",
+    "node/_parts/packs.py: ingest.validator.policies(topic)": "small: the policies in force",
     "cli/_policy_close.py: clients": "nothing is deleted from it",
     "cli/_policy_close.py: policies": "nothing is deleted from it",
     "cli/_policy_replace.py: relays": "nothing is deleted from it",
