@@ -295,8 +295,9 @@ def test_no_token_is_in_a_plan_a_log_a_checkpoint_or_the_archive(
     access = ["--relay", runtime.grpc, "--token-file", f"{runtime.grpc}={file}"]
 
     records = own.read.format("luxrelay").options(**options, rows="records").load()
-    assert records.count() == sum(len(each.records) for each in sent)
-    assert len(streamed(own, out / "checkpoint", **options, rows="messages")) == len(sent)
+    count = sum(len(each.records) for each in sent)
+    assert records.count() == count
+    assert len(streamed(own, out / "checkpoint", **options, rows="messages")) == count
     capsys.readouterr()
     assert main(["archive", "ingest", *access, "--out", str(out / "archive"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["messages"] == len(sent)
