@@ -121,6 +121,10 @@ class Cases:
             if not (case.silent or case.lacking & heads.keys()):
                 # Relays that do not sync never get each other's old lanes.
                 case = case._replace(may_come=case.may_come and not is_before_start)
+            if deleted and case.is_bare and case.is_overdue and not case.silent:
+                # Old headers whose payloads are deleted precede the lane's first message too.
+                # They stay owed, since a relay that lacks them may still get them.
+                is_before_start = is_before_start or first <= facts.reach[lane].earliest
         elif inside(self._before.get(lane, ()), first):
             # A sender may use these sequences again. One relay's later date is enough to show that.
             is_before_start = bool(deleted) and all(
