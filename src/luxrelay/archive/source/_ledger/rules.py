@@ -83,6 +83,8 @@ class RangeCase(NamedTuple):
     """A relay has it whole, but the batch has no room."""
     is_bare: bool = False
     """A relay has its header, and none its payload."""
+    is_stated: bool = False
+    """A relay's head begins in or below it; a token is not served what has expired there."""
     is_planned: bool = False
     """A saved or given end includes it, and no relay knows of it any more."""
     is_settled: bool = False
@@ -118,7 +120,7 @@ def _has_no_later_chance(case: RangeCase) -> bool:
 def is_unused(case: RangeCase) -> bool:
     """Return whether a lane's sender seems to have begun above a range."""
     is_lacking = bool(case.lacking) and not (case.deleted or case.silent or case.is_bare)
-    return case.span.first == 1 and is_lacking and case.is_overdue
+    return case.span.first == 1 and is_lacking and case.is_overdue and not case.is_stated
 
 
 def _is_lost(case: RangeCase) -> bool:
