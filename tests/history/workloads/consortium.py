@@ -347,7 +347,8 @@ class Consortium(Workload):
             "honest firms have the same shared lanes": len(set(ends.values())) > 1
             and {name: len(each) for name, each in ends.items()},
             "every packed record arrives": len(
-                self._records(self.packer, "acknowledged") - self._records(self.unpacker, "records")
+                self._records(self.packer, "acknowledged")
+                - {each["word"] for each in of_kind(self.unpacker.events(), "record")}
             ),
             "no lie is stored": sum(x.word == FORBIDDEN.decode().strip() for x in stored),
             "an erased message stays away": [x.name for x in shipper if x.messages(MODERATED)],
