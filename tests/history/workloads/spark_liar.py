@@ -115,7 +115,7 @@ class SparkBesideLiar(Workload):
         return {word for each in events for word in each.fields.get("words") or [each["word"]]}
 
     def _delivered(self) -> set[str]:
-        return {word for each in of_kind(self._spark.events(), "records") for word in each["words"]}
+        return {each["word"] for each in of_kind(self._spark.events(), "record")}
 
     def _archived(self) -> Counter[str]:
         try:
