@@ -82,7 +82,7 @@ def _listed(base: BaseParts) -> frozenset[str]:
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:
     """Return whether the operator or the owner has set a rate that would count a pack as one."""
     layers = {Layer.SENDER: limits.sender, Layer.NAMESPACE: limits.namespace}
-    # Trusted sources skip a rate that is not set, which only protects the relay from strangers.
+    # Trusted sources skip a rate that is not set, which only limits untrusted senders.
     chosen = (rate for layer, rate in layers.items() if layer not in limits.trusted_skip)
     if any(math.isfinite(rate.messages_per_s) for rate in chosen):
         return True
