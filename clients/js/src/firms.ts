@@ -7,6 +7,9 @@
  * A relay cannot tell a partner's client from its own firm's, so it never refuses one for a limit. A client that has
  * failed over to a partner therefore asks it before each publish. The partner's roster may be old, so the client also
  * goes on asking the earlier relays.
+ *
+ * The absence of a limit proves nothing, since any statement may be older than the topic. A payload therefore leaves
+ * the first relay's firm only if that firm has called its topic shared while the client was publishing to it.
  */
 
 import { orNothing, RefusedError } from "./errors.js";
@@ -20,6 +23,7 @@ import type { RelayState } from "./relay-state.js";
 const FRESH_MS = 5000;
 /** An earlier relay that is frozen holds up a call, so the next question waits this much longer. */
 const PAUSE_FACTOR = 12;
+const TOPICS_MAX = 4096;
 
 const said = (http: Http): JsonObject | undefined => http.state.probe.last?.limits;
 const askedAt = (http: Http): number => http.state.probe.last?.askedAt ?? -Infinity;
@@ -53,6 +57,18 @@ function excludes(http: Http, firm: unknown, topic: string): boolean {
   });
 }
 
+/** Returns what a relay last said of a topic while the client published to it, which it does now. */
+function callsShared(http: Http, topic: string, now: number): boolean {
+  const { sharedTopics } = http.state;
+  if (now - askedAt(http) < FRESH_MS) {
+    sharedTopics.delete(topic);
+    if (sharedTopics.size >= TOPICS_MAX) sharedTopics.clear();
+    const isCovered = listed(said(http)?.["sharedTopics"]).some((each) => covers(String(each), topic));
+    if (isCovered && !topic.endsWith("/dead-letters")) sharedTopics.add(topic);
+  }
+  return sharedTopics.has(topic);
+}
+
 /** By the state of the partner's relay: the earlier relay that was asked last, and when the next is due. */
 const turns = new WeakMap<RelayState, { index: number; dueAt: number }>();
 
@@ -80,17 +96,22 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
   const began = performance.now();
   if (began - askedAt(http) >= FRESH_MS) await probeRelay(http, true);
   const trusted = all.slice(0, connection.urls.indexOf(http.url) + 1);
-  if (trusted.some((each) => said(each)?.["firm"]) && !areOfOneFirm(all[0] ?? http, http, all)) {
+  const own = trusted.filter((each) => areOfOneFirm(all[0] ?? http, each, all));
+  const isPartner = trusted.some((each) => said(each)?.["firm"]) && !own.some((each) => each.url === http.url);
+  if (isPartner) {
     await askAnEarlierRelay(http, trusted.slice(0, -1));
     // A request that was under way may have been answered before the limit came; the next one is new.
     while (publishes && askedAt(http) < began) await probeRelay(http, true);
   }
   const firm = firmOf(http, all);
-  const barred = topics.find((topic) => trusted.some((each) => excludes(each, firm, topic)));
+  const barred = topics.find((topic) => {
+    const isUnshared = publishes && !own.filter((each) => callsShared(each, topic, began)).length;
+    return (isUnshared && isPartner) || trusted.some((each) => excludes(each, firm, topic));
+  });
   if (barred === undefined) return;
   const unheard = all.filter((each) => !said(each) && !each.state.silent);
   await Promise.all(unheard.map((each) => orNothing(probeRelay(each, true))));
   if (all.every((each) => areOfOneFirm(http, each, all))) return;
-  const what = `${http.url} is not of a firm to which the roster limits ${barred}`;
-  throw new RefusedError(`${what}; list only relays of the limit's members`, 403, { code: "gateway.refused" });
+  const what = `${http.url} is not of a firm that is known to share ${barred}`;
+  throw new RefusedError(`${what}; list your own relays first`, 403, { code: "gateway.refused" });
 }

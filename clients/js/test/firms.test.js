@@ -21,7 +21,8 @@ function between(t, topic, firms) {
       const response = await fetch(url, init);
       const firm = firms[Number(!isA)];
       if (!url.endsWith("/v1/limits")) return response;
-      const stated = { firm, replicaRelays: [], ...(firm && tap.limitedAt[Number(!isA)] && { limitedTopics }) };
+      const limits = firm && tap.limitedAt[Number(!isA)] && { limitedTopics };
+      const stated = { firm, replicaRelays: [], sharedTopics: [topic, `${topic}/open`], ...limits };
       return Response.json({ ...(await response.json()), ...stated }, { headers: { "luxrelay-time": Date.now() } });
     },
     webSocket() {
@@ -75,9 +76,29 @@ for (const [source, limitedAt] of [
   });
 }
 
+for (const [kind, suffix] of [
+  ["of which its own relay has said nothing", ""],
+  ["that its own relay does not share", "/private"],
+]) {
+  test(`a partner with an older roster gets no topic ${kind}`, async (t) => {
+    const topic = topicOf(t);
+    const tap = between(t, topic, ["shipper", "south"]);
+    tap.limitedAt = [true, false];
+    if (suffix) await tap.client.publish(topic + suffix, "at home");
+    tap.isDown = true;
+
+    const order = tap.client.publish(topic + suffix, "secret");
+    await new Promise((resolve) => setTimeout(resolve, 500));
+    tap.isDown = false;
+
+    await order;
+    assert.equal(tap.postsToB, 0);
+  });
+}
+
 test("a limited topic fails among other firms, and works within one firm", async (t) => {
   const topic = topicOf(t);
-  await assert.rejects(between(t, topic, ["east", "south"]).client.publish(topic, "x"), /roster limits/);
+  await assert.rejects(between(t, topic, ["east", "south"]).client.publish(topic, "x"), /known to share/);
   await between(t, topic, ["south", "south"]).client.publish(topic, "stays in the firm");
 });
 

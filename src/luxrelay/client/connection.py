@@ -136,7 +136,8 @@ class Connection:
         places = [each.endpoint.place + each.endpoint.prefix for each in clients]
         tokens = [self.tokens.get(url, self.token) for url in self.urls]
         fetch = partial(described_limits, clients)
-        firms = ListedFirms(places, tokens, fetch, time.monotonic, KnownRelays("firm"))
+        memory, topics = KnownRelays("firm"), KnownRelays("topic")
+        firms = ListedFirms(places, tokens, fetch, time.monotonic, memory, topic_memory=topics)
         for index, (client, probe, place) in enumerate(zip(clients, probes, places, strict=True)):
             client._stall = probe._stall = stalls[index]  # noqa: SLF001
             client._listed = probe._listed = firms, index  # noqa: SLF001

@@ -37,10 +37,11 @@ def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
         client.publish(ORDERS, b"past the first relay")
     with Client(both(firms, shipper, south)) as client:
         client.publish(ORDERS, b"before")
+        client.publish(NEWS, b"for all")
         subscription = client.subscribe(ORDERS)
         shipper.end()
         client.send(ORDERS, b"meanwhile")
-        client.publish(NEWS, b"for all")
+        client.publish(NEWS, b"at the spare")
         with pytest.raises(LuxRelayError):
             client.request(ORDERS, b"a request", timeout_s=1)
         assert south.payloads(ORDERS) == set()
@@ -54,7 +55,8 @@ def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
             seen.add(subscription.receive(60).payload)
     assert b"of South" not in seen
     assert shipper.payloads(ORDERS) >= {b"past the first relay", b"before", b"meanwhile"}
-    assert (south.payloads(ORDERS), south.payloads(NEWS)) == ({b"of South"}, {b"for all"})
+    assert south.payloads(ORDERS) == {b"of South"}
+    assert b"at the spare" in south.payloads(NEWS)
 
 
 @pytest.mark.regression
@@ -78,17 +80,22 @@ def test_a_client_that_has_failed_over_sends_nothing_after_the_spare_has_a_limit
 
 
 @pytest.mark.regression
-def test_a_later_run_keeps_a_limit_from_a_spare_with_an_older_roster(firms):
+def test_a_later_run_keeps_a_limit_from_a_spare_with_an_older_roster(firms, monkeypatch, tmp_path):
     (shipper,), (south,) = firms.found("shipper"), firms.found("south")
     firms.hand_to(south)
     firms.steward("limit", NORTH, "--to", "shipper")
     firms.start(shipper)
     with Client(both(firms, shipper, south)) as client:
         client.publish(ORDERS, b"the first run")
+        client.publish(NEWS, b"the first run")
     shipper.end()
     south.launch()
     south.wait_ready()
 
+    with monkeypatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
+        with Client(both(firms, shipper, south)) as client, pytest.raises(LuxRelayError):
+            client.publish(ORDERS, b"it has never heard of the limit", timeout_s=1)
     with Client(both(firms, shipper, south)) as client:
         client.send(ORDERS, b"the second run")
         client.publish(NEWS, b"for all")

@@ -22,7 +22,8 @@ def _first_run(tmp_path, monkeypatch):
 
 
 def relay(firm, peer_id="", cluster=(), limits=(LIMIT,)):
-    stated = {"firm": firm, "limitedTopics": [*limits]} if firm is not None else {}
+    stated = {"firm": firm, "limitedTopics": [*limits], "sharedTopics": ["/freight/**"]}
+    stated = stated if firm is not None else {}
     return {"peerId": peer_id or firm, "replicaRelays": [peer_id or firm, *cluster], **stated}
 
 
@@ -31,7 +32,7 @@ class Listed:
         self.documents, self.now, self.asked = [*documents], 0.0, 0
         count, self.timeout_s = len(documents), 0
         given = "xyz"[:count], tokens[:count], self.fetch, lambda: self.now
-        self.firms = ListedFirms(*given, KnownRelays("firm"))
+        self.firms = ListedFirms(*given, KnownRelays("firm"), topic_memory=KnownRelays("topic"))
         for index, document in enumerate(documents):
             if document:
                 self.firms.note(index, document)
@@ -56,10 +57,10 @@ class Listed:
     def for_topic(self, topic=ORDERS):
         return self.allowed(lambda index: self.firms.require_within_limits(index, [topic]))
 
-    def publishes_at(self, index, after_s=0.001):
+    def publishes_at(self, index, after_s=0.001, topic=ORDERS):
         self.now += after_s
         try:
-            result_of(self.firms.require_within_limits(index, [ORDERS], publishes=True))
+            result_of(self.firms.require_within_limits(index, [topic], publishes=True))
         except ClientRefusedError:
             return False
         return True
@@ -123,11 +124,36 @@ def test_only_a_partners_relay_is_asked_before_each_publish():
 @pytest.mark.regression
 def test_a_client_at_a_partner_that_is_cut_off_learns_a_limit_from_its_own_relays():
     listed = Listed(OLD_SHIPPER, relay("shipper", "second", limits=()), OLD_SOUTH)
+    assert listed.publishes_at(0)
     listed.documents[:2] = DOWN, relay("shipper", "second")
     listed.timeout_s = 5
     # It moves, waits for the frozen relay, leaves both alone for a minute, and asks the second.
     steps = [listed.publishes_at(2, after_s) for after_s in (1, FRESH_S, 59, 1)]
     assert steps == [True, True, True, False]
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("tokens", ["ab", "aa"])
+def test_a_partner_gets_only_topics_that_the_own_firm_has_called_shared_in_use(tokens):
+    def at_partner(listed):
+        return [x for x in (news, ORDERS) if listed.publishes_at(1, FRESH_S, x)]
+
+    news = "/freight/news"
+    assert at_partner(Listed(DOWN, OLD_SOUTH, tokens=tokens)) == []
+    running = Listed(OLD_SHIPPER, OLD_SOUTH, tokens=tokens)
+    assert running.publishes_at(0, topic=news)
+    running.documents[0] = DOWN  # it may have got a limit on the orders since
+    assert at_partner(running) == at_partner(Listed(DOWN, OLD_SOUTH, tokens=tokens)) == [news]
+    narrowed = OLD_SHIPPER | {"sharedTopics": ["/customs/**"]}
+    assert Listed(narrowed, OLD_SOUTH, tokens=tokens).publishes_at(0, topic=news)
+    assert at_partner(Listed(DOWN, OLD_SOUTH, tokens=tokens)) == []
+
+
+@pytest.mark.parametrize("topic", ["/payroll", "/freight/news/dead-letters"])
+def test_a_private_topic_goes_to_the_own_firms_relays_only(topic):
+    listed = Listed(SOUTH_1, SHIPPER, SOUTH_2)
+    assert [listed.publishes_at(x, topic=topic) for x in range(3)] == [True, False, True]
+    assert Listed(DOWN, SOUTH_2, tokens="aa").publishes_at(1, topic=topic)
 
 
 @pytest.mark.regression

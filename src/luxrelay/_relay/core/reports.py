@@ -61,9 +61,9 @@ def user_limits(limits: Mapping[str, Any], caller: Caller) -> dict[str, Any]:
 
 
 def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
-    """Return the relay's firm and the roster's limits, by which a client chooses among relays.
+    """Return the relay's firm, what it shares and the limits, by which a client chooses a relay.
 
-    An end user learns only of the limits that concern the topics of its token. The limits of a
+    An end user learns only of the patterns that concern the topics of its token. The limits of a
     version that is being drained count already, or a refused publisher would retry here.
     """
 
@@ -79,7 +79,9 @@ def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
         for pattern, *members in sorted(limits)
         if concerns(TopicPattern.parse(pattern))
     ]
-    return {"firm": membership.own_firm} | ({"limitedTopics": listed} if listed else {})
+    shared = [each for each in versions[0].crossing if concerns(TopicPattern.parse(each))]
+    patterns: dict[str, Any] = {"sharedTopics": shared, "limitedTopics": listed}
+    return {"firm": membership.own_firm} | {name: x for name, x in patterns.items() if x}
 
 
 def peers_report(net: NetStats, explain: Explain) -> dict[str, Any]:

@@ -12,6 +12,10 @@ within the limit, and then sees what it is sent.
 A relay cannot tell a partner's client from its own firm's, so it never refuses one for a limit. A
 client that has failed over to a partner therefore asks it before each publish. The partner's roster
 may be old, so the client also goes on asking the earlier relays, and remembers their limits.
+
+The absence of a limit proves nothing, since any statement may be older than the topic. A payload
+therefore leaves the first relay's firm only if that firm has called its topic shared while the
+client was publishing to it, in this run or an earlier one.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from luxrelay._base.parsing.text import clean, parse_json
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus._model.resolution import pattern_of
 from luxrelay.bus._patterns import PatternIndex, TopicPattern
 from luxrelay.client._core.relay_choice import FAULTS
@@ -33,6 +38,8 @@ FRESH_S: Final = 5.0
 """So long, a relay's statement serves all calls but those that publish at a partner's relay."""
 _PAUSE_FACTOR: Final = 12
 """An earlier relay that is frozen holds up a call, so the next question waits this much longer."""
+_TOPICS_MAX: Final = 4096
+"""Topics whose record is kept in memory too."""
 _OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
 
@@ -55,6 +62,7 @@ class _FirmStatement(NamedTuple):
     peer_id: str
     cluster: frozenset[str]
     limits: PatternIndex[tuple[TopicPattern, frozenset[str]]]
+    shared: tuple[TopicPattern, ...]
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> _FirmStatement:
@@ -66,7 +74,12 @@ class _FirmStatement(NamedTuple):
                 limits.add(pattern, (pattern, frozenset(map(str, _listed(each.get("members"))))))
         firm, cluster = document.get("firm"), map(str, _listed(document.get("replicaRelays")))
         named = firm if isinstance(firm, str) else None
-        return cls(named, str(document.get("peerId")), frozenset(cluster), limits)
+        shared = tuple(pattern_of(str(each)) for each in _listed(document.get("sharedTopics")))
+        return cls(named, str(document.get("peerId")), frozenset(cluster), limits, shared)
+
+    def shares(self, topic: str) -> bool:
+        """Return whether a topic may leave the firm, unless a limit says otherwise."""
+        return not topic.endswith(DEAD_LETTERS) and any(x.matches(topic) for x in self.shared)
 
     def excludes(self, firm: str | None, topic: str) -> bool:
         """Return whether a limit keeps a topic, or all of a pattern, from a firm."""
@@ -112,6 +125,7 @@ class ListedFirms:
         fetch: Returns a relay's ``/v1/limits``.
         clock: Monotonic seconds.
         memory: Stands in for a relay that has been down since the client's start.
+        topic_memory: Likewise, for the topics that it has called shared.
     """
 
     def __init__(
@@ -121,8 +135,13 @@ class ListedFirms:
         fetch: Callable[[int], Awaitable[Mapping[str, Any]]],
         clock: Callable[[], float],
         memory: RelayMemory,
+        *,
+        topic_memory: RelayMemory,
     ) -> None:
         self._memory = memory
+        self._topic_memory = topic_memory
+        self._shared: dict[tuple[int, str], bool] = {}
+        """What a relay last said of a topic while the client published to it."""
         self._recalled: dict[int, _FirmStatement | None] = {}
         self._remembered: dict[int, object] = {}
         self._tried: set[int] = set()
@@ -179,12 +198,20 @@ class ListedFirms:
         began = self._clock()
         if self._is_due(index):
             await in_turn(partial(self._refresh, index))
-        said = self._statements_up_to(index)
-        if any(each.firm for each in said) and not self._are_of_one_firm(0, index):
+        has_roster = any(each.firm for each in self._statements_up_to(index))
+        is_partner = has_roster and not self._are_of_one_firm(0, index)
+        if is_partner:
             await self._ask_an_earlier_relay(index)
             if publishes:
                 await in_turn(partial(self._refresh, index, since=began))
-            said = self._statements_up_to(index)
+        if publishes and has_roster:
+            self._note_shared(index, topics)
+        await self._require_no_limit(index, topics)
+        if publishes and is_partner:
+            await self._require_shared(index, topics)
+
+    async def _require_no_limit(self, index: int, topics: Sequence[str]) -> None:
+        said = self._statements_up_to(index)
         firm = self._firm(index)
         if not (barred := next((x for x in topics for y in said if y.excludes(firm, x)), "")):
             return
@@ -193,6 +220,42 @@ class ListedFirms:
             whose = f"the relay is of {clean(firm, 80)}" if firm else "the relay names no firm"
             what = f"{whose}, and the roster limits {clean(barred, 200)} to other members"
             raise self._refusal(index, what, f"list only relays of the limit's members; {_OWN}")
+
+    def _note_shared(self, index: int, topics: Sequence[str]) -> None:
+        """Record what the fresh statements of the first firm's relays say of some topics."""
+        for own in self._of_first_firm(index):
+            if (said := self._said[own]) is None or self._is_due(own):
+                continue
+            for topic in topics:
+                if self._shared.get((own, topic)) != (is_shared := said.shares(topic)):
+                    if len(self._shared) >= _TOPICS_MAX:
+                        self._shared.clear()
+                    self._shared[own, topic] = is_shared
+                    address = f"{self._places[own]} {topic}"
+                    self._topic_memory.remember(address, "shared" if is_shared else "")
+
+    def _was_shared(self, own: int, topic: str) -> bool:
+        if (is_shared := self._shared.get((own, topic))) is not None:
+            return is_shared
+        # Only together with the limits of that relay, which may leave some firms out.
+        is_known = self._statement(own) is not None
+        return is_known and bool(self._topic_memory.recall(f"{self._places[own]} {topic}"))
+
+    def _of_first_firm(self, index: int) -> list[int]:
+        return [each for each in range(index + 1) if self._are_of_one_firm(0, each)]
+
+    async def _require_shared(self, index: int, topics: Sequence[str]) -> None:
+        """Raise unless the first firm has called the topics shared, or the relay is its own."""
+        for topic in topics:
+            if any(self._was_shared(own, topic) for own in self._of_first_firm(index)):
+                continue
+            await self._learn([0])
+            if not self._are_of_one_firm(0, index):
+                what = (
+                    "the relay may be of another firm than the first one, which has not called "
+                    f"{clean(topic, 200)} shared"
+                )
+                raise self._refusal(index, what, f"list your own relays first; {_OWN}")
 
     async def require_first_firm(self, index: int) -> None:
         """Raise `ClientRefusedError` unless a relay is of the same firm as the first one."""

@@ -24,12 +24,13 @@ _FIRM_BYTES_MAX: Final = 256 * 1024
 class KnownRelays:
     """One fact about each relay, by the address at which the user lists it.
 
-    The address of a ``group`` is followed by its topic and name.
+    The address of a ``group`` is followed by its topic and name, that of a ``topic`` by its name.
     """
 
-    def __init__(self, fact: Literal["peer-id", "firm", "group"]) -> None:
-        # Groups have a folder of their own, so that many of them evict no relay's record.
-        self._fact, self._folder = fact, "groups" if fact == "group" else "relays"
+    def __init__(self, fact: Literal["peer-id", "firm", "group", "topic"]) -> None:
+        self._fact = fact
+        # These have folders of their own, so that many of them evict no relay's record.
+        self._folder = {"group": "groups", "topic": "shared-topics"}.get(fact, "relays")
 
     def recall(self, address: str) -> str:
         """Return what the relay has said last, or an empty text."""
