@@ -184,6 +184,5 @@ def rows_of(blob: bytes) -> list[Row] | None:
 
 def record_count(blob: bytes) -> int:
     """Return the number of records in a blob without KZG proofs; 1 unless it is a pack."""
-    found = read_envelope(blob) if blob.startswith(MARKER) else None
-    packed = layout(blob[found[1] :]) if found is not None and found[0].pack else None
+    packed = layout(blob[at:]) if (at := _pack_at(blob)) else None
     return 1 if packed is None else packed[0]

@@ -53,7 +53,7 @@ class Head:
     latest_timestamp: int = 0
     """Timestamp of the latest message, Unix milliseconds."""
     messages: int = 0
-    """Number of stored messages."""
+    """Number of stored signed messages; a pack is one."""
     size_bytes: int = 0
     """Their size in bytes, headers and blobs."""
     window_start_ms: int = 0

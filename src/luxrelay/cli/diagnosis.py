@@ -273,7 +273,7 @@ def of_heads(name: str, heads: Sequence[Head]) -> Finding:
     lanes = [each for each in heads if each.latest_seq]
     holes = [each for each in lanes if each.contiguous_seq < each.latest_seq]
     count = sum(each.messages for each in lanes)
-    found = f"{name}: {count:,} messages in {len(lanes):,} lanes"
+    found = f"{name}: {count:,} signed messages in {len(lanes):,} lanes"
     if holes:
         first = holes[0]
         found += (

@@ -270,7 +270,7 @@ def _head(arguments: argparse.Namespace) -> int:
         )
         for head in heads
     ]
-    names = ("namespace", "kind", "earliest", "contiguous", "latest", "messages", "bytes")
+    names = ("namespace", "kind", "earliest", "contiguous", "latest", "signed messages", "bytes")
     print(table(names, rows))
     if not rows:
         print(

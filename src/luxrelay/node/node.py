@@ -56,6 +56,7 @@ from luxrelay.node._lifecycle.background import Background, watch_tokens
 from luxrelay.node._lifecycle.following import apply_followed
 from luxrelay.node._lifecycle.modules import Module, Modules, ModulesConfig
 from luxrelay.node._lifecycle.process import be_prompt, collector_switch
+from luxrelay.node._lifecycle.record_counts import keep_counting
 from luxrelay.node._lifecycle.reload import changes_between
 from luxrelay.node._lifecycle.repair import accept_request, repair_if_requested
 from luxrelay.node._lifecycle.shutdown import (
@@ -367,6 +368,7 @@ class Node:
             nursery.start_soon(self._faults.keep, "certificates", parts.certificates.keep)
             check = partial(keep_checking, parts.store, self._config.check_interval_ms / 1000)
             nursery.start_soon(self._faults.keep, "check", check)
+            nursery.start_soon(self._faults.keep, "records", partial(keep_counting, parts.store))
             if self._stops_for_repair:
                 watch = partial(self._watch_for_repair, outer)
                 nursery.start_soon(self._faults.keep, "repair", watch)

@@ -32,6 +32,8 @@ x     thinned       namespace ‖ sequence                headerHash (32) of a m
 s     senders       sender address (20) ‖ namespace     number of the sender's messages there
                     (20)
 n     shares        namespace (20)                      `SliceShare`: what of it is in this slice
+k     packs         namespace (20)                      its packs' records beyond one each (8); see
+                                                        `luxrelay.store._record_counts`
 ====  ============  ==================================  ============================================
 
 Beside the slices:
@@ -62,6 +64,8 @@ default               ``layout``                             version, u32
                       ``displaced``…                         see `luxrelay.store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
+slice-counted         no rows                                exists while every write has kept the
+                                                             ``packs`` rows: `maintenance.pack_rows`
 slice-letters         see `erasure.letters`
 slice-forgotten       see `luxrelay.store._forgotten_list`
 slice-runs            see `sealing.table`
@@ -107,6 +111,7 @@ FORGOTTEN: Final = "forgotten"
 FAMILIES: Final = (NAMESPACES, LANES, FORGOTTEN, META)
 """The tables beside the slices."""
 INDEXED: Final = "slice-indexed"
+COUNTED: Final = "slice-counted"
 LETTERS: Final = "slice-copies"
 FORGOTTEN_LIST: Final = "slice-forgotten"
 RUNS: Final = "slice-runs"
@@ -124,6 +129,7 @@ SENDERS: Final = b"s"
 THINNED: Final = b"x"
 SHARES: Final = b"n"
 LACKING: Final = b"w"
+PACKS: Final = b"k"
 KINDS: Final = (
     HEADERS, TIMES, TOPICS, CONTENTS, SLOTS, REFERENCES, BLOBS, SIDECARS, HELD, SENDERS, SHARES,
 )  # fmt: skip

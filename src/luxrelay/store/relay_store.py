@@ -52,6 +52,7 @@ from luxrelay.store.maintenance import _ttl, audit
 from luxrelay.store.maintenance._beside_writer import open_beside_writer
 from luxrelay.store.maintenance._room import make_room
 from luxrelay.store.maintenance._scrub import Scrub
+from luxrelay.store.maintenance.pack_rows import STEPS_AT_OPENING, begin_counting, count_some
 from luxrelay.store.maintenance.topic_index import complete_topic_index
 from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writing
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
@@ -103,18 +104,13 @@ class RelayStore(StoreReading):
         found = trees.kept(folder.path, database)
         if not read_only:
             trees.forget(folder.path)
+            begin_counting(database)
         self.queues = QueueReleases()
         self._attach(found)
         self.loss = marks.compare(mark, sequence, self._ledger)
         """The data loss that was detected when the store was opened; None if there was none."""
         if not read_only:
-            self._writer.letters.complete()
-            has_heads = bool(self._ledger.states or self._ledger.forgotten)
-            has_gone_back = self.loss is not None or copies.is_copy(folder.path)
-            with suppress(StoreError):  # the marks alone then say what was forgotten
-                self._horizons.begin_list(
-                    database, has_heads=has_heads, has_gone_back=has_gone_back
-                )
+            self._complete_tables()
         self._save_absence(self._horizons.unsaved_return())
         self.documents = Documents(database, self._gate)
         self._deliveries = DeliveryRecords(
@@ -142,6 +138,24 @@ class RelayStore(StoreReading):
         self._deleting = threading.Lock()
         """Keeps `expire` from dropping a table that is being rewritten."""
         self.eraser = StoreEraser(self._gate, lambda: (self._ledger, self._writer), self._deleting)
+
+    def _complete_tables(self) -> None:
+        """Build what a store may lack beside its messages."""
+        self._writer.letters.complete()
+        has_heads = bool(self._ledger.states or self._ledger.forgotten)
+        has_gone_back = self.loss is not None or copies.is_copy(self._folder.path)
+        with suppress(StoreError):  # the marks alone then say what was forgotten
+            self._horizons.begin_list(
+                self._database, has_heads=has_heads, has_gone_back=has_gone_back
+            )
+        with suppress(StoreError):  # the node takes the remaining steps
+            for _ in range(STEPS_AT_OPENING):
+                count_some(self._ledger.slices)
+
+    def _count_records(self) -> bool:
+        """Take a step of `count_some`; return False if none was left."""
+        with self._gate.passage(), self._writer.lock:
+            return count_some(self._ledger.slices)
 
     def _start_marker(self) -> MarkWriter:
         interval_s = self.config.mark_interval_ms / 1000

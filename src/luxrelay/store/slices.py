@@ -66,8 +66,10 @@ class Slice:
 
     __slots__ = (
         "blob_bytes",
+        "counted_to",
         "end_ms",
         "first_ms",
+        "further_records",
         "held",
         "messages",
         "next_due",
@@ -90,6 +92,10 @@ class Slice:
         self.table = table
         self.shares: dict[NamespaceId, SliceShare] = {}
         """Its totals, by namespace."""
+        self.further_records: dict[NamespaceId, int] = {}
+        """The records of its packs beyond one each, by namespace."""
+        self.counted_to: bytes | None = None
+        """The first message key that `further_records` leaves out; None if it has all."""
         self.senders: dict[bytes, int] = {}
         """Messages by sender ‖ namespace."""
         self.tree = MerkleTree()
@@ -121,6 +127,11 @@ class Slice:
             self.size_bytes += share.size_bytes
         for key, value in self.table.scan(b"", b"", layout.SENDERS):
             self.senders[key] = layout.read_u64(value)
+        for key, value in self.table.scan(b"", b"", layout.PACKS):
+            if key:
+                self.further_records[NamespaceId(key)] = layout.read_u64(value)
+            else:
+                self.counted_to = value
         self.held = sum(1 for _ in self.table.keys(b"", b"", layout.HELD))
         if counts_blobs:
             rows = self.table.scan(b"", b"", layout.HEADERS)
@@ -129,6 +140,10 @@ class Slice:
             self.tree = tree
         else:
             self.tree = MerkleTree(self.table.keys(b"", b"", layout.CONTENTS))
+
+    def is_counted(self, key: bytes) -> bool:
+        """Return whether `further_records` includes a message, given its key."""
+        return self.counted_to is None or key < self.counted_to
 
     def get(self, kind: bytes, key: bytes) -> bytes | None:
         """Return the value of a row, None without one."""
@@ -201,7 +216,7 @@ class Slices:
             counts_blobs = config.blob_bound() is not None
             found[-1].load(counts_blobs=counts_blobs, tree=trees.get(number))
         slices.live = tuple(sorted(found, key=lambda each: each.first_ms))
-        known = {layout.INDEXED, layout.LETTERS, layout.FORGOTTEN_LIST, layout.RUNS}
+        known = {layout.INDEXED, layout.COUNTED, layout.LETTERS, layout.FORGOTTEN_LIST, layout.RUNS}
         known.update(_name(each.number) for each in found)
         for name in database.names if not read_only else ():
             if name.startswith(_NAME) and name not in known:

@@ -105,7 +105,8 @@ class StoreStats:
     """What the store holds, and what it has done since it was opened."""
 
     messages: int = gauge(
-        "relay_store_messages", "Messages stored, including expired ones that await deletion."
+        "relay_store_messages",
+        "Signed messages stored, including expired ones that await deletion; a pack is one.",
     )
     namespaces: int = gauge("luxrelay_store_namespaces", "Listed namespaces, empty ones too.")
     size_bytes: int = gauge(

@@ -41,7 +41,9 @@ def select(cli, statement):
 def test_the_relay_has_every_record(expected, gateway):
     with Client(gateway) as client:
         messages = list(client.history(LOG, 1000))
+        (topic,) = client.topics(LOG)
 
+    assert topic.messages == len(records(expected))
     assert [(x.text, x.attributes) for each in messages for x in each.records] == records(expected)
     assert len({each.header.seq for each in messages}) < expected["records"] / 10
 

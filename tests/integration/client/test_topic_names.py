@@ -59,6 +59,16 @@ def test_each_way_to_publish_names_its_topic(relay, command, tmp_path, withheld)
     assert unnamed() - before == 1 + 3 * withheld
 
 
+def test_a_topic_counts_records(relay, command):
+    with Client(relay, pack=True) as client:
+        for _ in range(300):
+            client.send("/counted/a", "x")
+        client.flush()
+        client.publish("/counted/a", "y")
+        assert [each.messages for each in client.topics("/counted/*")] == [301]
+    assert command("topics", "/counted/*").out.splitlines()[-1].split()[1] == "301"
+
+
 def test_the_command_lists_a_hostile_name_as_text(relay, command):
     name = "/hostile/\x1b[2J\x9b\u202e\nsecond line"
     with Client(relay) as client:

@@ -1,42 +1,96 @@
-"""The dashboard counts the records in a store, and reads each message once."""
+"""A store knows how many records a topic has, without reading a message."""
 
-from luxrelay._relay.api.http.dashboard import record_counts
-from luxrelay._relay.api.http.dashboard.record_counts import RecordCounts
+from dataclasses import replace
+
+import pytest
+
 from luxrelay.bus._pack import pack
+from luxrelay.store import layout
+from luxrelay.store.maintenance import pack_rows
+from luxrelay.store.rocks import RocksTable
 
+from .test_erased_records import order_for, packed  # noqa: F401  a fixture
 from .test_erasure import ROOMY
 
 
-def test_counts_follow_new_late_and_expired_packs(open_store, forge, parent, now, monkeypatch):
-    store, read = open_store(**ROOMY), []
-    counts, query = RecordCounts(store), store.query
-    monkeypatch.setattr(store, "query", lambda *words: read.append(1) or query(*words))
+@pytest.fixture(params=[1, 5000], ids=["inline", "apart"])
+def message(forge, now, request):
+    def make(seq, records, at=now):
+        blob = pack([(b"x" * request.param, b"")] * records) if records > 1 else b"plain"
+        return forge.in_lane(seq, 1, blob=blob, at=at)
 
-    def put(seq, records, at=now):
-        blob = pack([(b"x", b"")] * records) if records > 1 else b"plain"
-        store.put_many([forge.in_lane(seq, 1, blob=blob, at=at)], at)
+    return make
 
-    def count(at=now):
-        (found,) = counts.count([store.heads(parent, b"", 10)[0]], at)
-        return found
 
+@pytest.fixture
+def count(parent, monkeypatch):
+    def of(store):
+        assert store.verify() == []
+        heads, _ = store.heads(parent, b"", 10)
+        with monkeypatch.context() as patch:
+            patch.delattr(RocksTable, "rows")
+            return store._records_in(heads)
+
+    return of
+
+
+def test_the_count_follows_new_late_completed_and_expired_packs(open_store, message, count, now):
+    store = open_store(**ROOMY)
     ttl_ms = store.config.cold_store_ttl_ms
     later = now + ttl_ms // 2
-    put(1, 10)
-    put(2, 1)
-    put(4, 20, later)
-    assert count() == count() == (31, True)
-    assert len(read) == 1
+    store.put_many([message(1, 10), message(2, 1)], now)
+    store.put_many([message(3, 2)], now)
+    store.put_many([message(5, 20, later), message(4, 5, later)], later)
+    assert count(store) == 38
 
-    put(3, 5, later)
-    assert count() == (36, True)
+    whole = message(6, 7, later)
+    store.put_many([replace(whole, blob=None)], later)
+    assert count(store) == 39
+    store.put_many([whole, whole], later)
+    assert count(store) == 45
 
-    put(5, 7, later)
-    with monkeypatch.context() as patch:
-        patch.setattr(record_counts, "READ_BYTES_MAX", 0)
-        assert count() == (37, False)
-    assert count() == (43, True)
-
-    read.clear()
     store.expire(now + ttl_ms + 1)
-    assert (count(now + ttl_ms + 1), read) == ((32, True), [])
+    assert count(store) == 32
+    store.close()
+    assert count(open_store(**ROOMY)) == 32
+
+
+def test_the_count_follows_eviction(open_store, message, count, forge, now):
+    store = open_store(**ROOMY | {"namespace_quota_bytes": 40_000, "when_full": "evict"})
+    for seq in range(1, 80):
+        store.put_many([message(seq, 3)], now)
+    head = store.head(forge.lane(1))
+    assert head.earliest_seq > 1
+    assert count(store) == 3 * head.messages
+
+
+def test_the_count_follows_erasure(open_store, packed, count, now):  # noqa: F811
+    store, whole = open_store(**ROOMY), packed(1, b"a" * 5000, b"b", b"c")
+    store.put_many([whole], now)
+    for index in range(3):
+        assert count(store) == 3 - index
+        store.eraser.enforce([order_for(whole, index)])
+        store.eraser.sweep([order_for(whole, index)])
+    assert count(store) == 0
+
+
+def test_a_store_without_counts_is_counted_while_it_changes(
+    open_store, message, count, now, monkeypatch
+):
+    store = open_store(**ROOMY)
+    store.put_many([message(seq, 3) for seq in range(2, 201)], now)
+    store._database.drop(layout.COUNTED)
+    store.close()
+    monkeypatch.setattr(pack_rows, "ROWS_MAX", 1)
+
+    store = open_store(**ROOMY)
+    assert count(store) == 199 + 2 * pack_rows.STEPS_AT_OPENING
+    store.put_many([message(1, 3)], now)
+    store.put_many([message(201, 3)], now)
+    store.close()
+
+    store = open_store(**ROOMY)
+    assert count(store) == 201 + 2 * (1 + 2 * pack_rows.STEPS_AT_OPENING)
+    while store._count_records():
+        pass
+    assert count(store) == 603

@@ -254,7 +254,7 @@ def test_a_crash_between_batch_and_drop_is_mended(
     assert again.stats().messages == before == 4
     assert again.verify() == []
     named = [name for name in again._database.names if name.startswith("slice-")]
-    others = {layout.INDEXED, layout.LETTERS, layout.FORGOTTEN_LIST}
+    others = {layout.INDEXED, layout.COUNTED, layout.LETTERS, layout.FORGOTTEN_LIST}
     assert len(set(named) - others) == len(again._ledger.slices.live)
 
 

@@ -23,7 +23,7 @@ class TopicInfo:
     name: str
     """Text that a publisher chose; escape it before you show it."""
     messages: int = 0
-    """Stored messages."""
+    """Stored messages; each record of a pack is one."""
     size_bytes: int = 0
     """The size of its messages in the store, indexes included."""
     lanes: int = 0

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.bus._merkle import MerkleTree
 from luxrelay.errors import BusArgumentError, HeaderError, StoreError
 from luxrelay.store import layout
+from luxrelay.store._record_counts import further_records
 from luxrelay.store.layout import BlobLocation, MessageRow, SliceShare
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.namespaces import NamespaceState
@@ -51,6 +53,8 @@ def findings(database: Database, ledger: Ledger) -> Iterator[str]:
         yield from _held(each)
         yield from _blobs(each)
         yield from _shares(each)
+        if layout.COUNTED in database.names:
+            yield from _packs(each)
         yield from _thinned(ledger, each)
     yield from _totals(ledger)
     yield from _lanes(database, ledger)
@@ -237,6 +241,19 @@ def _shares(where: Slice) -> Iterator[str]:
     for name, share in where.shares.items():
         if name in shares and not _covers(share, shares[name]):
             yield f"shares {name.hex()}: slice {where.number} holds other messages than it counts"
+
+
+def _packs(where: Slice) -> Iterator[str]:
+    """Compare a slice's counts of records with its messages."""
+    found: Counter[bytes] = Counter()
+    for key, value in where.table.scan(b"", b"", layout.HEADERS):
+        if where.is_counted(key):
+            with suppress(StoreError):  # the message itself is reported
+                found[key[: c.NAMESPACE_BYTES]] += further_records(where, layout.decode_row(value))
+    rows = {key: value for key, value in where.table.scan(b"", b"", layout.PACKS) if key}
+    is_saved = rows == {lane: layout.u64(count) for lane, count in (+found).items()}
+    if not is_saved or where.further_records != +found:
+        yield f"packs: slice {where.number} counts other records than its messages have"
 
 
 def _covers(recorded: SliceShare, found: SliceShare) -> bool:

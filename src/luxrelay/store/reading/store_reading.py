@@ -9,7 +9,7 @@ Source: LP-6421 §2.2, §4, §5.2; decisions as cited in the modules below this 
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
 from luxrelay.bus import ContentId, MessageId, MsgHeader, NamespaceId
@@ -23,6 +23,7 @@ from luxrelay.store._head_log import Changed
 from luxrelay.store._hot_cache import HitRate
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store._quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, WARN_BYTES_PERCENT
+from luxrelay.store._record_counts import further_records_of
 from luxrelay.store._routes import OWN, LaneRoute, spare_of
 from luxrelay.store._runs import ReleasedRun
 from luxrelay.store.blobs import (
@@ -687,6 +688,11 @@ class StoreReading:
         bound = min(limit or self.config.heads_max, self.config.heads_max)
         with self._gate.passage():
             return read_heads(self._database, self._ledger, parent, cursor, bound)
+
+    def _records_in(self, heads: Iterable[NamespaceHead]) -> int:
+        """Return how many records the lanes of some heads have; reads no disk."""
+        lanes = {each.namespace_id: each.messages for each in heads if each.messages}
+        return sum(lanes.values()) + further_records_of(self._ledger.slices.live, lanes)
 
     def _changed_heads(self, cursor: bytes, limit: int) -> Changed:
         """Return the namespaces whose heads have changed after a cursor; all for an unknown one."""

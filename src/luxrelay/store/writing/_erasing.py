@@ -59,8 +59,7 @@ class EraseGroup(ReleaseGroup):
         row, where = with_excerpt(held, rest), self._slices.of(held.expires_at)
         growth = layout.charge_bytes(row) - layout.charge_bytes(held)
         rows[content] = layout.encode_row(row)
-        attached = row.attached_bytes - held.attached_bytes
-        self._rows.replace(where, key, row, rows[content], growth, attached=attached)
+        self._rows.replace(where, key, row, rows[content], before=held)
         self._rows.drop_blob(where, key, held)
         state = self._known(header.namespace_id)
         state.mark_partly_erased(header.seq)

@@ -48,10 +48,10 @@ class FinalGroup(PendingWrite):
             return deleted or self._is_thinned(slot)
         final = statement_row.state is FinalityState.FINALIZED
         if row.finality != statement_row.state:
-            row = row._replace(finality=int(statement_row.state))
-            rows[content] = layout.encode_row(row)
+            decided = row._replace(finality=int(statement_row.state))
+            rows[content] = layout.encode_row(decided)
             where = self._slices.of(row.expires_at)
-            self._rows.replace(where, slot + content, row, rows[content])
+            self._rows.replace(where, slot + content, decided, rows[content], before=row)
             self._change(state)
         if final and len(rows) > 1:
             for other in found.keys() - {content}:

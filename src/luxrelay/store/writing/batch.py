@@ -766,8 +766,7 @@ class PendingWrite:
             return
         where = self._slices.of(row.expires_at)
         rows[content] = layout.encode_row(row)
-        attached = row.attached_bytes - held.attached_bytes
-        self._rows.replace(where, key, row, rows[content], growth, attached=attached)
+        self._rows.replace(where, key, row, rows[content], before=held)
         if blob and row.place is BlobLocation.APART:
             self._rows.add_blob(where, key, row.commitment, blob)
         if sidecar:

@@ -15,6 +15,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus._merkle import MerkleTree
 from luxrelay.store import blobs, layout
 from luxrelay.store._hot_cache import HotCache
+from luxrelay.store._record_counts import further_records
 from luxrelay.store.layout import BlobLocation, MessageRow, SliceShare
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import RowBatch
@@ -33,6 +34,7 @@ class Part:
         "due",
         "exact",
         "first",
+        "further_records",
         "last",
         "messages",
         "namespace",
@@ -45,6 +47,7 @@ class Part:
         self.where, self.namespace = where, namespace
         self._share = share = where.shares.get(namespace, _NO_SHARE)
         self.messages, self.size_bytes, self.first, self.last, self.exact = share
+        self.further_records = where.further_records.get(namespace, 0)
         self.blob_bytes = 0
         """Bytes of blobs more or fewer."""
         self.senders: dict[bytes, int] = {}
@@ -78,6 +81,11 @@ class Part:
             rows.append((layout.SHARES + self.namespace, layout.encode_share(self._share)))
         else:
             doomed.append(layout.SHARES + self.namespace)
+        self.further_records = max(0, self.further_records) if self.messages else 0
+        if self.further_records:
+            rows.append((layout.PACKS + self.namespace, layout.u64(self.further_records)))
+        elif self.namespace in where.further_records:
+            doomed.append(layout.PACKS + self.namespace)
         for key, count in senders.items():
             if count:
                 rows.append((layout.SENDERS + key, layout.u64(count)))
@@ -98,6 +106,10 @@ class Part:
             where.shares[self.namespace] = self._share
         else:
             where.shares.pop(self.namespace, None)
+        if self.further_records:
+            where.further_records[self.namespace] = self.further_records
+        else:
+            where.further_records.pop(self.namespace, None)
         for key, count in self._sender_rows.items():
             if count:
                 where.senders[key] = count
@@ -129,10 +141,12 @@ class Rows:
         "_added",
         "_aside",
         "_batch",
+        "_blobs",
         "_emptied",
         "_fresh",
         "_gone",
         "_parts",
+        "_payloads",
         "_references",
         "_removed",
         "_slices",
@@ -160,6 +174,10 @@ class Rows:
         self._touched: dict[bytes, tuple[bytes, bool]] = {}
         """Other slots changed: message id, and whether a message stays that is young."""
         self._gone: list[Slice] = []
+        self._payloads: list[tuple[Part, bytes, MessageRow, int]] = []
+        """The messages whose records come (1) or go (-1), each with its key, in that order."""
+        self._blobs: dict[bytes, bytes] = {}
+        """The separate blobs of this batch, by commitment."""
 
     def part(self, where: Slice, slot: bytes) -> Part:
         """Return what this batch changes of the slot's namespace in a slice."""
@@ -180,6 +198,7 @@ class Rows:
         rows += [(each, b"") for each in layout.lacking_keys(key, row)]
         self._batch.put_rows(where.table, rows)
         part.blob_bytes += row.attached_bytes
+        self._payloads.append((part, key, row, 1))
         self._added.setdefault(where, []).append(content)
         self._fresh[name] = value
 
@@ -187,6 +206,7 @@ class Rows:
         """Store a blob in a row of its own, with a reference from the message ``key``."""
         self._batch.put_rows(where.table, [(layout.BLOBS + commitment, blob)])
         self._reference(where).add(key, commitment)
+        self._blobs[commitment] = blob
 
     def add_sidecar(self, where: Slice, key: bytes, sidecar: bytes) -> None:
         """Store the sidecar of the message ``key``."""
@@ -202,19 +222,21 @@ class Rows:
         key: bytes,
         row: MessageRow,
         value: bytes,
-        growth: int = 0,
         *,
-        attached: int = 0,
+        before: MessageRow,
     ) -> None:
-        """Replace a stored message's row: ``growth`` bytes more, ``attached`` of them blobs."""
+        """Replace the row that a stored message had ``before``."""
+        attached = row.attached_bytes - before.attached_bytes
         index = layout.index_rows(key, row)
         rows = [(kind + name, content) for kind, name, content in index]
         self._batch.put_rows(where.table, [(layout.HEADERS + key, value), *rows])
         if attached:
             self._batch.delete_rows(where.table, layout.lacking_keys(key, row, lacks=False))
         part = self.part(where, key)
-        part.size_bytes += growth
+        part.size_bytes += layout.charge_bytes(row) - layout.charge_bytes(before)
         part.blob_bytes += attached
+        if (row.place, row.inline_blob) != (before.place, before.inline_blob):
+            self._payloads += (part, key, before, -1), (part, key, row, 1)
         self.contend(key[: layout.SLOT_BYTES])
 
     def strip(self, where: Slice, key: bytes, row: MessageRow, value: bytes, growth: int) -> None:
@@ -229,6 +251,7 @@ class Rows:
         part, slot = self.part(where, key), key[: layout.SLOT_BYTES]
         part.size_bytes += growth
         part.blob_bytes -= row.attached_bytes
+        self._payloads.append((part, key, row, -1))
         name = layout.slot_name(slot)
         self._touched[slot] = (name, name in self._fresh)
 
@@ -258,6 +281,7 @@ class Rows:
         part.messages -= 1
         part.size_bytes -= charge
         part.blob_bytes -= row.attached_bytes
+        self._payloads.append((part, key, row, -1))
         if layout.split_slot(slot)[1] == part.last:
             part.exact = False
         part.senders[row.sender] = part.senders.get(row.sender, 0) - 1
@@ -293,8 +317,16 @@ class Rows:
         for where, references in self._references.items():
             doomed = [layout.BLOBS + commitment for commitment in references.unneeded(where)]
             self._batch.delete_rows(where.table, doomed)
+        self._count_records()
         for part in self._parts.values():
             part.stage(self._batch)
+
+    def _count_records(self) -> None:
+        for part, key, row, sign in self._payloads:
+            # A lane without packs has nothing to subtract, so its blobs are not read.
+            if (sign > 0 or part.further_records) and part.where.is_counted(key):
+                unwritten = self._blobs.get(row.commitment)
+                part.further_records += sign * further_records(part.where, row, unwritten)
 
     def publish(self, tree: MerkleTree) -> None:
         """Apply the written batch to the slices and the store's tree; under the ledger's lock."""

@@ -320,7 +320,7 @@ class TopicDirectory:
         heads = list(self.heads(topic_namespace(name)))
         return TopicInfo(
             name,
-            messages=sum(each.messages for each in heads),
+            messages=self._store._records_in(heads),  # noqa: SLF001  no user needs it
             size_bytes=sum(each.size_bytes for each in heads),
             lanes=sum(each.messages > 0 for each in heads),
             last_timestamp=max((each.latest_timestamp for each in heads), default=0),

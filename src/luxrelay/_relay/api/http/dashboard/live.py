@@ -21,7 +21,6 @@ import trio
 
 from luxrelay._relay.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay._relay.api.http.bodies import Bodies
-from luxrelay._relay.api.http.dashboard.record_counts import RecordCounts
 from luxrelay._relay.api.http.dashboard.state import (
     SAMPLE_MS,
     DashboardSources,
@@ -96,7 +95,6 @@ class Dashboard:
         self._groups = relay.recent_groups
         self._retried = relay.groups.retried
         self._samples = Samples(sources)
-        self._counts = RecordCounts(sources.store)
         self._names = relay.parts.names
         self._tick = trio.Event()
         self._state: dict[str, Any] = {}
@@ -117,7 +115,7 @@ class Dashboard:
 
     def _read_state(self, net: dict[str, Any]) -> dict[str, Any]:
         groups = groups_state(self._groups(), self._sources.store, self._retried.runs)
-        return stored_state(self._sources, net, self._counts) | groups
+        return stored_state(self._sources, net) | groups
 
     def routes(self) -> list[Route]:
         """Return the routes of the page and its WebSocket."""

@@ -19,8 +19,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
-from luxrelay._relay.api.http.dashboard.record_counts import RecordCounts
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay._relay.api.http.dashboard.troubles import troubles
 from luxrelay._relay.api.http.group_routes import group_json
 from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
@@ -139,9 +138,7 @@ def _listed_peers(sources: DashboardSources) -> dict[str, str]:
     return found
 
 
-def stored_state(
-    sources: DashboardSources, net: Mapping[str, Any], counts: RecordCounts
-) -> dict[str, Any]:
+def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state, given the result of `network_state`; called in a worker thread."""
     now_ms = sources.clock_ms()
     store = sources.store.stats()
@@ -186,12 +183,7 @@ def stored_state(
     }
     listed = [each._asdict() for each in troubles(health, state)]
     total = max(len(topics), status.get("topics", {}).get("named", 0))
-    shown = topics[:TOPICS_MAX]
-    lanes = (_heads(sources.store, NamespaceId(from_hex(each["id"])))[0] for each in shown)
-    for topic, count in zip(shown, counts.count(lanes, now_ms), strict=True):
-        topic["records"] = count.records
-        topic["more"] |= not count.is_complete
-    return state | {"troubles": listed, "topics": shown, "topicsTotal": total}
+    return state | {"troubles": listed, "topics": topics[:TOPICS_MAX], "topicsTotal": total}
 
 
 def _heads(store: RelayStore, topic: NamespaceId) -> tuple[Sequence[NamespaceHead], bytes]:
@@ -205,7 +197,7 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
     return {
         "id": to_hex(hosted.namespace_id),
         "topic": hosted.content_topic[:TOPIC_CHARS_MAX],
-        "messages": sum(each.messages for each in heads),
+        "messages": store._records_in(heads),  # noqa: SLF001  no user needs it
         "more": bool(cursor),
         "lastTimestamp": max((each.latest_timestamp for each in heads), default=0),
         "missing": sum(last - first + 1 for first, last in gaps),

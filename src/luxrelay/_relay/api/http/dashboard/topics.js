@@ -17,11 +17,9 @@ function showList(topics, now) {
   update(at("topic-rows"), topics.map((each) => {
     const name = make("td", "name", topicLink(each.topic, idOf(each)));
     if (each.missing) name.append(make("small", "warn", `${whole.format(each.missing)} missing`));
-    const count = make("td", "n", whole.format(each.records ?? each.messages) + (each.more ? "+" : ""));
+    const count = make("td", "n", whole.format(each.messages) + (each.more ? "+" : ""));
     return make("tr", "", name, count, make("td", "n", ago(each.lastTimestamp, now)));
   }));
-  // Only reading a pack shows its records, and the relay does that only for the topics written last.
-  say("topic-count", topics.some((each) => each.records === undefined) ? "Signed messages" : "Messages");
   at("topic-table").hidden = !topics.length;
 }
 
