@@ -141,8 +141,9 @@ export class LaneTable {
     const { namespaceId: name, seq, timestamp } = record.header;
     const lane = this.get(name, record.topic.name);
     if (seq > lane.seq || this.has(record) || covers(lane.gaps, seq)) return false;
-    // A contested message may well be newer, so it calls only a relay's start into question.
-    if (record.contested && (lane.seq !== lane.origin.seq || name === record.topic.namespace)) return false;
+    // A contested message may well be newer, so it counts only where the end is in question.
+    const isInQuestion = lane.seq === lane.origin.seq || isUnconfirmed(lane);
+    if (record.contested && (name === record.topic.namespace || !isInQuestion)) return false;
     if (!isNewer(lane, timestamp) || this.precedesStart(lane, seq, timestamp)) return false;
     this.doubt(name, lane, seq - 1); // the relay may have left out the first messages of the new lane
     if (record.late || record.contested) return false;
@@ -193,7 +194,7 @@ export class LaneTable {
     );
     const late = isMissing || (!isNext && (fetched || record.late || seq !== lane.seq || lane.cursor !== undefined));
     const isNewest = timestamp > lane.timestamp && (isNext || isMissing) && !contested;
-    if (isNewest && !isContinuedBy(lane, seq, fetched)) this.doubt(name, lane, endOf(lane));
+    if (isNewest && !isContinuedBy(lane, seq)) this.doubt(name, lane, endOf(lane));
     if (!(fetched || record.late || contested)) lane.cursor = seq < lane.seq ? seq : undefined;
     const isWanted = this.memory.senders.accepts(record) && isNew;
     const refused = isNew && !isWanted && this.memory.senders.refusal(record);
@@ -385,10 +386,14 @@ export function endOf({ seq, gaps }: Lane): number {
   return last?.[1] === seq ? last[0] - 1 : seq;
 }
 
+/** Returns whether the stream was set back, and has yet to show that the end is as it was read. */
+function isUnconfirmed(lane: Lane): boolean {
+  return (lane.cursor ?? Infinity) < endOf(lane);
+}
+
 /** Returns false if its newest message may follow other messages than were read. */
-function isContinuedBy(lane: Lane, seq: number, fetched: boolean): boolean {
-  const end = endOf(lane);
-  return seq > end && !lane.isBackdated && (fetched || (lane.cursor ?? end) >= end);
+function isContinuedBy(lane: Lane, seq: number): boolean {
+  return seq > endOf(lane) && !lane.isBackdated && !isUnconfirmed(lane);
 }
 
 function isNewer(lane: Lane, timestamp: number): boolean {

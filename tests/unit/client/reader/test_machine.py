@@ -195,6 +195,20 @@ async def test_a_new_beginning_is_delivered_once_although_its_time_has_no_ids(mo
     assert [each.held for each in reader.of(Beyond) if each.anew] == [1] * (first - 1)
 
 
+@pytest.mark.parametrize("first", ["contested", "fetched"])
+@virtual
+async def test_a_new_beginning_is_found_whatever_comes_before_the_end_is_confirmed(tmp_path, first):
+    async with run(Spare(), file := tmp_path / "position") as reader:
+        await reader.gets(message(1, T), message(2, T))
+    new = [message(seq, T + 50) for seq in (1, 2, 3, 4)]
+    a, b = Spare(log=new), Spare(log=new, claims=lambda _: [])
+    a.has(new[-1])
+    async with reading((await opened(a, b))[0], A, position=file) as reader:
+        early = new[1] if first == "contested" else new[3]  # the hole below 4 is fetched
+        a.script += [replace(each, late=True, contested=True) for each in (early, new[1])] + new[1:]
+        assert sorted(await reader.gets(TURN_S)) == [1, 2, 3, 4]
+
+
 @virtual
 async def test_a_saved_doubt_finds_messages_whose_time_has_no_ids(monkeypatch, tmp_path):
     monkeypatch.setattr(handled, "RECENT_MIN", 1)

@@ -91,11 +91,14 @@ class Lane(HandledLane):
         seq, date_ms = self.end_seq, self.date_ms if self.origin[0] else self.newest_ms
         return (seq, date_ms) if self.cursor is None else (min(seq, self.cursor), 0)
 
-    def is_continued_by(self, seq: int, *, fetched: bool) -> bool:
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the stream was set back, and has yet to show that the end is as it was read."""
+        return self.cursor is not None and self.cursor < self.end_seq
+
+    def is_continued_by(self, seq: int) -> bool:
         """Return False if its newest message may follow other messages than were read."""
-        end = self.end_seq
-        has_jumped = not fetched and self.cursor is not None and self.cursor < end
-        return seq > end and not (has_jumped or self.is_backdated)
+        return seq > self.end_seq and not (self.is_unconfirmed or self.is_backdated)
 
 
 class TopicStart(NamedTuple):
@@ -202,8 +205,9 @@ class LaneTable:
         lane, seq = self.get(name, message.parent), header.seq
         if seq > lane.seq or header in self.ids or inside(lane.gaps, seq):
             return False
-        # A contested message may well be newer, so it calls only a relay's start into question.
-        if message.contested and (lane.seq != lane.origin[0] or name == message.parent):
+        # A contested message may well be newer, so it counts only where the end is in question.
+        is_in_question = lane.seq == lane.origin[0] or lane.is_unconfirmed
+        if message.contested and (name == message.parent or not is_in_question):
             return False
         if not 0 < lane.date_ms < header.timestamp or self.precedes_start(lane, message):
             return False
@@ -255,7 +259,7 @@ class LaneTable:
         is_new = self._is_new(lane, message, is_missing=is_missing, is_old=is_old)
         is_late = is_missing or (not is_next and self._is_late(lane, message, fetched=fetched))
         is_newest = time_ms > lane.newest_ms and (is_next or is_missing) and not message.contested
-        if is_newest and not lane.is_continued_by(seq, fetched=fetched):
+        if is_newest and not lane.is_continued_by(seq):
             self.doubt(lane, lane.end_seq)
         if not (fetched or message.late or message.completes or message.contested):
             if lane.is_probed and is_new and not (is_next or is_missing):
