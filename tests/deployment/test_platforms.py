@@ -36,7 +36,7 @@ class Platform:
 
 
 COMPOSE = Platform(
-    "Start with Compose", "", "luxrelay:0.7.0", "", "docker compose run --rm secrets",
+    "Start with Compose", "", "luxrelay:0.8.0", "", "docker compose run --rm secrets",
     (
         "docker compose down relay-2",
         "docker volume rm PROJECT_relay-2-data",
@@ -44,7 +44,7 @@ COMPOSE = Platform(
     ),
 )  # fmt: skip
 KUBERNETES = Platform(
-    "Start on Kubernetes", "bus", "example.org/luxrelay:0.7.0", ".luxrelay.bus.svc",
+    "Start on Kubernetes", "bus", "example.org/luxrelay:0.8.0", ".luxrelay.bus.svc",
     "kubectl apply -k .", ("kubectl -n bus delete pvc/data-relay-2 pod/relay-2",),
 )  # fmt: skip
 

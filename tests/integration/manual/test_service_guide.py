@@ -15,7 +15,11 @@ from .test_docs_commands import blocks, terminal, typed  # noqa: F401  a fixture
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 PAGE = "docs/how-to/run-a-service.md"
 TOPIC = "/shop/1/orders"
-HOSTS = {"a:9643": "127.0.0.1:9643", "b:9643": "127.0.0.1:9663", "c:9643": "127.0.0.1:9683"}
+HOSTS = {
+    "https://a:9643": "127.0.0.1:9643",
+    "https://b:9643": "127.0.0.1:9663",
+    "https://c:9643": "127.0.0.1:9683",
+}
 
 
 def test_readers_follow_a_service_through_a_change_of_its_key(terminal, eventually):  # noqa: F811
