@@ -21,7 +21,7 @@ sent, so that a restart cannot reuse it. Nothing else changes the counter.
 *Deviations from the specification*: none; the caller chooses which transmissions count
 (`Counting`).
 
-*What else to change when you change this*: ``session.py``, ``docs/explanation/channel.md``.
+*What else to change when you change this*: ``session.py``, ``docs/how-to/use-a-channel.md``.
 
 Source: reliable-channel-api (rate limit manager); decision C3.
 """

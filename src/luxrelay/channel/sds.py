@@ -32,9 +32,9 @@ counts as absent. A stored message is named in a reminder instead of being sent 
 (`OutgoingMessages`). See also `repair`.
 
 *Related*: ``session.py`` (one branch for each action), the model in
-``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
+``tests/property/test_channel.py``, ``docs/how-to/use-a-channel.md``.
 
-Source: SDS; SDS (Lamport clock); docs/explanation/channel.md; decisions C5, C6, C7.
+Source: SDS; SDS (Lamport clock); docs/how-to/use-a-channel.md; decisions C5, C6, C7.
 """
 
 from __future__ import annotations

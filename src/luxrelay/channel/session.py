@@ -25,7 +25,7 @@ the transport meanwhile (`paused`, `wants_payloads`).
 up ends its request, and its other segments are not sent again.
 
 *Related*: ``runtime/channel.py`` (one branch for each action), the model in
-``tests/property/test_channel.py``, ``docs/explanation/channel.md``.
+``tests/property/test_channel.py``, ``docs/how-to/use-a-channel.md``.
 
 Source: reliable-channel-api; decisions C1, C2, C6, C7.
 """

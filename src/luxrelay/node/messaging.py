@@ -5,7 +5,7 @@ lane of the topic's namespace; what arrives is reported by the node's feed and r
 a payload that is fetched later when it has come. The objects live on the node's trio loop; the
 store and ingest are called in worker threads.
 
-Source: docs/explanation/channel.md; J6, J7, C10.
+Source: docs/how-to/use-a-channel.md; J6, J7, C10.
 """
 
 from __future__ import annotations

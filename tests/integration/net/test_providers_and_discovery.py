@@ -24,9 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 HEADERS, HINTS = "/lux/test/relay/headers/global", "/lux/test/relay/blobs/available"
 DIALS = "luxrelay_blob_provider_dials_total"
 PEERS_PAGE = "docs/how-to/find-peers.md"
-(OPERATOR,) = (
-    tomllib.loads(x)["gossip"] for x in blocks("docs/how-to/keep-blobs-available.md", "toml")
-)
+(OPERATOR,) = (tomllib.loads(x)["gossip"] for x in blocks("docs/how-to/node-types.md", "toml"))
 FIRST, *FURTHER = blocks(PEERS_PAGE, "toml")
 DHT, PLACES = (tomllib.loads(x)["gossip"] for x in FURTHER)
 SATURATED = {"connections_max": 4, "outbound_target": 1, "peers_min": 0}

@@ -4,7 +4,7 @@ Each payload is one message in the sender's own lane of the content topic's name
 number of participants write without an agreement. Receiving is a subscription that resumes by
 itself after a lost connection; a payload's name for `fetch` is its blob's commitment.
 
-Source: docs/explanation/channel.md; J6, J7.
+Source: docs/how-to/use-a-channel.md; J6, J7.
 """
 
 from __future__ import annotations
