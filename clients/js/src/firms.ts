@@ -96,8 +96,8 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
   const began = performance.now();
   if (began - askedAt(http) >= FRESH_MS) await probeRelay(http, true);
   const trusted = all.slice(0, connection.urls.indexOf(http.url) + 1);
-  const own = trusted.filter((each) => areOfOneFirm(all[0] ?? http, each, all));
-  const isPartner = trusted.some((each) => said(each)?.["firm"]) && !own.some((each) => each.url === http.url);
+  const isOwn = (each: Http): boolean => areOfOneFirm(all[0] ?? http, each, all);
+  const isPartner = trusted.some((each) => said(each)?.["firm"]) && !isOwn(http);
   if (isPartner) {
     await askAnEarlierRelay(http, trusted.slice(0, -1));
     // A request that was under way may have been answered before the limit came; the next one is new.
@@ -105,13 +105,14 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
   }
   const firm = firmOf(http, all);
   const barred = topics.find((topic) => {
-    const isUnshared = publishes && !own.filter((each) => callsShared(each, topic, began)).length;
+    const isUnshared = publishes && !trusted.filter((each) => isOwn(each) && callsShared(each, topic, began))[0];
     return (isUnshared && isPartner) || trusted.some((each) => excludes(each, firm, topic));
   });
   if (barred === undefined) return;
   const unheard = all.filter((each) => !said(each) && !each.state.silent);
   await Promise.all(unheard.map((each) => orNothing(probeRelay(each, true))));
   if (all.every((each) => areOfOneFirm(http, each, all))) return;
-  const what = `${http.url} is not of a firm that is known to share ${barred}`;
-  throw new RefusedError(`${what}; list your own relays first`, 403, { code: "gateway.refused" });
+  throw new RefusedError(`${http.url} is not of a firm that is known to share ${barred}`, 403, {
+    code: "gateway.refused",
+  });
 }
