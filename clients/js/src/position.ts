@@ -9,7 +9,7 @@ import { RecentIds } from "./handled.js";
 import { array, hex, integer, type JsonObject, rangesOf, string } from "./json.js";
 import { intersect, subtract } from "./ranges.js";
 import type { LanePosition, Progress } from "./reader/actions.js";
-import { GAPS_MAX, type Lane, LANES_KEPT_SHARE, type Memory, UNREAD } from "./reader/lanes.js";
+import { doubtAfter, GAPS_MAX, type Lane, LANES_KEPT_SHARE, type Memory, UNREAD } from "./reader/lanes.js";
 import { dateOf, RetiredLanes } from "./reader/retired.js";
 import type { MessageRecord } from "./records.js";
 
@@ -114,6 +114,7 @@ export class Position {
       seq: Math.max(seq, lane.seq),
       timestamp: Math.min(Math.max(lane.timestamp, header.timestamp), Number.MAX_SAFE_INTEGER),
       gaps: subtract(lane.gaps, seq).slice(-GAPS_MAX),
+      doubt: doubtAfter(lane, seq, header.timestamp),
       ...(isCandidate && {
         candidates: [...(seq > lane.seq ? [] : lane.candidates), contentId].slice(-CANDIDATES_MAX),
       }),
@@ -156,7 +157,8 @@ export class Position {
   row(name: string): unknown[] {
     const { seq, timestamp, gaps, quiet, doubt, candidates, origin, topic = "" } = this.of(name);
     const dates = origin.seq ? [origin.timestamp, 0] : [0, origin.timestamp];
-    const sought = doubt ? [quiet, doubt.seq, doubt.timestamp, doubt.unreadTo] : quiet.length ? [quiet] : [];
+    const doubted = doubt ? [doubt.seq, doubt.timestamp, doubt.unreadTo, doubt.foundMs, ...doubt.found.flat()] : [];
+    const sought = doubt || quiet.length ? [quiet, ...doubted] : [];
     const rest = [origin.seq, ...dates, topic, ...sought];
     return [name, seq, timestamp, gaps, candidates, ...(rest.some(Boolean) ? rest : [])];
   }
@@ -174,13 +176,14 @@ export class Position {
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
     const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], ...doubt] = rest;
-    const [doubtSeq, doubtMs = 0, unreadTo = 0] = doubt.map((each) => integer(each));
+    const [doubtSeq, doubtMs = 0, unreadTo = 0, foundMs = 0, ...ends] = doubt.map((each) => integer(each));
+    const found = rangesOf(ends.flatMap((_, at) => (at % 2 ? [] : [ends.slice(at, at + 2)])));
     this.update(hex(name, 20), {
       seq: integer(seq),
       timestamp: integer(timestamp),
       gaps: rangesOf(gaps),
       quiet: rangesOf(quiet),
-      doubt: doubtSeq ? { seq: doubtSeq, timestamp: doubtMs, unreadTo } : undefined,
+      doubt: doubtSeq ? { seq: doubtSeq, timestamp: doubtMs, unreadTo, found, foundMs } : undefined,
       candidates: array(candidates).map((id) => hex(id, 32)),
       origin: { seq: integer(startSeq), timestamp: integer(startMs) || integer(noticedMs) },
       topic: string(topic) || undefined,

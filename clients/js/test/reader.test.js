@@ -24,7 +24,7 @@ const laneOf = ({ origin, gaps = [], quiet = [], doubt, ...mark }) => ({
   origin: markOf(origin),
   gaps,
   quiet,
-  doubt,
+  doubt: doubt && { found: [], foundMs: 0, ...doubt },
 });
 const recordOf = ({ lane, id, seq, timestamp, late = false, contested = false }) => {
   const header = { namespaceId: lane, contentId: id, seq, timestamp };

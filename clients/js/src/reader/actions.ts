@@ -15,6 +15,9 @@ export interface Mark {
 export interface Doubt extends Mark {
   /** A doubt grows over messages as they are read. Up to here, a newer message is none of them. */
   readonly unreadTo: number;
+  /** The sequences for which a newer message has been read since, and the date of the oldest. */
+  readonly found: readonly Range[];
+  readonly foundMs: number;
 }
 
 /** What is saved of a lane. Everything up to `seq` is delivered, precedes the start, or was a gap. */

@@ -50,8 +50,6 @@ export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field
   doubtedAt?: number | undefined;
   /** The date of a doubt that has arisen since, and that gets a wait of its own. */
   nextDoubtMs?: number | undefined;
-  /** Of its doubt, the sequences for which this run has had a newer message. */
-  found?: readonly Range[];
   /** The message at its end is older than one below it, so it may precede a new beginning. */
   isBackdated?: boolean;
 };
@@ -156,8 +154,7 @@ export class LaneTable {
   /** Has all relays asked for what is newer than the lane or a date, up to a sequence. */
   doubt(name: string, lane: Lane, seq: number, timestamp = dateOf(lane)): void {
     if (!seq || !timestamp) return;
-    const { doubt = { seq, timestamp, unreadTo: seq } } = lane;
-    if (!lane.doubt) lane.found = [];
+    const { doubt = { seq, timestamp, unreadTo: seq, found: [], foundMs: 0 } } = lane;
     lane.doubt = { ...doubt, seq: Math.max(seq, doubt.seq), timestamp: Math.min(timestamp, doubt.timestamp) };
     // Prolonging the wait instead would fetch ever more while doubts keep arising.
     if (lane.doubtedAt !== undefined) lane.nextDoubtMs = Math.min(lane.nextDoubtMs ?? timestamp, timestamp);
@@ -209,21 +206,11 @@ export class LaneTable {
       return isWanted;
     }
     if (!(isNew || isNext || isMissing)) return false;
-    if (lane.doubt && timestamp > lane.doubt.timestamp) this.#noteFound(name, lane, lane.doubt, seq);
     this.#passOn({ ...record, late }, isWanted);
     this.#advance(lane, record);
     if (fetched) expectRepeats(lane);
     lane.isFresh &&= !isNew;
     return isWanted;
-  }
-
-  #noteFound(name: string, lane: Lane, doubt: Doubt, seq: number): void {
-    if (seq === 1) {
-      // So the whole doubt is about another lane than was read.
-      [lane.doubt, lane.found] = [{ ...doubt, unreadTo: doubt.seq }, []];
-      this.save(name);
-    }
-    lane.found = add(lane.found ?? [], seq, seq).slice(0, GAPS_MAX);
   }
 
   #passOn(record: MessageRecord, isWanted: boolean): void {
@@ -234,6 +221,7 @@ export class LaneTable {
   #advance(lane: Lane, { header }: MessageRecord): void {
     const { namespaceId: name, seq, timestamp } = header;
     this.memory.ids.add(header);
+    lane.doubt = doubtAfter(lane, seq, timestamp);
     // In a topic's own namespace several keys write, and their timestamps have no order.
     if (seq > endOf(lane)) lane.isBackdated = timestamp < lane.timestamp && !lane.isShared;
     lane.timestamp = Math.min(Math.max(lane.timestamp, timestamp), Number.MAX_SAFE_INTEGER);
@@ -367,8 +355,22 @@ export class LaneTable {
 }
 
 /** Returns the sequences of its doubt whose newer message is new even if its id is forgotten. */
-export function unreadOf({ doubt, found = [] }: Lane): readonly Range[] {
-  return doubt ? minus([[1, doubt.unreadTo]], found) : [];
+export function unreadOf({ doubt }: Lane): readonly Range[] {
+  return doubt ? minus([[1, doubt.unreadTo]], doubt.found) : [];
+}
+
+/** Returns its doubt as it is once a message has been read. */
+export function doubtAfter({ doubt }: LanePosition, seq: number, timestamp: number): Doubt | undefined {
+  if (!doubt || timestamp <= doubt.timestamp) return doubt;
+  // A new first message shows that all of the doubt is about another lane than was read. What was found is of that
+  // lane only if none of it is older.
+  const isAnew = !doubt.found.length || (seq === 1 && doubt.foundMs < timestamp);
+  return {
+    ...doubt,
+    unreadTo: seq === 1 ? doubt.seq : doubt.unreadTo,
+    found: add(isAnew ? [] : doubt.found, seq, seq).slice(0, GAPS_MAX),
+    foundMs: Math.min(isAnew ? Number.MAX_SAFE_INTEGER : doubt.foundMs, timestamp),
+  };
 }
 
 /** Returns the sequence behind which the next stream begins, and the timestamp to name with it, or 0. */

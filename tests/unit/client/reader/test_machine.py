@@ -1,5 +1,6 @@
 """What the reader's model does not draw: long backlogs, floods, and tables that overflow."""
 
+import shutil
 from dataclasses import dataclass, replace
 
 import pytest
@@ -249,6 +250,36 @@ async def test_a_saved_doubt_repeats_nothing_over_which_it_has_grown(monkeypatch
         assert (await reader.gets(2 * TURN_S), reader.of(Beyond)) == ([], [])
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+@virtual
+async def test_a_restart_repeats_nothing_that_a_doubt_has_found(monkeypatch, tmp_path, is_killed):
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    (relay := Spare()).log += (new := [message(seq, T + 50) for seq in range(1, 9)])
+    relay.has(new[-1])
+    async with run(relay, file := tmp_path / "position") as first:
+        await first.gets(*(message(seq, T) for seq in (1, 2, 3)), *new[2:4])
+        await trio.sleep(2 * PERIOD_S)
+        assert await first.gets(*new[4:]) == [1, 2, 5, 6, 7, 8]
+        killed = shutil.copy(file, tmp_path / "killed")
+    async with run(relay, killed if is_killed else file) as second:
+        await trio.sleep(2 * TURN_S)
+        assert await second.gets() == []
+
+
+@pytest.mark.parametrize("read_ms", [T + 50, T + 10], ids=["of the new lane", "of the old lane"])
+@virtual
+async def test_a_new_first_message_repeats_nothing_that_was_read_of_its_lane(monkeypatch, read_ms):
+    monkeypatch.setattr(handled, "RECENT_MIN", 1)
+    a, b = ScriptedRelay(), Spare(claims=lambda _: [])
+    b.log += [message(seq, read_ms) for seq in range(3, 11)]
+    async with reading((await opened(a, b))[0], A) as reader:
+        a.script += [message(1, T), message(2, T)]
+        a.script += [Gap(LANE, *each, "expired") for each in [(3, 8), (9, 10)]]
+        assert await reader.gets(1) == list(range(1, 11))
+        b.log[:] = [message(seq, T + 50) for seq in range(1, 9)]
+        assert await reader.gets(TURN_S) == list(range(1, 3 if read_ms == T + 50 else 9))
+
+
 @virtual
 async def test_a_new_beginning_is_sought_after_a_long_cut_from_all_relays():
     a, b = ScriptedRelay(), Spare(claims=lambda _: [])
@@ -308,7 +339,7 @@ async def test_a_doubt_is_saved_before_the_messages_that_raise_it():
     async with reading((await opened(a, b))[0]) as reader:
         a.script += [b.log[0], Gap(sender.lane, 2, 4, "expired")]
         assert [(await take(reader.reader)).header.seq for _ in range(3)] == [1, 2, 3]
-        assert reader.reader.position.lanes[sender.lane].doubt == (1, T, 1)
+        assert reader.reader.position.lanes[sender.lane].doubt[:3] == (1, T, 1)
 
 
 @virtual

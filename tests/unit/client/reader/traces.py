@@ -61,9 +61,13 @@ def head(end):
     return {"lane": lane(end.lane), "latestSeq": end.seq, "latestTimestamp": time(end.timestamp)}
 
 
+def doubt(x):
+    read = {"unreadTo": x.unread_to, "foundMs": time(x.found_ms), "found": x.found}
+    return mark(x.seq, x.date_ms) | read
+
+
 def position(x):
-    doubt = x.doubt and mark(x.doubt.seq, x.doubt.date_ms) | {"unreadTo": x.doubt.unread_to}
-    sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": doubt}
+    sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": x.doubt and doubt(x.doubt)}
     return mark(x.seq, x.newest_ms) | {"origin": mark(*x.origin), **sought}
 
 

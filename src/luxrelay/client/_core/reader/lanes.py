@@ -69,8 +69,6 @@ class Lane(HandledLane):
     """When its doubt was first asked for."""
     next_doubt_ms: int = 0
     """The date of a doubt that has arisen since, and that gets a wait of its own."""
-    found: SeqRanges = ()
-    """Of its doubt, the sequences for which this run has had a newer message."""
     is_backdated: bool = False
     """The message at `end_seq` is older than one below it, so it may precede a new beginning."""
 
@@ -78,11 +76,6 @@ class Lane(HandledLane):
     def end_seq(self) -> int:
         """`seq` without a gap at the end, whose messages may not even exist yet."""
         return self.gaps[-1][0] - 1 if self.gaps and self.gaps[-1][1] == self.seq else self.seq
-
-    @property
-    def unread(self) -> SeqRanges:
-        """Of its doubt, the sequences whose newer message is new even if its id is forgotten."""
-        return minus([(1, self.doubt.unread_to)], self.found) if self.doubt else ()
 
     @property
     def resume_after(self) -> tuple[int, int]:
@@ -227,10 +220,8 @@ class LaneTable:
             # Prolonging the wait instead would fetch ever more while doubts keep arising.
             if lane.doubted_at is not None:
                 lane.next_doubt_ms = min(lane.next_doubt_ms or date_ms, date_ms)
-            if not lane.doubt:
-                lane.found = ()
-            last, oldest_ms, unread_to = lane.doubt or (0, date_ms, seq)
-            lane.doubt = Doubt(max(seq, last), min(date_ms, oldest_ms), unread_to)
+            old = lane.doubt or Doubt(seq, date_ms, seq)
+            lane.doubt = old._replace(seq=max(seq, old.seq), date_ms=min(date_ms, old.date_ms))
             self.unsettled[lane.name] = None
             self.emit(self.position(lane.name))
 
@@ -279,7 +270,6 @@ class LaneTable:
             return is_wanted
         if not (is_new or is_next or is_missing):
             return False
-        self._note_found(lane, seq, time_ms)
         self._pass_on(message, is_wanted=is_wanted, is_late=is_late)
         self._advance(lane, message, fetched=fetched)
         lane.is_fresh &= not is_new
@@ -318,14 +308,6 @@ class LaneTable:
         lane.quiet = minus(lane.quiet, [(seq, excused_to)])
         lane.origin = seq - 1, 0
         self.emit(self.position(lane.name))
-
-    def _note_found(self, lane: Lane, seq: int, time_ms: int) -> None:
-        if not (doubt := lane.doubt) or time_ms <= doubt.date_ms:
-            return
-        if seq == 1:  # so the whole doubt is about another lane than was read
-            lane.doubt, lane.found = doubt._replace(unread_to=doubt.seq), ()
-            self.emit(self.position(lane.name))
-        lane.found = union(lane.found, [(seq, seq)])[:GAPS_MAX]
 
     def _pass_on(self, message: Message, *, is_wanted: bool, is_late: bool) -> None:
         if is_late != message.late or message.completes:
@@ -380,7 +362,7 @@ class LaneTable:
         seq, time_ms = message.header.seq, message.header.timestamp
         if message.contested or (time_ms > self.ids.forgotten_ms and lane.date_ms):
             return False
-        if lane.doubt and time_ms > lane.doubt.date_ms and inside(lane.unread, seq):
+        if lane.doubt and time_ms > lane.doubt.date_ms and inside(lane.doubt.unread, seq):
             return False
         if seq <= lane.repeats[0] and time_ms <= lane.repeats[1]:
             return True

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, within, without
+from luxrelay.bus.seq_ranges import GAPS_MAX, SeqRanges, minus, union, within, without
 
 RETIRED_MAX: Final = 8192
 _KEY_BYTES: Final = 8
@@ -30,6 +30,28 @@ class Doubt(NamedTuple):
     date_ms: int
     unread_to: int
     """A doubt grows over messages as they are read. Up to here, a newer message is none of them."""
+    found_ms: int = 0
+    """The date of the oldest of `found`."""
+    found: SeqRanges = ()
+    """The sequences for which a newer message has been read since."""
+
+    @property
+    def unread(self) -> SeqRanges:
+        """The sequences whose newer message is new even if its id is forgotten."""
+        return minus([(1, self.unread_to)], self.found)
+
+    def after(self, seq: int, time_ms: int) -> Doubt:
+        """Return the doubt as it is once a message has been read."""
+        if time_ms <= self.date_ms:
+            return self
+        # A new first message shows that all of the doubt is about another lane than was read. What
+        # was found is of that lane only if none of it is older.
+        is_anew = not self.found or (seq == 1 and self.found_ms < time_ms)
+        return self._replace(
+            unread_to=self.seq if seq == 1 else self.unread_to,
+            found_ms=time_ms if is_anew else min(self.found_ms, time_ms),
+            found=union(() if is_anew else self.found, [(seq, seq)])[:GAPS_MAX],
+        )
 
 
 @dataclass(slots=True)
@@ -73,6 +95,8 @@ class HandledLane:
     def advance(self, seq: int, time_ms: int) -> None:
         """Move past a message, or take it out of its gap."""
         self.dated_seq, self.newest_ms = max(self.dated_seq, seq), max(self.newest_ms, time_ms)
+        if self.doubt:
+            self.doubt = self.doubt.after(seq, time_ms)
         if seq > self.seq:
             self.seq = seq
         elif self.gaps:

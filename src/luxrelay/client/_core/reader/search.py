@@ -20,6 +20,7 @@ from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, Lane, LaneTable
+from luxrelay.client._core.reader.saved import Doubt
 from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
 from luxrelay.client._wire.events import Began
 from luxrelay.client.values import Message
@@ -225,17 +226,17 @@ class GapSearch:
             if (lane := table.lanes.get(name)) is not None and lane.gaps:
                 yield from self._refill_lane(name, lane, found)
             if (lane := table.lanes.get(name)) is not None and lane.doubt:
-                yield from self._seek_doubt(lane, lane.doubt.seq, lane.doubt.date_ms)
+                yield from self._seek_doubt(lane, lane.doubt)
             if (lane := table.lanes.get(name)) is None or not (lane.gaps or lane.doubt):
                 del table.unsettled[name]
             if lane is not None and lane.skipped_by == source:
                 yield from self.name(source, name, found)
 
-    def _seek_doubt(self, lane: Lane, seq: int, date_ms: int) -> Steps[None]:
-        table = self.table
+    def _seek_doubt(self, lane: Lane, doubt: Doubt) -> Steps[None]:
+        table, seq = self.table, doubt.seq
         since = lane.doubted_at = lane.doubted_at or table.now
-        fetch = FetchRanges(0, lane.name, [(1, seq)], 0, date_ms + 1, True, False)
-        unread = minus(lane.unread, lane.gaps)
+        fetch = FetchRanges(0, lane.name, [(1, seq)], 0, doubt.date_ms + 1, True, False)
+        unread = minus(doubt.unread, lane.gaps)
         # The stream's relay too: the doubt may have arisen at another.
         given = yield from self.newer(fetch, [*self.others, self.stream.relay], found := Fetched())
         if found.count:

@@ -257,5 +257,6 @@ class SubscriberPosition:
         own = self._get(_lane(name)).name
         lane = HandledLane(own, None, int(seq), *dated, origin, _ranges(gaps), _ranges(quiet))
         if doubt:
-            lane.doubt = Doubt(*map(int, doubt))
+            last, date_ms, unread_to, found_ms = map(int, doubt[:4])
+            lane.doubt = Doubt(last, date_ms, unread_to, found_ms, _ranges(doubt[4]))
         self.set(lane)

@@ -49,8 +49,9 @@ def load_position(position: SubscriberPosition, snapshot: Any, records: Iterable
 
 
 def _doubt(saved: list[Any]) -> list[Any]:
-    """Without ``unread_to`` all of it counts as unread: a repeat is better than a loss."""
-    return [*saved, *saved[:1]][:3]
+    """What it does not call read counts as unread: a repeat is better than a loss."""
+    defaults = [*saved[:2], *saved[:1], 0, []]
+    return saved and [*saved, *defaults[len(saved) :]]
 
 
 def _records(position: SubscriberPosition, records: Iterable[Any]) -> Iterator[Any]:
