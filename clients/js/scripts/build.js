@@ -10,6 +10,10 @@ import { minify } from "terser";
 
 const GZIP_BYTES_MAX = 84_000;
 const BUNDLE = "dist/luxrelay.min.js";
+/** Members of the reader that no application, relay or store sees, so the page's bundle may shorten their names. */
+const INTERNAL = `isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs unreadTo foundMs relayHorizonMs
+  beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo expiredTo reachedSeq deferredAt
+  behindSince expectsOldest precedesStart reportBeyond`.split(/\s+/);
 const common = { bundle: true, format: "esm", target: "es2022", metafile: true };
 
 /** An ES module has no `require`, so those of Node's own modules become imports. */
@@ -42,6 +46,7 @@ const page = await build({
   entryPoints: ["dist/index.js"],
   platform: "browser",
   minify: true,
+  mangleProps: new RegExp(`^(${INTERNAL.join("|")})$`),
   write: false,
 });
 writeFileSync(BUNDLE, (await minify(page.outputFiles[0].text, { module: true, compress: { passes: 2 } })).code);

@@ -58,7 +58,7 @@ export type SubscriberEvent =
   /** All stored messages have been delivered. It comes again after a reconnect. */
   | { readonly type: "live" }
   /** Messages since this time may have gone without a known gap: in a long absence, or at the member `source`. */
-  | { readonly type: "missed"; readonly sinceMs: number; readonly source?: string }
+  | { readonly type: "missed"; readonly sinceMs: number; readonly source?: string; readonly lossId?: string }
   /** An outage has begun; the subscriber keeps trying. */
   | { readonly type: "disconnected"; readonly error: Error }
   | { readonly type: "reconnected"; readonly relay: string }

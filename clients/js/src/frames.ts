@@ -1,6 +1,7 @@
 /** The JSON frames of a subscription. */
 
 import { array, hex, integer, type JsonObject, object, string } from "./json.js";
+import type { SubscriberEvent } from "./events.js";
 import type { Failover } from "./failover.js";
 import type { Input, Subscribed } from "./reader/actions.js";
 import { type LaneTable, resumeAfter, UNREAD } from "./reader/lanes.js";
@@ -100,7 +101,7 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       };
       const losses = array(frame["losses"] ?? [])
         .map((each) => object(each))
-        .map((x) => ({ source: string(x["source"]), sinceMs: integer(x["sinceMs"]), atMs: integer(x["atMs"]) }));
+        .map((x) => [missedOf(x), integer(x["atMs"])] as const);
       const skip = Object.entries(object(frame["skip"] ?? {})).map(([id, at]) => [hex(id, 32), integer(at)] as const);
       return { type, ...startsOf(frame), skip, since: optional("since"), ...times, losses };
     }
@@ -135,7 +136,7 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
     case "displaced":
       return { type, lane: lane(), seq: number("seq"), contentId: hex(frame["contentId"], 32) };
     case "missed":
-      return { type, sinceMs: number("sinceMs"), source: string(frame["source"]) };
+      return missedOf(frame);
     case "dropped":
       return { type, lanes: number("lanes"), late: number("late"), blobs: optional("blobs") };
     case "error": {
@@ -145,4 +146,9 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
     default:
       return undefined;
   }
+}
+
+function missedOf({ sinceMs, source, lossId }: JsonObject): SubscriberEvent & { type: "missed" } {
+  const event = { type: "missed", sinceMs: integer(sinceMs), source: string(source) } as const;
+  return lossId ? { ...event, lossId: hex(lossId, 8) } : event;
 }

@@ -176,7 +176,8 @@ export class Position {
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
     const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], ...doubt] = rest;
-    const [doubtSeq, doubtMs = 0, unreadTo = 0, foundMs = 0, ...ends] = doubt.map((each) => integer(each));
+    // What a doubt does not call read counts as unread: a repeat is better than a loss.
+    const [doubtSeq = 0, doubtMs = 0, unreadTo = doubtSeq, foundMs = 0, ...ends] = doubt.map((each) => integer(each));
     const found = rangesOf(ends.flatMap((_, at) => (at % 2 ? [] : [ends.slice(at, at + 2)])));
     this.update(hex(name, 20), {
       seq: integer(seq),

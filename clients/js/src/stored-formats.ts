@@ -7,8 +7,6 @@
 import { array, type JsonObject, object } from "./json.js";
 import { KEEP_MS_UNKNOWN } from "./store.js";
 
-/** Where the row of a lane has the sequence of its doubt, which its date and `unreadTo` follow. */
-const DOUBT_AT = 10;
 const NO_TIMES = { since: 0, completeMs: 0, horizonMs: 0, passedMs: 0, startMs: 0, scope: 0 };
 
 /** Parses a value; throws if it is damaged, or of a later format. */
@@ -26,7 +24,7 @@ export function storedLane(text: string): JsonObject {
 /** Returns a snapshot of a position, or a segment of its log. */
 export function storedPosition(text: string): JsonObject {
   const saved = storedValue(text);
-  return { ...positionOfTimes(saved), ...saved, lanes: array(saved["lanes"]).map(array).map(withUnreadTo) };
+  return { ...positionOfTimes(saved), lanes: array(saved["lanes"]) };
 }
 
 /** Returns a segment and the changes that were appended to it, up to the first that a crash has torn. */
@@ -51,9 +49,4 @@ export function positionOfTimes(times: JsonObject): JsonObject {
     retired: [times["horizonMs"] ?? 0],
     ...times,
   };
-}
-
-/** A doubt without `unreadTo` counts as unread to its end: a repeat is better than a loss. */
-function withUnreadTo(row: readonly unknown[]): readonly unknown[] {
-  return row.length === DOUBT_AT + 2 ? [...row, row[DOUBT_AT]] : row;
 }

@@ -259,6 +259,9 @@ export class Subscriber implements AsyncIterable<Message> {
       return undefined;
     }
     this.#inbox.shift();
+    // Relays repeat it on every connection, as they do a contested message.
+    if (item.type === "missed" && item.lossId && !this.#position.contested.add({ contentId: item.lossId }))
+      return undefined;
     if (!("lane" in item) || item.type === "refused") this.#onEvent(item);
     else if (this.#senders.owns(item.lane) !== false && !this.#senders.owners?.hides(item.lane)) this.#onEvent(item);
     return undefined;

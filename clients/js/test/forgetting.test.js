@@ -257,6 +257,30 @@ test("a reader that was away hears of a partner's losses, with their member and 
   assert.deepEqual(missed, [[], [["shipper", 1400]], []]);
 });
 
+test("a partner's loss that a relay repeats is reported once, until another follows", async (t) => {
+  const [store, missed] = [memoryStore(), []];
+  for (const digit of "0112") {
+    const losses = [{ source: "shipper", sinceMs: 5, atMs: 9000, lossId: digit.repeat(16) }].slice(0, Number(digit));
+    const relay = telling({ nowMs: 2000, expiredMs: 1000, forgottenMs: 900, losses }, progress(2000, 500)).connect([a]);
+    const subscriber = await openSubscriber(t, { store, relay });
+    await untilEvent(subscriber, "live");
+    await subscriber.close();
+    missed.push(subscriber.eventsOf("missed").length);
+  }
+  assert.deepEqual(missed, [0, 1, 0, 1]);
+});
+
+test("a doubt is saved with the messages that it has found", () => {
+  const [position, restored, lane] = [new Position(), new Position(), "ab".repeat(20)];
+  position.update(lane, { seq: 5, doubt: { seq: 5, timestamp: 10, unreadTo: 5, found: [], foundMs: 0 } });
+  for (const seq of [2, 4, 1]) {
+    position.pass({ topic: {}, header: { namespaceId: lane, seq, timestamp: 20 + seq, contentId: `0${seq}` } });
+  }
+  restored.restore(JSON.parse(JSON.stringify(position.row(lane))));
+  const { found, foundMs } = restored.of(lane).doubt;
+  assert.deepEqual([found.join(" "), foundMs], ["1,2 4,4", 21]);
+});
+
 test("a restart of the relay during a reader's first backlog is no loss", async (t) => {
   const [store, missed, nowMs] = [memoryStore(), [], Date.now()];
   await put(a, signed(t, alice, 1, "oldest"));

@@ -85,7 +85,7 @@ def test_readers_that_were_away_hear_of_it_once_after_a_restart(firms, new_partn
     restart()
     assert (visit(), visit()) == ([["shipper"]] * 2, [[], []])
     restart()
-    assert visit()[0] == []
+    assert visit() == [[], []]
 
 
 @pytest.mark.long

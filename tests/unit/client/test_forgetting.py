@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.events import Progress
+from luxrelay.bus._model.events import EarlierLoss, Progress
 from luxrelay.client import Beyond, Gap, Head, LaneSigner, Live, Message, Missed
 from luxrelay.client._core.event_log import LINES_MAX, EventLog
 from luxrelay.client._core.patterns import Patterns
@@ -216,6 +216,19 @@ async def test_a_relay_cannot_give_a_gap_another_name(said, named):
     async with run(ScriptedRelay(), topics=Patterns("/shop/**")) as reading:
         await reading.gets(replace(gap(1, T), topic=said))
     assert [each.topic for each in reading.events] == [named]
+
+
+@virtual
+async def test_a_partners_loss_that_a_relay_repeats_is_reported_once_until_another_follows(file):
+    async with run(ScriptedRelay(), file) as reading:
+        await reading.gets(Progress(T, 0))
+    heard = []
+    for digit in "112":
+        loss = EarlierLoss("shipper", T - 5, T + 9, digit * 16)
+        async with run(ScriptedRelay(began=replace(FLEETING, losses=[loss])), file) as reading:
+            await reading.gets(Missed(T - 5, "shipper", loss.loss_id))
+        heard.append(reading.events.count(Missed(T - 5, "shipper")))
+    assert heard == [1, 0, 1]
 
 
 @pytest.mark.parametrize(("forgotten_ms", "missed"), [(T + 9, []), (T + 10, [Missed(T + 9)])])

@@ -57,7 +57,7 @@ export interface Subscribed {
   /** When the last message arrived in any lane that the relay has forgotten, and so cannot report gaps of. */
   readonly forgottenMs: number;
   /** Partners' losses. A reader that was last up to date before `atMs` may not have heard of one. */
-  readonly losses?: readonly { readonly source: string; readonly sinceMs: number; readonly atMs: number }[];
+  readonly losses?: readonly (readonly [event: SubscriberEvent & { type: "missed" }, atMs: number])[];
 }
 
 /** All that the relay had stored by `completeMs` came before this. Times are the relay's. */

@@ -181,9 +181,9 @@ export class Reader {
     this.#hasBegun = true;
     // A later time would have the next relay pass over new lanes.
     this.since ||= Math.min(since, Math.max(1, table.clockMs - CLOCKS_APART_MS));
-    const unheard = losses.filter((x) => this.completeMs && this.completeMs < x.atMs);
-    const earliest = new Map(unheard.sort((a, b) => b.sinceMs - a.sinceMs).map((x) => [x.source, x.sinceMs]));
-    for (const [source, sinceMs] of earliest) table.emit({ type: "missed", sinceMs, source });
+    const unheard = losses.flatMap(([event, atMs]) => (this.completeMs && this.completeMs < atMs ? event : []));
+    const earliest = new Map(unheard.sort((a, b) => b.sinceMs - a.sinceMs).map((x) => [x.source, x]));
+    for (const event of earliest.values()) table.emit(event);
     if (this.completeMs && this.completeMs < forgottenMs) {
       table.emit({ type: "missed", sinceMs: this.completeMs });
       table.emit({ type: "progress", completeMs: forgottenMs, horizonMs: 0 }); // so that it is reported once
@@ -295,7 +295,9 @@ export class Reader {
       const hole: Gap = { type: "gap", lane: name, first: lane.seq + 1, last, reason: "missing", topic };
       const wasRead = lane.isFresh && this.#hasForgotten;
       lane.skippedBy = wasRead ? undefined : this.source;
-      yield* this.#fill(hole, [[hole.first, last]], this.#others, [{ expiredTo: wasRead ? last : 0 }], found);
+      // After the lane was set back, the stream's relay may have sent them already.
+      const relays = [...this.#others, ...(lane.seq < (lane.repeats?.seq ?? 0) ? [this.source] : [])];
+      yield* this.#fill(hole, [[hole.first, last]], relays, [{ expiredTo: wasRead ? last : 0 }], found);
     }
     return found;
   }

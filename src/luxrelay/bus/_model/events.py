@@ -47,6 +47,8 @@ class Missed:
     """When the subscriber was last up to date, or the loss begins; Unix milliseconds."""
     source: str = ""
     """The member whose messages may be lost, if the relay has named one."""
+    _loss_id: str = field(default="", compare=False, repr=False)
+    """As in `EarlierLoss`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +59,14 @@ class EarlierLoss:
     since_ms: int
     at_ms: int
     """A subscriber that was last up to date before this may not have heard of it."""
+    loss_id: str = ""
+    """Stands for all known losses of the member, in 16 hex digits, so a repeat has the same."""
 
 
 def unheard(losses: Iterable[EarlierLoss], complete_ms: int) -> list[Missed]:
     """Return an event for each member with losses since a subscriber was last up to date."""
     news = sorted((x for x in losses if 0 < complete_ms < x.at_ms), key=lambda x: -x.since_ms)
-    return list({each.source: Missed(each.since_ms, each.source) for each in news}.values())
+    return list({x.source: Missed(x.since_ms, x.source, x.loss_id) for x in news}.values())
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from luxrelay.bus._model.events import (
     Refused,
     Waiting,
 )
+from luxrelay.bus._model.requests import HANDLED_BYTES
 from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap
 from luxrelay.client.calls import GatewayResponse, refused
@@ -185,10 +186,7 @@ class EventDecoder:
             names = "since", "nowMs", "horizonMs", "expiredMs", "forgottenMs", "positionsMax"
             since, now, horizon, expired, forgotten, most = (int(value.get(x, 0)) for x in names)
             forgotten = int(value.get("ownForgottenMs", forgotten))
-            losses = tuple(
-                EarlierLoss(clean(str(x["source"]), 80), max(0, int(x["sinceMs"])), int(x["atMs"]))
-                for x in value.get("losses", ())
-            )
+            losses = tuple(_loss(x, int(x["atMs"])) for x in value.get("losses", ()))
             skips = {from_hex(x, c.HASH_BYTES): int(y) for x, y in value.get("skip", {}).items()}
             times = since, now, horizon, expired, forgotten
             self._began = Began({}, {}, *times, most, losses, skips)
@@ -205,6 +203,12 @@ class EventDecoder:
         return began
 
 
+def _loss(value: dict[str, Any], at_ms: int = 0) -> EarlierLoss:
+    loss_id = from_hex(value["lossId"], HANDLED_BYTES).hex() if "lossId" in value else ""
+    source, since_ms = clean(str(value["source"]), 80), max(0, int(value["sinceMs"]))
+    return EarlierLoss(source, since_ms, at_ms, loss_id)
+
+
 def _notice(value: dict[str, Any]) -> Notice | Missed | None:
     """Return an event that does not change the session; None for one of a newer relay."""
     match value["type"]:
@@ -213,7 +217,8 @@ def _notice(value: dict[str, Any]) -> Notice | Missed | None:
         case "dropped":
             return Dropped(int(value["lanes"]), int(value["late"]), int(value["blobs"]))
         case "missed":
-            return Missed(max(0, int(value["sinceMs"])), clean(str(value["source"]), 80))
+            loss = _loss(value)
+            return Missed(loss.since_ms, loss.source, loss.loss_id)
         case "beyond":
             namespace_id = _namespace(value["namespaceId"])
             held, position = int(value["held"]), int(value["position"])

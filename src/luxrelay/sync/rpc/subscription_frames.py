@@ -154,8 +154,8 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case 
             frame.waiting.CopyFrom(pb.FollowedWaiting(**asdict(event)))
         case FollowedDisplaced():
             frame.displaced.CopyFrom(pb.FollowedDisplaced(**asdict(event)))
-        case Missed():
-            frame.missed.CopyFrom(pb.FollowedMissed(**asdict(event)))
+        case Missed(since_ms, source):
+            frame.missed.CopyFrom(pb.FollowedMissed(since_ms=since_ms, source=source))
     return frame
 
 

@@ -281,6 +281,17 @@ async def test_a_new_first_message_repeats_nothing_that_was_read_of_its_lane(mon
 
 
 @virtual
+async def test_what_was_read_above_a_reused_sequence_is_not_missing_while_a_relay_has_it():
+    """Two processes with one key have each signed a second message, at different relays."""
+    a, b = Spare(), Spare(pushes_heads=True)
+    a.log += [*(message(seq, T) for seq in (1, 2, 3, 4)), message(5, T + 60)]
+    async with reading((await opened(a, b))[0], A) as reader:
+        a.script += [*a.log[:4], message(2, T + 50), a.log[4]]
+        assert await reader.gets(2 * TURN_S) == [1, 2, 3, 4, 2, 5]
+    assert reader.of(Gap) == []
+
+
+@virtual
 async def test_a_new_beginning_is_sought_after_a_long_cut_from_all_relays():
     a, b = ScriptedRelay(), Spare(claims=lambda _: [])
     old, new = Sender(key=(key := SigningKey.generate())), Sender(key=key)

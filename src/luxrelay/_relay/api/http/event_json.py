@@ -64,7 +64,8 @@ def with_times(subscribed: str, times: StartTimes) -> str:
     value: dict[str, Any] = dict(zip(names, times, strict=False))
     if losses := times.losses:
         value["losses"] = [
-            {"source": x.source, "sinceMs": x.since_ms, "atMs": x.at_ms} for x in losses
+            {"source": x.source, "sinceMs": x.since_ms, "atMs": x.at_ms, "lossId": x.loss_id}
+            for x in losses
         ]
         # ``forgottenMs`` covers the losses too, so that a client that reads only it misses none.
         value["ownForgottenMs"] = times.forgotten_ms
@@ -97,8 +98,9 @@ def notice_json(event: Notice | Missed) -> dict[str, Any]:  # noqa: C901  a case
                 value["notCarried"] = sorted(map(to_hex, not_carried))
         case Dropped(lanes, late, blobs):
             value = {"type": "dropped", "lanes": lanes, "late": late, "blobs": blobs}
-        case Missed(since_ms, source):
+        case Missed(since_ms, source, loss_id):
             value = {"type": "missed", "sinceMs": since_ms, "source": source}
+            value |= {"lossId": loss_id} if loss_id else {}
         case Beyond(lane, held, position, anew):
             value = _of_lane("beyond", lane, held=held, position=position)
             if anew:

@@ -7,7 +7,9 @@ possible loss follows every wipe there, even if each message had a second copy.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from hashlib import sha3_256
 from typing import Final, NamedTuple
 
 from luxrelay._base.observers import Observers
@@ -24,6 +26,7 @@ from luxrelay._relay.core.resolved.values import (
 from luxrelay._relay.core.topics.selection import TopicSelection
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.events import EarlierLoss, Missed
+from luxrelay.bus._model.requests import HANDLED_BYTES
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.store import RelayStoreConfig
 
@@ -43,6 +46,12 @@ class _Announced(NamedTuple):
     recorded: Sequence[LostSpan]
     by_topic: Mapping[bytes, dict[LostSpan, int]]
     """When the whole cluster has announced each loss; a pattern's losses are under the empty id."""
+
+
+def _loss_id(member: str, spans: Iterable[LostSpan]) -> str:
+    """Return the same at each relay that knows of the same losses."""
+    stated = {(x.topics.id.hex(), x.topics.pattern, x.since_ms, x.until_ms) for x in spans}
+    return sha3_256(json.dumps([member, sorted(stated)]).encode()).digest()[:HANDLED_BYTES].hex()
 
 
 class LossNotices:
@@ -132,7 +141,7 @@ class LossNotices:
         for member in self._members:
             after_ms, spans = told.get(member, since_ms - 1), dict(self._of(member, followed))
             if news := [each.since_ms for each in spans if each.learned_ms > after_ms]:
-                events.append(Missed(min(news), member))
+                events.append(Missed(min(news), member, _loss_id(member, spans)))
             if spans:
                 known[member] = max(each.learned_ms for each in spans)
         return events, known
@@ -141,12 +150,13 @@ class LossNotices:
         """Return the losses so far, from which a reader that resumes picks those of its absence."""
         found, now_ms = list[EarlierLoss](), self._resolved.clock_ms()
         for member in self._members:
-            spans = ((-min(ms, now_ms + 1), x.since_ms) for x, ms in self._of(member, followed))
-            kept = list[EarlierLoss]()
+            announced = dict(self._of(member, followed))
+            spans = ((-min(ms, now_ms + 1), x.since_ms) for x, ms in announced.items())
+            kept, loss_id = list[EarlierLoss](), _loss_id(member, announced)
             for before_ms, since_ms in sorted(spans):  # the latest first
                 if not kept or since_ms < kept[-1].since_ms:
                     at_ms = kept.pop().at_ms if len(kept) == EARLIER_MAX else -before_ms
-                    kept.append(EarlierLoss(member, since_ms, at_ms))
+                    kept.append(EarlierLoss(member, since_ms, at_ms, loss_id))
             found += kept
         return found
 

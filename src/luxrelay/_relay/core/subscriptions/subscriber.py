@@ -14,7 +14,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice, takewhile
 from typing import Final, TypeVar
@@ -292,7 +292,8 @@ class SubscriptionDriver:
             events, self._told = self._shared.losses.missed(self._followed, self._told)
             for each in events:
                 waiting = self._missed.get(each.source, each)
-                self._missed[each.source] = min(each, waiting, key=lambda x: x.since_ms)
+                since_ms = min(each.since_ms, waiting.since_ms)
+                self._missed[each.source] = replace(each, since_ms=since_ms)
                 # A `Progress` must follow, or the client would report the loss again on resuming.
                 self._tick_at = min(self._tick_at, trio.current_time() + INTERVAL_S[0])
                 self._wake_up()

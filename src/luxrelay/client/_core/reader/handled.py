@@ -3,7 +3,7 @@
 A sender may sign one sequence twice, so a position does not say which content of a slot was
 handled. A relay sends both, and this drops the one that the application has had. It remembers the
 ids of the last `RECENT_MIN` messages or more. Ids of contested slots are remembered apart, because
-relays send those again on every connection until they expire.
+relays send those again on every connection until they expire. So are those of a partner's losses.
 
 A message that is no longer remembered is repeated once, and never lost. There is no I/O here.
 """

@@ -262,7 +262,8 @@ class Reader:
             was_read = lane.is_fresh and self.search.has_forgotten
             lane.skipped_by = None if was_read else self.search.stream.relay
             own = RangeAnswer(expired_to=last * was_read)
-            yield from self.search.fill(
-                hole, [(hole.first, last)], self.search.others, (own,), found
-            )
+            # After the lane was set back, the stream's relay may have sent them already.
+            source = [self.search.stream.relay] * (lane.seq < lane.repeats[0])
+            relays = [*self.search.others, *source]
+            yield from self.search.fill(hole, [(hole.first, last)], relays, (own,), found)
         return found

@@ -8,7 +8,7 @@ It is saved as a snapshot followed by records, both JSON:
   checkpoint is a sequence and a timestamp, followed by the origin, the quiet gaps and any doubt.
   A late message adds its id and timestamp.
 - ``[id, ranges]``: the records of a pack with these indexes were handled.
-- ``[id]``: a content of a contested slot was handled.
+- ``[id]``: a content of a contested slot was handled, or a partner's loss reported.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
 
 It decides nothing: it applies the items of a `LaneTable` as the application handles them.
@@ -112,11 +112,15 @@ class SubscriberPosition:
         header, name = message.header, short_id(message.header)
         self.packs.discard(name)
         if message.contested:  # the slot's other content may still be owed
-            return [b'["%b"]' % name.hex().encode()] * self.ids.add_contested(name)
+            return self.remember(name)
         lane = self._pass(header.namespace_id, header.seq, header.timestamp)
         self.note_parent(lane, message.parent)
         self.ids.add(name, header.timestamp)
         return [lane_record(lane, name.hex(), header.timestamp)] if message.late else []
+
+    def remember(self, name: bytes) -> list[bytes]:
+        """Note something that relays send on every connection; return its record if it is new."""
+        return [b'["%b"]' % name.hex().encode()] * self.ids.add_contested(name)
 
     def _get(self, name: NamespaceId) -> HandledLane:
         return self.lanes.get(name) or self.lanes.setdefault(name, HandledLane(name))

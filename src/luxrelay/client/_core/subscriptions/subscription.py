@@ -603,6 +603,10 @@ class ClientSubscription(Activity):
                 if since_ms >= self._missed_until_ms:  # or another stream has reported this absence
                     self._missed_until_ms = self._forgotten_ms
                     return event
+            case Missed(_, _, loss_id) if loss_id:
+                if records := self.position.remember(bytes.fromhex(loss_id)):
+                    self._log.add(*records, at_once=True)
+                    return event
             case _:
                 return event
         return None

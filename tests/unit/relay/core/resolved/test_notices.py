@@ -145,6 +145,21 @@ def test_a_loss_is_news_after_a_failover_until_every_peer_has_had_time_to_report
     assert heard == [[Missed(5, "shipper")], [Missed(5, "shipper")], []]
 
 
+def test_only_other_losses_of_a_member_have_another_id():
+    def ids(relay):
+        (live,), _ = relay.notices.missed([ORDERS.id], {})
+        return {live._loss_id, *(each.loss_id for each in relay.notices.earlier([ORDERS.id]))}
+
+    relay, peer = Relay(), Relay()
+    relay.lose("shipper")
+    peer.losses[SHIPPER] = [each._replace(learned_ms=7) for each in relay.losses[SHIPPER]]
+    peer.notices.look()
+    assert len(first := ids(relay) | ids(peer)) == 1
+    relay.now_ms += PAUSE_MS
+    relay.lose("shipper")  # with the same beginning
+    assert not ids(relay) & first
+
+
 def test_an_absent_reader_hears_where_the_losses_of_its_absence_begin():
     relay, left = Relay(), {}
     for since_ms in range(2 * EARLIER_MAX):

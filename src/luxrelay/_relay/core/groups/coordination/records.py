@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type
 from luxrelay._relay.core.access.auth import Caller
 from luxrelay._relay.core.access.topic_limit import TopicLimit
 from luxrelay.bus import MsgHeader
+from luxrelay.bus._model.events import Missed
 
-_WITH_LOCAL_FIELDS: Final = (Caller, TopicLimit)
+_WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
 
 
