@@ -2,8 +2,9 @@
 
 A reader that names the owner counts a message if the newest version admits its sender, or the owner
 has listed it. So the old key's messages are listed while a version still admits it, and only then
-is it removed. A relay refuses the key from the arrival of the first retirement, so a second one can
-list whatever came in between, and nothing comes after that.
+is it removed. A relay refuses the key from the arrival of the first retirement, and answers once it
+has stored what it had admitted. So a second one can list whatever came in between, and nothing
+comes after that.
 """
 
 from __future__ import annotations
@@ -189,7 +190,6 @@ def _retire(
         if is_refused:  # so a relay that goes on adding messages gets no more of them listed
             return known
         is_refused = True
-        time.sleep(_POLL_S)  # for requests that a relay had admitted, and not yet stored
 
 
 def _unlisted(relays: Relays, known: OwnerPolicy, old: KeyMessages) -> Iterator[bytes]:

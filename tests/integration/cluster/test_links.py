@@ -19,11 +19,12 @@ from luxrelay._relay.cluster.link import calls, inbound, pieces, wire
 from luxrelay._relay.cluster.replicas import replicas
 from luxrelay._relay.core.commit import queue as commit_queue
 from luxrelay._relay.core.resolved import codec, keeper
+from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
-from luxrelay.errors import StoreError
+from luxrelay.errors import ClientRefusedError, StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
 from luxrelay.node.config import load_config
@@ -467,6 +468,33 @@ def test_marks_cost_the_same_with_many_idle_topics(cluster, monkeypatch, eventua
     eventually(lambda: second.holds == 200, WAIT_S)
     # A cursor is 0 at first, and a time has 13 digits.
     assert all(after <= before + 2 * 13 for before, after in zip(few, cost(), strict=True))
+
+
+@pytest.mark.regression
+def test_an_owner_is_answered_only_when_the_messages_admitted_before_are_stored(
+    cluster, monkeypatch
+):
+    (relay, _), refusals = cluster.linked(2), []
+    monkeypatch.setattr("luxrelay._relay.core.relay._COMMITS_WAIT_S", 0.05)
+    monkeypatch.setattr(PolicyStore, "publish", lambda *_, **__: None)
+
+    def retire():
+        with connect(relay.runtime.gateway, cluster.token).client() as owner:
+            owner.publish_policy(topic_namespace(ROOM), [b"a retirement"])
+
+    def slow_put(messages, now_ms, put=relay.parts.store.put_many):
+        try:
+            retire()
+        except ClientRefusedError as error:
+            refusals.append(error.problem["code"])
+        return put(messages, now_ms)
+
+    with monkeypatch.context() as patch, cluster.client(relay) as client:
+        patch.setattr(relay.parts.store, "put_many", slow_put)
+        client.publish(ROOM, "admitted")
+    assert set(refusals) == {"gateway.busy"}
+    monkeypatch.setattr("luxrelay._relay.core.relay._COMMITS_WAIT_S", WAIT_S)
+    retire()
 
 
 def test_the_resolved_time_waits_for_a_commit_that_has_passed_the_clock(

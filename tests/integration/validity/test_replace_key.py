@@ -94,7 +94,7 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
     assert firm.replace(STAYS, JOINS, UNUSED) == 0
 
     assert seen == [["a"]] * 2 + [["a", "b"]] * 4
-    assert (firm.listed(), firm.slept_s) == ([1, 1], 11)
+    assert (firm.listed(), firm.slept_s) == ([1, 1], 10)
     with pytest.raises(PublishError, match="1003"):
         firm.publish(STAYS, "too late")
     firm.publish(JOINS, "c")
@@ -206,16 +206,17 @@ def test_a_silent_key_is_retired_only_once_the_new_one_has_published(firm, capsy
     assert firm.listed() == [2]
 
 
-def test_an_interrupted_run_can_be_repeated(firm):
-    def interrupt():
+def test_an_interrupted_run_can_be_repeated(firm, monkeypatch):
+    def interrupt(*arguments, give=_policy_replace._give):
+        give(*arguments)
         if firm.listed():
             raise KeyboardInterrupt
 
     firm.publish(STAYS, "a")
-    firm.while_waiting = interrupt
-    assert firm.replace(STAYS, JOINS, UNUSED) != 0
+    with monkeypatch.context() as patch:
+        patch.setattr(_policy_replace, "_give", interrupt)
+        assert firm.replace(STAYS, JOINS, UNUSED) != 0
     assert firm.listed() == [1]
-    firm.while_waiting = lambda: None
 
     assert firm.replace(STAYS + 100, JOINS) == 1  # a mistyped key
     assert firm.replace(STAYS, JOINS, UNUSED) == firm.replace(STAYS, JOINS) == 0

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from luxrelay._relay.cluster.replicas.replicas import WantedReplicas
 
 _FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
+_COMMITS_WAIT_S: Final = 20.0
 
 
 class Relay:
@@ -315,8 +316,12 @@ class Relay:
     ) -> Policies:
         """Store later versions of a policy durably; the owner's signature authorizes them.
 
+        It returns once every message that was admitted without them is stored, so that an owner
+        who retires a key can then list all of its messages.
+
         Raises:
-            GatewayError: the caller may not publish there, or a document is refused.
+            GatewayError: the caller may not publish there, a document is refused, or the store is
+                stalled.
 
         """
         authorize(caller, Scope.PUBLISH, topics=[name])
@@ -327,6 +332,11 @@ class Relay:
         await self.work.run(
             lambda: parts.policies.publish(name, documents, parts.clock_ms(), backdate=backdate)
         )
+        with trio.move_on_after(_COMMITS_WAIT_S) as waiting:
+            await parts.ingest.under_way.wait()
+        if waiting.cancelled_caught:
+            what = "the documents are stored, but messages that came before them are not yet"
+            raise GatewayError(what, hint="send them again", code="gateway.busy")
         topic = parts.hosted.topics().get(name, "")
         hosted = HostedNamespace(namespace_id=name, content_topic=topic, policy_hash=b"")
         return Policies.of(parts, hosted)

@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
+
+import trio
+
+_LOOK_S: Final = 0.01, 0.25
+"""The first and the longest pause of `wait`."""
 
 
 class CommitsUnderWay:
@@ -24,3 +30,11 @@ class CommitsUnderWay:
         """Return a test of whether all that are under way now have ended."""
         earlier = self._tickets.copy()
         return lambda: earlier.isdisjoint(self._tickets)
+
+    async def wait(self) -> None:
+        """Return when all that are under way now have ended; on the loop."""
+        have_ended = self.watch()
+        pause_s = _LOOK_S[0]
+        while not have_ended():
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LOOK_S[1])

@@ -51,8 +51,6 @@ _RECORDS: Final = attrgetter(
     "headers_only",
 )
 """The fields of `codec.encode_records`. Each is replaced only when it changes."""
-_LOOK_S: Final = 0.01, 0.25
-"""The first and the longest pause while commits are under way."""
 
 
 def spans_by_source(
@@ -147,10 +145,7 @@ class ResolvedKeeper:
         draft = self.time.draft()
         # A commit under way may have been validated by an earlier clock than the draft's, or be
         # stored and in no link's list yet.
-        have_ended, pause_s = self._ingest.under_way.watch(), _LOOK_S[0]
-        while not have_ended():
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LOOK_S[1])
+        await self._ingest.under_way.wait()
         if refuses:  # no commit can follow, so the next table says that the relay is retired
             book.retire(clock_ms())
         table = book.seal(draft, await self._lacking(draft), self._payloads.ids())
