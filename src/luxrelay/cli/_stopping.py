@@ -10,10 +10,12 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Final, NoReturn, TypeVar
+from typing import Final, TypeVar
 
 READER_CHECK_S: Final = 0.5
 """Seconds between two checks for the reader of standard output while nothing is written."""
+FINISH_S: Final = 5.0
+"""Half of the time that Docker allows between SIGTERM and SIGKILL."""
 _Item = TypeVar("_Item")
 
 
@@ -21,19 +23,45 @@ class Terminated(KeyboardInterrupt):
     """SIGTERM was received; it takes the same path of cleanup and reporting as Ctrl-C."""
 
 
+class Sigterm:
+    """Raises `Terminated` at the signal, or after the work that is `finishing`."""
+
+    def __init__(self) -> None:
+        self._is_finishing = False
+        self._deadline: threading.Timer | None = None
+
+    def heard(self, number: int, _frame: FrameType | None) -> None:
+        """Handle the signal."""
+        if not self._is_finishing or self._deadline is not None:
+            raise Terminated
+        self._deadline = threading.Timer(FINISH_S, os.kill, (os.getpid(), number))
+        self._deadline.daemon = True
+        self._deadline.start()
+
+    @contextmanager
+    def finishing(self) -> Iterator[None]:
+        """Give a block `FINISH_S` after the first signal; a second one does not wait."""
+        self._is_finishing = True
+        try:
+            yield
+        finally:
+            self._is_finishing = False
+            if self._deadline is not None:
+                self._deadline.cancel()
+        if self._deadline is not None:
+            raise Terminated
+
+
 @contextmanager
-def sigterm_interrupts() -> Iterator[None]:
+def sigterm_interrupts() -> Iterator[Sigterm]:
     """Raise `Terminated` at SIGTERM; outside the main thread, which alone may, do nothing."""
-
-    def interrupt(_number: int, _frame: FrameType | None) -> NoReturn:
-        raise Terminated
-
+    sigterm = Sigterm()
     if threading.current_thread() is not threading.main_thread():
-        yield
+        yield sigterm
         return
-    before = signal.signal(signal.SIGTERM, interrupt)
+    before = signal.signal(signal.SIGTERM, sigterm.heard)
     try:
-        yield
+        yield sigterm
     finally:
         signal.signal(signal.SIGTERM, before)
 

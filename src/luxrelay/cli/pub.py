@@ -195,7 +195,7 @@ def _run(arguments: argparse.Namespace) -> int:
     batches = _payloads(arguments)
     key = chosen_key(arguments)
     own_lane = lane(namespace_of(topic), key.public_field)
-    with sigterm_interrupts(), relay_with_warnings(arguments) as relay:
+    with sigterm_interrupts() as sigterm, relay_with_warnings(arguments) as relay:
         client = Client(
             relay,
             key=key,
@@ -217,8 +217,9 @@ def _run(arguments: argparse.Namespace) -> int:
                 client._call(client._inner._lanes.open, [topic])  # noqa: SLF001
                 before = client.stats
                 for batch in batches:
-                    read += len(batch)
-                    _publish(client, topic, batch, options, arguments.proof)
+                    with sigterm.finishing():  # a pipe cannot give these lines again
+                        read += len(batch)
+                        _publish(client, topic, batch, options, arguments.proof)
         except BaseException as error:
             if isinstance(error, PublishError):
                 _show_earlier(error, set(batch))

@@ -104,6 +104,20 @@ def test_a_publisher_goes_on_in_forked_children(run, relay, topic):
     assert stored(relay, topic) == ["after", "anonymous", "anonymous", "before", "keyed", "keyed"]
 
 
+def test_sigterm_flushes_if_the_program_turns_it_into_an_exit(run, relay, topic):
+    run("""
+        import signal
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        unclosed = Client(relay)
+        with Client(relay) as client:
+            for number in range(200):
+                (client, unclosed)[number % 2].send(topic, f"{number:03}")
+            os.kill(os.getpid(), signal.SIGTERM)
+            os.read(os.pipe()[0], 1)
+    """)
+    assert stored(relay, topic) == [f"{number:03}" for number in range(200)]
+
+
 def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, topic):
     """The other process publishes between this one's reading of the head and of the mark."""
     errors = run("""

@@ -3,8 +3,10 @@
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
+import threading
 from contextlib import contextmanager
 from subprocess import PIPE
 
@@ -174,6 +176,22 @@ def test_a_line_leaves_while_the_pipe_stays_open(publish, relay, topic):
         child.terminate()
         assert child.wait(PATIENCE_S) == 143
         assert child.stderr.read().endswith(b"luxrelay: terminated\n")
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_sigterm_lets_pub_finish_its_lines(run, relay, topic, monkeypatch, is_stuck):
+    def send(client, name, payload, real=Client.send, **options):
+        real(client, name, payload, **options)
+        if payload == b"a":
+            os.kill(os.getpid(), signal.SIGTERM)
+            threading.Event().wait(PATIENCE_S if is_stuck else 0)
+
+    monkeypatch.setattr(Client, "send", send)
+    monkeypatch.setattr("luxrelay.cli._stopping.FINISH_S", 0.05 if is_stuck else PATIENCE_S)
+    code, _, _ = run("pub", topic, "--key", "key", stdin=b"a\nb\nc\n")
+    assert code == 143
+    assert (stored(relay, topic) == [b"a", b"b", b"c"]) != is_stuck
 
 
 def test_pub_gives_up_while_the_pipe_stays_open(node, monkeypatch, capsys):
