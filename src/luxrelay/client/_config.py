@@ -24,10 +24,11 @@ def _wall_ms() -> int:
 class PublisherConfig:
     """Limits of a publisher."""
 
-    queue_max: int = 4096
+    queue_max: int | None = None
     """Most messages without a final receipt; `send` and `publish` wait while the queue is full.
 
-    Each record of a pack counts, except with ``pack=True``.
+    Each record of a pack counts, except with ``pack=True``. None means 4,096, and 16,384 once
+    `send` has begun to pack unasked.
     """
     queue_bytes_max: int = 32 * 1024 * 1024
     """Most payload bytes in the queue; a single message always fits."""
@@ -48,7 +49,9 @@ class PublisherConfig:
 
     def __post_init__(self) -> None:
         """Refuse bounds that hold nothing."""
-        if not min(self.wait_s, self.queue_max, self.queue_bytes_max, self.batch_bytes_max) > 0:
+        sizes: tuple[int, ...] = self.queue_bytes_max, self.batch_bytes_max
+        sizes += () if self.queue_max is None else (self.queue_max,)
+        if not min(self.wait_s, *sizes) > 0:
             raise ClientArgumentError("limits must be above zero", where="PublisherConfig")
 
 

@@ -118,6 +118,19 @@ async def test_a_kill_loses_no_more_records_than_the_queue_holds(allows):
     assert relay.payloads() == LINES
 
 
+@pytest.mark.parametrize(
+    ("allows", "queue_max"), [(True, 16_384), pytest.param(False, 4096, marks=pytest.mark.slow)]
+)
+@virtual
+async def test_the_default_queue_is_longer_only_for_packs(allows, queue_max):
+    lanes, longest = await unasked(PackingRelay(allows=allows)), 0
+    for _ in range(queue_max // 100 * (3 if allows else 1) + 10):
+        await send_all(lanes, LINES[:100])
+        longest = max(longest, lanes.stats.queued + lanes.stats.unanswered)
+    await lanes.flush()
+    assert queue_max - 100 <= longest <= queue_max
+
+
 @virtual
 async def test_a_plain_record_has_the_bytes_of_a_published_one():
     lanes, wrapper = await unasked(relay := PackingRelay()), PayloadWrapper(pack=True)

@@ -116,7 +116,7 @@ class Courier:
             rng=core.runtime.rng,
         )
         if sender.packs_unasked:
-            self.backlog.packing = Packing(lambda: sender.queued, sender.config.queue_max)
+            self.backlog.packing = Packing(lambda: sender.queued, sender.packed_queue_max)
         self.recorder = sender.recorder(self.backlog)
         self.end = LaneEnd(core, sender, self.relays, self.backlog, self.recorder)
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)

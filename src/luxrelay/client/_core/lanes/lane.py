@@ -318,7 +318,7 @@ class PublishLane(Activity):
             reserved = size_max + self._backlog.size_of([(b"", b"")])
             fitting = (config.queue_bytes_max - sender.queued_bytes) // reserved
             wake = self._runtime.from_any_thread(partial(self.collect, seal=False))
-            sender.intake = Intake(min(config.queue_max - sender.queued, fitting), size_max, wake)
+            sender.intake = Intake(min(sender.queue_max - sender.queued, fitting), size_max, wake)
 
     def send_here(self, payload: bytes | Row) -> bool:
         """Queue a payload in an application thread; False if the loop has to, or has an error."""
@@ -387,6 +387,7 @@ class PublishLane(Activity):
         self._counted = queued, self._backlog.size_bytes
         self._sender.queued += self._counted[0] - count
         self._sender.queued_bytes += self._counted[1] - size
+        self._sender.has_packed |= self._sender.packs_unasked and self._backlog.packing.is_on
 
     async def _queue(
         self,
@@ -418,7 +419,7 @@ class PublishLane(Activity):
             fits = sender.queued_bytes + size <= config.queue_bytes_max
             # An empty lane takes one, so that a topic that is stuck does not stop the others.
             return self.failure is None and (
-                not self._backlog or (sender.queued < config.queue_max and fits)
+                not self._backlog or (sender.queued < sender.queue_max and fits)
             )
 
         if not room():
@@ -637,7 +638,7 @@ class PublishLane(Activity):
                 self._unreported = self._unreported or message
         if self._backlog.failed:
             config = self._sender.config
-            self._backlog.limit_failed(2 * config.queue_max, 2 * config.queue_bytes_max)
+            self._backlog.limit_failed(2 * self._sender.queue_max, 2 * config.queue_bytes_max)
         if self._backlog.parked and not self._watching and self._courier.relays.several:
             self._watching = True
             self._spawn(self._watch_holders)

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 REPLICAS_WAIT_S: Final = 2.0
 """How long a relay first waits for replicas before it answers; it doubles with each shortfall."""
+_QUEUE_MAX: Final = 4096
+_PACKED_QUEUE_MAX: Final = 16_384
+"""Half of it fills a request with small records; a longer queue saves no further requests."""
 _SIGNED_MAX: Final = 8192
 _signed: Final[OrderedDict[bytes, object]] = OrderedDict()
 """The newest messages that lanes of this process have signed."""
@@ -72,6 +75,8 @@ class SenderContext:
     queued: int = 0
     """Messages in all its lanes, which share the limits of ``config``."""
     queued_bytes: int = 0
+    has_packed: bool = False
+    """A lane has begun to pack unasked."""
     intake: Intake[Any] | None = None
     progress_at: float = float("-inf")
     """When any lane last settled a message."""
@@ -82,6 +87,16 @@ class SenderContext:
     """A lane has begun without enough heads; with many topics, one warning speaks for all."""
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
+
+    @property
+    def packed_queue_max(self) -> int:
+        """`queue_max` once it `has_packed`."""
+        return self.config.queue_max or _PACKED_QUEUE_MAX
+
+    @property
+    def queue_max(self) -> int:
+        """The limit of ``queued``; the same for all lanes, or one that packs would starve them."""
+        return self.packed_queue_max if self.has_packed else self.config.queue_max or _QUEUE_MAX
 
     def note_progress(self, now: float) -> None:
         """Note that a lane has settled a message."""
