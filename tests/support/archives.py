@@ -18,6 +18,7 @@ from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import EXCERPT, MESSAGES, RAW, ROOTS
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
+from luxrelay.bus._pack import rows_of
 from luxrelay.bus.inclusion import join, leaf, seal
 from luxrelay.sync.messages import WireMessage
 
@@ -101,6 +102,13 @@ def archive_of(
     return path
 
 
+def _records_in(row: Mapping[str, Any]) -> int:
+    """Count by the payload, not by the column ``records``."""
+    if row["remainder"] is not None:
+        return len(rows_of(row["remainder"])) - len(row["omitted"])
+    return 0 if row["blob"] is None else len(rows_of(row["blob"][: row["blob_len"]]) or [row])
+
+
 def derived_differences(path: Path) -> list[str]:
     """Return the derived tables that are not what plain Python makes of all messages."""
 
@@ -110,6 +118,9 @@ def derived_differences(path: Path) -> list[str]:
 
     columns = ("date", "namespace_id", "sender_pub_key", "seq", "content_id", "timestamp")
     messages = rows("messages", *columns, "blob_len", "copies", "received_at")
+    contents = pa.table(DeltaTable(path / "messages").scan()).to_pylist()
+    records = {row["content_id"]: _records_in(row) for row in contents}
+    messages = [(*row, records[row[4]]) for row in messages]
     days, keys, slots = (defaultdict[Any, list[Any]](list) for _ in range(3))
     for row in messages:
         days[row[:2]].append(row)
@@ -121,13 +132,14 @@ def derived_differences(path: Path) -> list[str]:
 
     wanted: dict[str, list[tuple[Any, ...]]] = {
         "namespaces date namespace_id messages slots senders first_seq last_seq blob_bytes"
-        " copies": [
+        " copies records": [
             (*key, len(x), len({*of(x, 3)}), len({*of(x, 2)}), min(of(x, 3)), max(of(x, 3)),
-             sum(of(x, 6)), sum(of(x, 7)))
+             sum(of(x, 6)), sum(of(x, 7)), sum(of(x, 9)))
             for key, x in days.items()
         ],
-        "senders date sender_pub_key messages namespaces blob_bytes first_at last_at": [
-            (*key, len(x), len({*of(x, 1)}), sum(of(x, 6)), min(of(x, 5)), max(of(x, 5)))
+        "senders date sender_pub_key messages namespaces blob_bytes first_at last_at records": [
+            (*key, len(x), len({*of(x, 1)}), sum(of(x, 6)), min(of(x, 5)), max(of(x, 5)),
+             sum(of(x, 9)))
             for key, x in keys.items()
         ],
         "roots date namespace_id root": [
@@ -140,5 +152,8 @@ def derived_differences(path: Path) -> list[str]:
     }  # fmt: skip
     good = Counter(row[8] - row[8] % 60_000 for row in messages)
     bad = Counter(at - at % 60_000 for (at,) in rows("rejects", "received_at"))
-    wanted["minutes minute messages rejected"] = [(at, good[at], bad[at]) for at in good + bad]
+    held = Counter(row[8] - row[8] % 60_000 for row in messages for _ in range(row[9]))
+    wanted["minutes minute messages rejected records"] = [
+        (at, good[at], bad[at], held[at]) for at in good + bad
+    ]
     return [name for name, made in wanted.items() if rows(*name.split()) != sorted(made)]

@@ -25,7 +25,8 @@ READERS_MAX: Final = 16
 _TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 _HELP: Final = {
     "rows_total": ("counter", "Raw rows read, all relays together."),
-    "messages_total": ("counter", "Messages written, each counted once."),
+    "messages_total": ("counter", "Signed messages written, each counted once."),
+    "records_total": ("counter", "Records in the messages that micro-batches have written."),
     "batches_total": ("counter", "Micro-batches written."),
     "batch_seconds_total": ("counter", "Time spent in micro-batches."),
     "runs_total": ("counter", "Successful runs."),
@@ -80,6 +81,7 @@ class ArchiveProgress:
         with self._lock:
             self._values["rows_total"] += report.rows
             self._values["messages_total"] += report.messages
+            self._values["records_total"] += report.records
             self._values["lost_sequences_total"] += report.lost
             self._values["batches_total"] += 1
             self._values["last_batch_timestamp_seconds"] = now_ms // 1000

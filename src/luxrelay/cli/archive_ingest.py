@@ -260,7 +260,7 @@ def _ingest_with(
             if warning and warning != warned.get(relay):
                 print(f"luxrelay: {warning}", file=sys.stderr)
             warned[relay] = warning
-        progress.update(f"run ended: {report.messages:,} messages, {report.rejected:,} rejected")
+        progress.update(f"run ended: {report.records:,} records, {report.rejected:,} rejected")
 
     with open_session(arguments) as session:
         if arguments.every is not None:

@@ -61,7 +61,7 @@ def register_query(actions: SubParsers) -> None:
         "query",
         "query by SQL, or by topic, namespace, time, sender or blob; needs no Java",
         "luxrelay archive query --out archive "
-        "--sql 'SELECT date, count(*) FROM messages GROUP BY date'",
+        "--sql 'SELECT date, sum(records) FROM namespaces GROUP BY date'",
         run_query,
     )
     add_out(query)

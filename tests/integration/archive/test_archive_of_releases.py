@@ -17,6 +17,8 @@ from pyspark.sql.readwriter import DataFrameWriter
 
 from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import audit, compact, create_views, erase, ingest
+from luxrelay.archive.pipeline import derive
+from luxrelay.archive.query.overview import overview
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.tables._committer import Committer
@@ -173,10 +175,18 @@ def test_the_archive_of_a_pattern_goes_on_and_its_offset_shrinks(spark, folder):
 
 @pytest.mark.parametrize("folder", ["72fc6e31"], indirect=True)
 def test_an_archive_with_packs_and_an_order_takes_the_next_order(spark, folder):
-    """What its first order has erased is no gap."""
+    """What its first order has erased is no gap, and its packs count by their records."""
     out, expected = folder / "logs/archive", json.loads((folder / "expected.json").read_text())
     signer, records = (expected["logs"][name] for name in ("signer", "records"))
     orders = folder / "logs/data/erasures.jsonl"
+
+    def reported():
+        return overview(out).tiles[0].value
+
+    held = len(ArchiveReader(out).search(limit=10_000).messages)
+    assert reported() == f"{held:,}"
+    derive(spark, out=out)
+    assert (reported(), derived_differences(out)) == (f"{held:,}", [])
 
     done = erase(spark, out=out, orders=orders, signers=[bytes.fromhex(signer[2:])])
 

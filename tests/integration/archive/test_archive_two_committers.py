@@ -42,6 +42,7 @@ def value_of(column: Column, number: int) -> Any:
         ColumnKind.LONG: 2**63 - 1 - number,
         ColumnKind.FLAG: number == 1,
         ColumnKind.REAL: number / 3,
+        ColumnKind.LONGS: [number] * number,
         ColumnKind.RANGES: [{"first": 1, "last": number}] * (number - 1),
         ColumnKind.SUMS: [sums | {"blob_bytes": 0, "first_at": 1, "last_at": 2}] * number,
     }[column.kind]

@@ -12,6 +12,10 @@ from lying_sync_port import LIES, LyingSyncPort
 from planned_stream import PlannedStream
 
 from luxrelay.archive import ArchiveReader, audit, create_views, erase, ingest
+from luxrelay.archive.rows.schema import NAMESPACES
+from luxrelay.archive.tables._account import open_gaps
+from luxrelay.archive.tables.delta import all_rows
+from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._pack import pack
@@ -86,6 +90,8 @@ def test_the_archive_erases_a_record_alone_and_keeps_the_others_once(spark, tmp_
         done = take(*orders, whole_pack=True)
         assert (done.messages, done.records, payloads()) == (1, 1, b"a b private c")
         assert files_with(out, b"secret") == []
+        assert (gaps(), all_rows(open_folder(out), NAMESPACES)[0]["records"]) == ([], 4)
+        assert open_gaps(open_folder(out)) == []
 
         for wrong, cause in ((id_of(first), "named as a whole"), (id_of(first, 9), "nothing of")):
             with pytest.raises(ArchiveArgumentError, match=cause):

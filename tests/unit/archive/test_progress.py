@@ -19,7 +19,7 @@ from luxrelay.errors import ArchiveError
 
 def _counted() -> ArchiveProgress:
     progress = ArchiveProgress()
-    batch = BatchReport(batch=0, rows=10, messages=4, rejected=3, seconds=0.5, lost=3)
+    batch = BatchReport(batch=0, rows=10, messages=4, rejected=3, seconds=0.5, lost=3, records=400)
     progress.batch(batch, 1_700_000_000_999)
     progress.batch(batch, 1_700_000_001_000)
     progress.run(
@@ -57,6 +57,7 @@ def test_counters_as_prometheus_understands_them() -> None:
         ("relay_rows_total", "b:1"): 20, ("relay_rejected_total", "b:1"): 6,
         ("relay_lag_sequences", "b:1"): 3, ("relay_behind_sequences", "b:1"): 4,
         ("relay_unknown_namespaces", "b:1"): 5,
+        ("records_total",): 800,
         ("lost_sequences_total",): 6, ("refetched_total",): 1, ("unserved_namespaces",): 0,
         ("last_batch_timestamp_seconds",): 1_700_000_001,
     }  # fmt: skip

@@ -23,10 +23,11 @@ from luxrelay.archive.query.chart_data import Series
 from luxrelay.archive.query.reporting import ROWS_SHOWN, ReportTable, RunReport, Tile
 from luxrelay.archive.rows.schema import MESSAGES, MINUTES, NAMESPACES, SENDERS, Table
 from luxrelay.archive.tables._account import gap_rows
-from luxrelay.archive.tables.delta import file_counts, table_rows
+from luxrelay.archive.tables._minutes import minutes_of
+from luxrelay.archive.tables._record_counts import packs_of
+from luxrelay.archive.tables.delta import file_counts, open_table, table_rows
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
 from luxrelay.archive.tables.root import Root
-from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.archive.upkeep.completeness import AuditReport
 from luxrelay.archive.upkeep.maintenance import KEEP_DAYS
 from luxrelay.bus.policy import RetentionClass
@@ -36,6 +37,9 @@ TOP: Final = 15
 POINTS_MAX: Final = 600
 """Points of a line; longer histories are summed into steps."""
 FORECAST_DAYS: Final = (1, 7, 30, 90)
+_OF_PACKS: Final = ("date", "namespace_id", "sender_pub_key", "received_at", "retention", "records")
+_STATE: Final = ("held", "by_sender", "records_by_sender", "peaks")
+"""Large columns that only the next run needs."""
 
 
 def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = None) -> RunReport:
@@ -52,16 +56,15 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     """
     folder = open_folder(out)
     now = int(time.time() * 1000) if now_ms is None else now_ms
-    minutes = _read(folder, MINUTES).sort_by("minute")
-    namespaces = _read(folder, NAMESPACES)
+    packs = _packs(folder)
+    minutes = _read(folder, MINUTES, packs).sort_by("minute")
+    namespaces = _read(folder, NAMESPACES, packs)
     messages = _sum(namespaces, "messages")
-    packs, is_counted = _packs(folder)
-    records = _sum(_with_records(namespaces, packs), "records")
-    counted = "in packs and alone" if is_counted else "at least; some packs have no count"
+    records = _sum(namespaces, "records")
     copies, rejected = _sum(minutes, "copies"), _sum(minutes, "rejected")
     tiles = (
-        Tile(label="Messages", value=f"{messages:,}", note=_span_note(namespaces)),
-        *([Tile(label="Records", value=f"{records:,}", note=counted)] if packs.num_rows else ()),
+        Tile(label="Records", value=f"{records:,}", note=_span_note(namespaces)),
+        Tile(label="Signed messages", value=f"{messages:,}", note="a pack of records is one"),
         Tile(label="Payloads", value=size_text(_sum(namespaces, "blob_bytes"))),
         Tile(
             label="Duplicates",
@@ -89,23 +92,12 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     )
 
 
-def _packs(folder: ArchiveFolder) -> tuple[pa.Table, bool]:
-    """Return each pack with its ``records`` beyond one, and whether every row has a count."""
-    snapshot = TableSnapshot(folder)
-    counts = snapshot.rows(["records"]).column(0)
-    if not pc.any(pc.greater(counts, 1)).as_py():
-        return pa.table({}), not counts.null_count
-    packs = snapshot.rows(
-        ["namespace_id", "sender_pub_key", "sender_address", "records"], pc.field("records") > 1
-    )
+def _packs(folder: ArchiveFolder) -> pa.Table:
+    """Return the packs, each with its ``records`` beyond one, and its ``minute``."""
+    packs = packs_of(folder, _OF_PACKS)
     further = pc.subtract(packs["records"].cast(pa.int64()), 1)
-    return packs.drop_columns("records").append_column("records", further), not counts.null_count
-
-
-def _with_records(summaries: pa.Table, packs: pa.Table) -> pa.Table:
-    """Return rows whose column ``records`` adds up to the records of the summaries' messages."""
-    rows = summaries.append_column("records", summaries["messages"])
-    return pa.concat_tables([rows, packs], promote_options="default")
+    packs = packs.drop_columns("records").append_column("records", further)
+    return packs.append_column("minute", minutes_of(packs))
 
 
 def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
@@ -114,7 +106,8 @@ def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
     gaps = audit.gaps if audit and not recorded else recorded
     if gaps:
         missing = sum(each.last - each.first + 1 for each in gaps)
-        return Tile(label="Missing", value=f"{missing:,}", note=f"{len(gaps):,} gaps", tone="bad")
+        note = f"signed messages, in {len(gaps):,} gaps"
+        return Tile(label="Missing", value=f"{missing:,}", note=note, tone="bad")
     if audit is None or not audit.compared:
         return Tile(label="Missing", value="0", note="no known gap; no relay was asked")
     if not audit.complete:
@@ -128,27 +121,27 @@ def _tables(
     if minutes.num_rows:
         yield _latencies(minutes)
     if namespaces.num_rows:
-        records = (("records", "Records"),) if packs.num_rows else ()
+        counts = ("records", "Records"), ("messages", "Signed messages")
         largest = _top(
             "Largest namespaces",
-            _with_records(namespaces, packs),
+            namespaces,
             ("namespace_id",),
-            (*records, ("messages", "Messages"), ("slots", "Slots"), ("blob_bytes", "Payload")),
+            (*counts, ("slots", "Slots"), ("blob_bytes", "Payload")),
         )
         shown = {bytes.fromhex(row[0]) for row in largest.rows}
         yield replace(largest, labels=namespace_labels(folder, shown))
         busiest = _top(
             "Busiest senders",
-            _with_records(_read(folder, SENDERS), packs),
+            _read(folder, SENDERS, packs),
             ("sender_pub_key", "sender_address"),
-            (*records, ("messages", "Messages"), ("blob_bytes", "Payload")),
+            (*counts, ("blob_bytes", "Payload")),
         )
         people = sender_labels(folder)
         if labels := {row[0]: people[row[0]] for row in busiest.rows if row[0] in people}:
             note = f"{busiest.note} Names are the operator's labels, and are not verified.".strip()
             busiest = replace(busiest, labels=labels, note=note)
         yield busiest
-        yield _forecast(folder, now_ms)
+        yield _forecast(folder, packs, now_ms)
 
 
 def _latencies(minutes: pa.Table) -> ReportTable:
@@ -162,7 +155,7 @@ def _latencies(minutes: pa.Table) -> ReportTable:
         rows.append(
             (
                 day.isoformat(),
-                f"{_sum(part, 'messages'):,}",
+                f"{_sum(part, 'records'):,}",
                 *(
                     f"{value:,.0f}"
                     for value in (
@@ -175,7 +168,7 @@ def _latencies(minutes: pa.Table) -> ReportTable:
         )
     return ReportTable(
         title="Latency by day",
-        head=("Day", "Messages", "Median ms", "99 % ms", "Most ms"),
+        head=("Day", "Records", "Median ms", "99 % ms", "Most ms"),
         rows=tuple(rows),
         note="From the sender's clock to the first relay; percentiles of the day's median minute.",
     )
@@ -207,26 +200,30 @@ def _top(
     )
 
 
-def _forecast(folder: ArchiveFolder, now_ms: int) -> ReportTable:
+def _forecast(folder: ArchiveFolder, packs: pa.Table, now_ms: int) -> ReportTable:
     """Return what will be past its class in some days, when nothing new comes."""
     columns = ["date", "retention", "blob_len"]
     held = pa.TableGroupBy(table_rows(folder, MESSAGES, columns), ["date", "retention"]).aggregate(
         [("blob_len", "sum"), ("blob_len", "count")]
     )
+    further = packs.group_by(["date", "retention"]).aggregate([("records", "sum")]).to_pylist()
     today = datetime.fromtimestamp(now_ms / 1000, UTC).date()
     rows = []
     for days in FORECAST_DAYS:
-        gone = [row for row in held.to_pylist() if _past(row, today + timedelta(days=days))]
+        day = today + timedelta(days=days)
+        gone = [row for row in held.to_pylist() if _past(row, day)]
+        records = sum(row["blob_len_count"] for row in gone)
+        records += sum(row["records_sum"] for row in further if _past(row, day))
         rows.append(
             (
                 "1 day" if days == 1 else f"{days} days",
-                f"{sum(row['blob_len_count'] for row in gone):,}",
+                f"{records:,}",
                 size_text(sum(row["blob_len_sum"] for row in gone)),
             )
         )
     return ReportTable(
         title="Retention forecast",
-        head=("Within", "Messages past their retention class", "Payload"),
+        head=("Within", "Records past their retention class", "Payload"),
         rows=tuple(rows),
         note="By the default periods: Standard 30 days, Archive 365, Permanent for ever. "
         "Only `archive retain` deletes.",
@@ -247,7 +244,7 @@ def _lines(minutes: pa.Table) -> tuple[Series, ...]:
     step = max(1, -(-(end - begin) // 60_000 // POINTS_MAX)) * 60_000
     sums: dict[int, int] = {}
     for minute, count in zip(
-        minutes["minute"].to_pylist(), minutes["messages"].to_pylist(), strict=True
+        minutes["minute"].to_pylist(), minutes["records"].to_pylist(), strict=True
     ):
         place = (minute - begin) // step
         sums[place] = sums.get(place, 0) + count
@@ -260,9 +257,18 @@ def _lines(minutes: pa.Table) -> tuple[Series, ...]:
     return (Series(name="archived", points=points),)
 
 
-def _read(folder: ArchiveFolder, table: Table) -> pa.Table:
-    state = {"held", "by_sender", "peaks"}  # large, and not in an archive of version 1
-    return table_rows(folder, table, [name for name in table.names if name not in state])
+def _read(folder: ArchiveFolder, table: Table, packs: pa.Table) -> pa.Table:
+    """Return a derived table; if no run has counted its records yet, they are counted here."""
+    stored = {field.name for field in open_table(folder, table).schema().fields}
+    rows = table_rows(folder, table, [x for x in table.names if x in stored and x not in _STATE])
+    if "records" in stored:
+        if not rows["records"].null_count:
+            return rows
+        rows = rows.drop_columns("records")
+    key = ["minute"] if table is MINUTES else [*table.key]  # a minute's day is not its messages'
+    further = packs.group_by(key).aggregate([("records", "sum")])
+    rows = rows.join(further, key, use_threads=False)
+    return rows.append_column("records", pc.add(rows["messages"], rows["records_sum"].fill_null(0)))
 
 
 def _sum(rows: pa.Table, column: str) -> int:

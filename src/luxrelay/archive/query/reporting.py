@@ -33,6 +33,7 @@ _WORD_CHARS: Final = 24
 """Longer words, such as ids, may break anywhere."""
 _NARROW_COLUMNS: Final = 3
 """On a phone, a table with more columns shows each row as a list."""
+_COUNTED: Final = "The audit counts signed messages; a pack of records is one."
 
 Tone = Literal["plain", "good", "bad"]
 
@@ -78,7 +79,7 @@ class RunReport:
     tiles: tuple[Tile, ...] = ()
     """Numbers at the top."""
     throughput: tuple[Series, ...] = ()
-    """Messages per second over time."""
+    """Records per second over time."""
     latencies_ms: Sequence[float] = ()
     """Time from signing to storing, one value a delivery."""
     stored: tuple[Series, ...] = ()
@@ -126,7 +127,7 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
             title="Archive audit",
             head=("Check", "Found", "Verdict"),
             rows=tuple(_findings(audit)),
-            note="" if not audit.cut else "Not all entries are listed.",
+            note=_COUNTED + " Not all entries are listed." * audit.cut,
         )
     ]
     if audit.messages_by_relay:
@@ -255,7 +256,7 @@ def _days_text(days: Sequence[DayAudit]) -> str:
 
 
 def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
-    yield "Messages archived", _count(audit.rows), ""
+    yield "Signed messages archived", _count(audit.rows), ""
     yield "Namespaces", _count(len(audit.namespaces)), ""
     for copies, count in sorted(audit.messages_by_copies.items(), reverse=True):
         name = "relay" if copies == 1 else "relays"
@@ -345,8 +346,8 @@ def _chart_sections(run: RunReport) -> list[str]:
     return [
         _chart_section(
             "Throughput",
-            "Messages per second over time.",
-            lines_chart(run.throughput, label="messages per second", filled=True)
+            "Records per second over time.",
+            lines_chart(run.throughput, label="records per second", filled=True)
             if run.throughput
             else None,
         ),

@@ -438,13 +438,17 @@ SEALS: Final = Table(
     bounds=("asked_at",),
 )
 
+_RECORDS: Final = Column(
+    "records", ColumnKind.LONG, "records in its messages: many in a pack, else one"
+)
+
 NAMESPACES: Final = Table(
     "namespaces",
     "One namespace on one day.",
     (
         Column("date", ColumnKind.DATE, "UTC day of the header timestamps", required=True),
         Column("namespace_id", ColumnKind.BINARY, "namespace, 20 bytes", required=True),
-        Column("messages", ColumnKind.LONG, "messages", required=True),
+        Column("messages", ColumnKind.LONG, "signed messages", required=True),
         Column("slots", ColumnKind.LONG, "distinct sequence numbers", required=True),
         Column("senders", ColumnKind.LONG, "distinct keys", required=True),
         Column("first_seq", ColumnKind.LONG, "lowest sequence number", required=True),
@@ -456,6 +460,8 @@ NAMESPACES: Final = Table(
         Column("held", ColumnKind.RANGES, "its sequence numbers, as ascending ranges"),
         Column("by_sender", ColumnKind.SUMS, "sums of each key, as in senders"),
         Column("peaks", ColumnKind.BINARY, "full subtrees of its Merkle tree, 32 bytes each"),
+        _RECORDS,
+        Column("records_by_sender", ColumnKind.LONGS, "records of each key in by_sender"),
     ),
     bounds=("messages",),
     partition_by=("date",),
@@ -469,13 +475,14 @@ SENDERS: Final = Table(
         Column("date", ColumnKind.DATE, "UTC day of the header timestamps", required=True),
         Column("sender_pub_key", ColumnKind.BINARY, "scheme byte and public key", required=True),
         Column("sender_address", ColumnKind.BINARY, "address derived from the key, or null"),
-        Column("messages", ColumnKind.LONG, "messages", required=True),
+        Column("messages", ColumnKind.LONG, "signed messages", required=True),
         Column("namespaces", ColumnKind.LONG, "distinct namespaces", required=True),
         Column(
             "blob_bytes", ColumnKind.LONG, "bytes of the payloads, by the headers", required=True
         ),
         Column("first_at", ColumnKind.LONG, "lowest header timestamp, ms", required=True),
         Column("last_at", ColumnKind.LONG, "highest header timestamp, ms", required=True),
+        _RECORDS,
     ),
     partition_by=("date",),
     key=("date", "sender_pub_key"),
@@ -487,7 +494,7 @@ MINUTES: Final = Table(
     (
         Column("date", ColumnKind.DATE, "UTC day of the minute", required=True),
         Column("minute", ColumnKind.LONG, "start of the minute by the clocks of relays, ms"),
-        Column("messages", ColumnKind.LONG, "messages first received in it", required=True),
+        Column("messages", ColumnKind.LONG, "signed messages first received in it", required=True),
         Column("copies", ColumnKind.LONG, "copies of them that relays served", required=True),
         Column("rejected", ColumnKind.LONG, "rejected rows received in it", required=True),
         Column(
@@ -499,6 +506,7 @@ MINUTES: Final = Table(
         Column("latency_max_ms", ColumnKind.LONG, "greatest latency_ms"),
         Column("duplicate_ratio", ColumnKind.REAL, "copies beyond the first, of all good copies"),
         Column("invalid_ratio", ColumnKind.REAL, "rejected rows, of all rows"),
+        _RECORDS,
     ),
     partition_by=("date",),
     key=("date", "minute"),

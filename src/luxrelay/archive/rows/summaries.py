@@ -25,7 +25,7 @@ from luxrelay.archive.source.offsets import Span
 
 FOLDED: Final = (
     "date", "namespace_id", "seq", "content_id", "sender_pub_key", "sender_address", "timestamp",
-    "blob_len", "copies",
+    "blob_len", "copies", "records",
 )  # fmt: skip
 """The columns of ``messages`` that `Fold` takes; rows come in order of the first four."""
 SUMMARY: Final = replace(
@@ -35,6 +35,9 @@ SUMMARY: Final = replace(
 """The schema of a summary."""
 _EPOCH: Final = date(1970, 1, 1)
 _BATCH_ROWS: Final = 1_024
+_EMPTY: Final[Row] = {
+    "messages": 0, "peaks": b"", "held": [], "by_sender": [], "records_by_sender": [], "copies": 0,
+}  # fmt: skip
 
 DayKey = tuple[date, bytes]
 """Day and namespace."""
@@ -61,12 +64,12 @@ class Fold:
 
 
 def _summary(key: DayKey, before: Row | None, messages: Iterable[tuple[Any, ...]]) -> Row:
-    old = before or {"messages": 0, "peaks": b"", "held": [], "by_sender": [], "copies": 0}
+    old = before or _EMPTY
     tree, copies = GrowingTree(old["messages"], old["peaks"]), old["copies"]
     held = [dict(each) for each in old["held"]]
-    senders = {each["sender_pub_key"]: dict(each) for each in old["by_sender"]}
+    senders = {each["sender_pub_key"]: each for each in _sums_in(old)}
     contested: set[int] = set()
-    for _, _, seq, content_id, sender, address, timestamp, blob_len, served in messages:
+    for _, _, seq, content_id, sender, address, timestamp, blob_len, served, records in messages:
         tree.append(seq, content_id)
         copies += served
         if not held or seq > held[-1]["last"] + 1:
@@ -77,9 +80,12 @@ def _summary(key: DayKey, before: Row | None, messages: Iterable[tuple[Any, ...]
             held[-1]["last"] = seq
         one = {
             "sender_pub_key": sender, "sender_address": address, "messages": 1,
-            "blob_bytes": blob_len, "first_at": timestamp, "last_at": timestamp,
+            "blob_bytes": blob_len, "first_at": timestamp, "last_at": timestamp, "records": records,
         }  # fmt: skip
         _count(senders, one)
+    by_sender = [senders[name] for name in sorted(senders)]
+    # Beside the other sums, since the type of a stored column cannot change.
+    records_by_sender = [each.pop("records") for each in by_sender]
     return {
         "date": key[0],
         "namespace_id": key[1],
@@ -91,10 +97,18 @@ def _summary(key: DayKey, before: Row | None, messages: Iterable[tuple[Any, ...]
         "blob_bytes": sum(each["blob_bytes"] for each in senders.values()),
         "copies": copies,
         "held": held,
-        "by_sender": [senders[name] for name in sorted(senders)],
+        "by_sender": by_sender,
         "peaks": tree.peaks,
+        "records": sum(records_by_sender),
+        "records_by_sender": records_by_sender,
         "contested": sorted(contested),
     }
+
+
+def _sums_in(summary: Row) -> list[Row]:
+    """Return copies of the sums of a summary's senders, with their records."""
+    pairs = zip(summary["by_sender"], summary["records_by_sender"], strict=True)
+    return [sums | {"records": records} for sums, records in pairs]
 
 
 def _count(senders: dict[bytes, Row], more: Row) -> Row:
@@ -102,6 +116,7 @@ def _count(senders: dict[bytes, Row], more: Row) -> Row:
     sums = senders.setdefault(more["sender_pub_key"], more)
     if sums is not more:
         sums["messages"] += more["messages"]
+        sums["records"] += more["records"]
         sums["blob_bytes"] += more["blob_bytes"]
         sums["first_at"] = min(sums["first_at"], more["first_at"])
         sums["last_at"] = max(sums["last_at"], more["last_at"])
@@ -113,7 +128,7 @@ def senders_of(summaries: Iterable[Row]) -> list[Row]:
     days: dict[date, dict[bytes, Row]] = {}
     for summary in summaries:
         senders = days.setdefault(summary["date"], {})
-        for each in summary["by_sender"]:
+        for each in _sums_in(summary):
             _count(senders, each | {"date": summary["date"], "namespaces": 0})["namespaces"] += 1
     return [row for senders in days.values() for row in senders.values()]
 

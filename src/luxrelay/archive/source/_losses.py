@@ -105,7 +105,8 @@ def data_loss(
         early += f"; {erased} were erased, which passErasures or `archive erase --orders` accepts"
     return ArchiveError(
         f"{messages} messages in {namespaces} namespaces were deleted from the relays before the "
-        f"archive read them, the first are sequences {first.first} to {first.last}{early}{silent}",
+        f"archive read them, the first are sequences {first.first} to {first.last}{early}{silent}"
+        "; each message may be a pack of many records",
         where=f"namespace {lane_text(first.namespace, topics)}",
         code="archive.data_loss",
     )

@@ -61,6 +61,7 @@ from luxrelay.archive.tables._account import open_gaps, recount, restarts_of
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables._finality import reconcile_states
 from luxrelay.archive.tables._minutes import settle_minutes
+from luxrelay.archive.tables._record_counts import with_records
 from luxrelay.archive.tables.commits import (
     Run,
     Txn,
@@ -123,7 +124,7 @@ class _Change(NamedTuple):
     first_seq: int = 0
     last_seq: int = MAX_I64
     appended: bool = False
-    """Rows were inserted, and none changed or deleted."""
+    """Rows were inserted with their ``records``, and none changed or deleted."""
 
 
 class _Changes(NamedTuple):
@@ -187,8 +188,9 @@ def skipped_by_refresh(run: Run) -> Iterator[None]:
 def _source_versions(folder: ArchiveFolder) -> Txn:
     """Return the versions of ``messages`` and ``rejects`` as one transaction identifier."""
     tables = [open_table(folder, table) for table in (MESSAGES, REJECTS, *DERIVED)]
-    # By the tables' ids: when one of them was dropped and made again, everything is rebuilt.
-    ids = hashlib.sha3_256("".join(str(x.metadata().id) for x in tables).encode()).hexdigest()
+    # Everything is rebuilt when a table was dropped and made again, or a derived one gets a column.
+    names = [str(x.metadata().id) for x in tables] + [x for table in DERIVED for x in table.names]
+    ids = hashlib.sha3_256("".join(names).encode()).hexdigest()
     return Txn(f"derived-{ids[:32]}", tables[0].version() * _VERSIONS + tables[1].version())
 
 
@@ -219,7 +221,8 @@ def _fed(run: Run, since: tuple[int, int], now: tuple[int, int]) -> _Changes:
     changes = _Changes({}, set(), [], messages)
     assert changes.received is not None
     times = ("min(received_at)", "max(received_at)")
-    sums = ("min(seq)", "max(seq)", "every(_change_type = 'insert')", *times)
+    appended = "every(_change_type = 'insert' AND records IS NOT NULL)"
+    sums = ("min(seq)", "max(seq)", appended, *times)
     for day, name, *change, low, high in grouped(messages, ("date", "namespace_id"), sums):
         changes.messages[day, name] = _Change(*change)
         changes.namespaces.add(name)
@@ -296,6 +299,8 @@ def _few_messages(folder: ArchiveFolder, firsts: Mapping[DayKey, int]) -> pa.Tab
     wanted = pa.table({"date": days, "namespace_id": names, "first": [*firsts.values()]})
     rows = rows.join(wanted, [*FOLDED[:2]], join_type="inner", use_threads=False)
     rows = rows.filter(pc.field("seq") >= pc.field("first"))
+    if rows["records"].null_count:  # their payloads must be read
+        return None
     return rows.sort_by([(name, "ascending") for name in FOLDED[:4]])
 
 
@@ -303,10 +308,13 @@ def _many_messages(
     run: Run, feed: DataFrame | None, growing: set[DayKey], rebuilt: set[DayKey]
 ) -> DataFrame:
     """Return the new messages of some summaries and all messages of others, for `Fold`."""
-    parts = [_of_keys(read_table(run.spark, run.folder, MESSAGES), rebuilt)] if rebuilt else []
+    parts = []
+    if rebuilt:
+        stored = _of_keys(read_table(run.spark, run.folder, MESSAGES), rebuilt)
+        parts.append(with_records(stored, FOLDED))
     if growing and feed is not None:
-        days = on_days(day for day, _ in growing)
-        parts.append(_of_keys(feed, growing) if rebuilt else feed.where(days).select(*FOLDED))
+        new = _of_keys(feed, growing) if rebuilt else feed.where(on_days(x for x, _ in growing))
+        parts.append(new.select(*FOLDED))
     rows = parts[0].union(parts[1]) if len(parts) > 1 else parts[0]
     return rows.repartition(*FOLDED[:2]).sortWithinPartitions(*FOLDED[:4])
 
@@ -319,7 +327,7 @@ def _of_keys(messages: DataFrame, keys: Collection[DayKey]) -> DataFrame:
         listed = ", ".join(f"{number}L" for number in numbers)
         messages = messages.where(f"namespace_key IS NULL OR namespace_key IN ({listed})")
     wanted = messages.sparkSession.createDataFrame(pa.table({"date": days, "namespace_id": names}))
-    return messages.join(wanted.hint("broadcast"), [*FOLDED[:2]], "left_semi").select(*FOLDED)
+    return messages.join(wanted.hint("broadcast"), [*FOLDED[:2]], "left_semi")
 
 
 def _slots_within(folder: ArchiveFolder, changes: _Changes, shared: Iterable[Span]) -> set[Slot]:

@@ -10,14 +10,23 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.query.names import add_names
 from luxrelay.archive.query.overview import overview
 from luxrelay.archive.query.reporting import render
-from luxrelay.archive.rows.schema import GAPS, MINUTES, NAMESPACES, SENDERS, TOPICS, Table
+from luxrelay.archive.rows.schema import (
+    DERIVED,
+    GAPS,
+    MESSAGES,
+    MINUTES,
+    NAMESPACES,
+    SENDERS,
+    TOPICS,
+    Table,
+)
 from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport, Behind
-from luxrelay.bus import SigningKey, lane, sender_address, topic_namespace
+from luxrelay.bus import MsgHeader, SigningKey, lane, sender_address, topic_namespace
 from luxrelay.bus._pack import pack
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
@@ -89,24 +98,44 @@ def test_numbers_at_the_top(archive: Path) -> None:
 
     shown = {tile.label: (tile.value, tile.note) for tile in page.tiles}
     assert page.summary == "The folder archive as it was on 2024-02-15 at 00:00:00 UTC."
-    assert shown["Messages"] == ("6", "2024-01-01 to 2024-02-10")
+    assert shown["Records"] == ("6", "2024-01-01 to 2024-02-10")
     assert shown["Payloads"][0] == "4KiB"
     assert shown["Duplicates"] == ("33.33 %", "9 copies served by relays")
     assert shown["Invalid"] == ("10.00 %", "1 rows")
-    assert shown["Missing"] == ("3", "1 gaps")
+    assert shown["Missing"] == ("3", "signed messages, in 1 gaps")
 
 
-def test_packs_are_counted_by_their_records(archive, archive_of, forge):
-    archive_of(archive, [forge(B, 2, blob=pack([(b"x", b"")] * 10))], roots=False)
-    day = {"date": date(2024, 1, 1), "namespace_id": B, "first_seq": 2, "last_seq": 2}
-    counts = dict.fromkeys(("messages", "slots", "senders", "copies", "blob_bytes"), 1)
-    _write(archive, NAMESPACES, day | counts)
+@pytest.mark.parametrize("uncounted", [(), DERIVED, (*DERIVED, MESSAGES)], ids=len)
+@pytest.mark.parametrize("has_columns", [True, False])
+def test_packs_are_counted_by_their_records(archive_of, forge, tmp_path, uncounted, has_columns):
+    """Also where the column is null, or absent until the next run."""
+    packed = forge(B, 1, blob=pack([(b"x", b"")] * 10))
+    path = archive_of(tmp_path / "archive", [forge(A, 1), forge(A, 2), packed])
+    day = {"date": date(2024, 1, 1)}
+    ones = day | {x.name: 1 for table in DERIVED for x in table.columns if x.kind.ddl == "BIGINT"}
+    plain, ten = {"messages": 2, "records": 2}, {"messages": 1, "records": 10}
+    both = {"messages": 3, "records": 12}
+    _write(path, NAMESPACES, ones | plain | {"namespace_id": A}, ones | ten | {"namespace_id": B})
+    key = MsgHeader.decode(packed.header).sender_pub_key
+    _write(path, SENDERS, ones | both | {"sender_pub_key": key})
+    later = (ones | {"minute": T0 + x, "messages": 0, "records": 0} for x in (60_000, 120_000))
+    _write(path, MINUTES, ones | both | {"minute": T0}, *later)
+    for table in (x for x in uncounted if "records" in x.names):
+        rows = DeltaTable(path / table.name).to_pyarrow_table()
+        nulls = pa.nulls(len(rows), rows["records"].type)
+        rows = rows.drop_columns("records")
+        rows = rows.append_column("records", nulls) if has_columns else rows
+        write_deltalake(path / table.name, rows, mode="overwrite", schema_mode="overwrite")
 
-    page = overview(archive, now_ms=T0)
+    page = overview(path, now_ms=T0)
 
-    assert {x.label: x.value for x in page.tiles}.items() >= {("Messages", "7"), ("Records", "16")}
-    (largest,) = (each for each in page.tables if each.title == "Largest namespaces")
-    assert [row[:3] for row in largest.rows] == [(B.hex(), "11", "2"), (A.hex(), "5", "5")]
+    tiles = {x.label: x.value for x in page.tiles}
+    tables = {x.title: [row[1:3] for row in x.rows] for x in page.tables}
+    assert (tiles["Records"], tiles["Signed messages"]) == ("12", "3")
+    assert tables["Largest namespaces"] == [("10", "1"), ("2", "2")]
+    assert tables["Busiest senders"] == [("12", "3")]
+    assert tables["Latency by day"][0][0] == tables["Retention forecast"][-1][0] == "12"
+    assert page.throughput[0].points[0] == (0, 12 / 60)
 
 
 def test_tables_and_forecast(archive: Path) -> None:
@@ -116,7 +145,7 @@ def test_tables_and_forecast(archive: Path) -> None:
     assert [row[:2] for row in tables["Largest namespaces"].rows] == [
         (A.hex(), "5"), (B.hex(), "1"),
     ]  # fmt: skip
-    assert tables["Busiest senders"].rows == (("cc" * 20, "5", "10B"),)
+    assert tables["Busiest senders"].rows == (("cc" * 20, "5", "5", "10B"),)
     assert tables["Latency by day"].rows == (("2024-01-01", "6", "40", "70", "80"),)
     forecast = {row[0]: row[1] for row in tables["Retention forecast"].rows}
     assert forecast == {"1 day": "5", "7 days": "5", "30 days": "6", "90 days": "6"}

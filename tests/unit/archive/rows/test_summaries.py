@@ -20,7 +20,7 @@ MESSAGES = st.sets(st.tuples(st.sampled_from([A, B]), st.integers(1, 30), st.int
 
 def _folded(messages: Any, before: Any = ()) -> list[dict[str, Any]]:
     rows = [
-        (DAY, name, seq, bytes([key]) * 32, bytes([key]), None, 99 - seq, seq, 2)
+        (DAY, name, seq, bytes([key]) * 32, bytes([key]), None, 99 - seq, seq, 2, 10 * seq)
         for name, seq, key in sorted(messages)
     ]
     table = pa.Table.from_pylist([dict(zip(FOLDED, row, strict=True)) for row in rows])
@@ -45,7 +45,9 @@ def test_a_summary_goes_on_from_any_sequence(messages: set[Any], cut: int) -> No
         assert grown.pop(name) == row
         held = [seq for part in row["held"] for seq in range(part["first"], part["last"] + 1)]
         assert (held, row["messages"], row["blob_bytes"]) == (sorted({*seqs}), len(seqs), sum(seqs))
+        assert row["records"] == 10 * sum(seqs)
     assert not grown
+    assert all(row["records"] == 10 * row["blob_bytes"] for row in senders_of(whole))
     assert {row["sender_pub_key"][0]: row["namespaces"] for row in senders_of(whole)} == {
         key: len({name for name, _, each in messages if each == key}) for _, _, key in messages
     }

@@ -16,7 +16,11 @@ from luxrelay.errors import ArchiveArgumentError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamStatus:
-    """The state of a query's ``luxrelay`` sources. But for `lag`, a pack counts as one."""
+    """The state of a query's ``luxrelay`` sources.
+
+    `lag` counts records. `missing`, `lost` and `disputed_losses` count signed messages, because
+    nobody can say how many records an absent pack had.
+    """
 
     lag: int
     """Unread rows at the relays that answer; after a slow micro-batch, at least those that arrived
@@ -26,9 +30,9 @@ class StreamStatus:
     refused: frozenset[str]
     """Those of `away` that refuse their token."""
     missing: int
-    """Messages that the stream has passed because no relay had them; it reads them if they come."""
+    """Signed messages that the stream has passed, as no relay had them; it reads any that come."""
     lost: int
-    """Messages that were deleted unread, since the query began."""
+    """Signed messages that were deleted unread, since the query began; each may be a pack."""
     resolved_ms: int | None
     """With ``waitForResolved``, the time before which rows may be delivered."""
     time_ms: int
