@@ -8,23 +8,29 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from bare_relay import KEY, header_of, lane_of
 from object_store import ObjectStore, object_store
+from pyspark.sql import DataFrameWriter, SparkSession
 
-from luxrelay.archive import ArchiveSession
-from luxrelay.archive.rows.schema import GAPS, TOPICS
-from luxrelay.archive.tables import root
+from luxrelay.archive import ArchiveSession, erase
+from luxrelay.archive.rows.schema import GAPS, MESSAGES, RAW, TOPICS
+from luxrelay.archive.tables import batches, root
+from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.commits import Run, append, change_rows
 from luxrelay.archive.tables.delta import all_rows, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, open_folder, writing
 from luxrelay.archive.tables.lease import TERM_MAX_S, LeaseState, leased
 from luxrelay.archive.tables.root import S3Path, locate, write_whole
+from luxrelay.bus import sender_address
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
 
@@ -107,6 +113,73 @@ def test_a_writer_that_was_paused_commits_nothing(spark: ArchiveSession, s3: Obj
                 change_rows(Run(spark.spark, paused, "derive", 0), GAPS, (), [gap])
             append(rows, folder, TOPICS)
     assert len(all_rows(folder, TOPICS)) == 1
+
+
+def pausing(begun, resumed):
+    """Return a task that makes one file after its last row, and waits for the other."""
+
+    def pause(rows):
+        yield from rows
+        begun.touch()
+        deadline = time.monotonic() + 300
+        while not resumed.exists() and time.monotonic() < deadline:
+            time.sleep(0.1)
+
+    return pause
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("paused_in", ["append", "merge", "commit"])
+def test_a_batch_that_was_paused_undoes_no_erasure(spark, s3, tmp_path, monkeypatch, paused_in):
+    """It has seen its lease and the orders; it pauses before Delta's transaction, or within it."""
+    out, sender = s3.root(), sender_address(KEY.public_field)
+    begun, resumed = tmp_path / "begun", tmp_path / "resumed"
+
+    def take_over_and_erase():
+        lease = locate(out) / LOCK
+        write_whole(lease, LeaseState(epoch=folder.epoch).encode().decode())  # as after a term
+        erase(spark, out=out, senders=[sender], allow_unmatched=True)
+
+    def after_the_erasure(call):
+        def late(*arguments, **more):
+            if paused_in == "append" or "MERGE INTO" in arguments[1]:
+                monkeypatch.undo()
+                take_over_and_erase()
+            return call(*arguments, **more)
+
+        return late
+
+    header = header_of(lane_of("/a"), 1, b"secret")
+    row = {"relay": "a:1", "namespace": header.namespace_id, "seq": 1, "header": header.encode()}
+    row |= {"blob": b"secret", "received_at": header.timestamp, "expires_at": header.timestamp}
+    raw = spark.spark.createDataFrame(pa.Table.from_pylist([row], RAW.arrow())).coalesce(1)
+    with writing(out) as folder, ThreadPoolExecutor(1) as pool:
+        prepare_tables(folder)
+        tables = BatchTables(folder=folder, again=paused_in == "merge")
+        if paused_in == "commit":
+            messages = batches._messages
+
+            def then_paused(*arguments):
+                rows = messages(*arguments)
+                return rows.mapInArrow(pausing(begun, resumed), rows.schema)
+
+            monkeypatch.setattr(batches, "_messages", then_paused)
+        else:
+            owner, name = (SparkSession, "sql") if tables.again else (DataFrameWriter, "save")
+            monkeypatch.setattr(owner, name, after_the_erasure(getattr(owner, name)))
+        batch = pool.submit(tables.write, raw, 0)
+        try:
+            while paused_in == "commit" and not (begun.exists() or wait([batch], 0.1).done):
+                pass
+            if begun.exists():
+                take_over_and_erase()
+        finally:
+            resumed.touch()
+        error = batch.exception(300)
+
+    assert all_rows(folder, MESSAGES) == []
+    assert ("METADATA_CHANGED" if paused_in == "commit" else "epoch 1 is lost") in str(error)
 
 
 def test_a_lease_is_watched_for_its_holder_s_whole_term(s3: ObjectStore) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from luxrelay.archive.rows.schema import MESSAGES, RECORD_COLUMNS
 from luxrelay.archive.source.offsets import Span, described, joined
+from luxrelay.archive.tables._fence import under_lease
 from luxrelay.archive.tables.commits import Txn, append, inserting, merge, on_days, read_table
 from luxrelay.archive.tables.delta import is_append_only
 from luxrelay.archive.tables.folder import ArchiveFolder
@@ -97,7 +98,7 @@ def merge_messages(
             # Only then: a merge that may update writes its new rows to the change feed as well.
             values = ", ".join(f"{name} = {value}" for name, value in _KNOWN.items())
             clauses = f"WHEN MATCHED AND ({_BRINGS_MORE}) THEN UPDATE SET {values} {clauses}"
-        merge(rows, folder, MESSAGES, within, clauses, txn=txn)
+        merge(under_lease(rows, folder), folder, MESSAGES, within, clauses, txn=txn)
     finally:
         rows.unpersist()
     return int(count)

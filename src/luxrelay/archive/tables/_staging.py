@@ -163,8 +163,10 @@ class StagingTask:
         stage = _Stage(self)
         with carried(), _kept_warnings(stage.warnings):
             self._require_folder()
+            self.folder.require_lease()  # within Delta's transaction, as `_fence` needs it
             for checked in self.check(read_tasks(batches, stage.plan) if self.tasks else batches):
                 yield stage.take(admitted(checked, self.barred, self.now_ms))
+            self.folder.require_lease()  # the next holder may have staged this batch itself
             stage.end(str(context.partitionId() if context else 0))
 
     def _require_folder(self) -> None:

@@ -65,6 +65,7 @@ from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source.aliases import with_aliases
 from luxrelay.archive.tables._account import restarts_of, settle_account, with_restart
 from luxrelay.archive.tables._drain import drain
+from luxrelay.archive.tables._fence import fence
 from luxrelay.archive.tables._finality import reconcile_states
 from luxrelay.archive.tables.commits import (
     Run,
@@ -349,6 +350,8 @@ def erase(
         )
     began = time.monotonic()
     with running(session.spark, out, "erase", now_ms=now_ms) as run:
+        if not dry_run:
+            fence(run)
         drain(run)  # staged files are in no table, and have headers and rejected payloads
         among_rows = partial(
             _Erasure, run, named, frozenset(senders), given, content_ids=content_ids
