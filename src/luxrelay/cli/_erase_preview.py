@@ -23,6 +23,7 @@ from luxrelay.bus._erasure import (
     targets_of,
 )
 from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus._pack import INDEX_BYTES, Row, record_index, rows_of
 from luxrelay.bus._retry import Original
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
@@ -37,6 +38,8 @@ from luxrelay.store.erasure.search import ErasedMessage
 SINGLE_ORDERS_MAX: Final = 10_000
 """Orders for single messages that one command adds; a relay keeps them for ever.
 It does not confirm while messages are left over."""
+COPY_ORDERS_MAX: Final = 1_000
+"""Orders for copies that one command adds; fewer, since anybody can claim to have made a copy."""
 _PACK_BYTES_MAX: Final = 64 * 1024
 """The largest pack that our clients make."""
 _SHOWN_MAX: Final = 10
@@ -120,8 +123,10 @@ def preview_of(
                 sizes = [header.blob_len]
             else:
                 sizes = search.take_records(each, blob, rows)
+            name = names.get(topic) or configured.of(topic) or topic.hex()
+            if each.named is not header and not name.endswith(DEAD_LETTERS):
+                search.name_copy(header)
             if room := _SHOWN_MAX - len(search.preview.first):
-                name = names.get(topic) or configured.of(topic) or topic.hex()
                 about = header.sender_address.hex(), header.seq, time_text(header.timestamp)
                 search.preview.first += [(name, *about, size) for size in sizes[:room]]
         preview = search.finished()
@@ -150,6 +155,7 @@ class _Search:
         self._ahead: dict[bytes, Order] = {}
         self._emptied: list[Order] = []
         """For the packs that lose their last record, so that peers can close the holes."""
+        self._copies: list[Order] = []
         self._jobs: dict[bytes, dict[bytes, int]] = {}
         """By topic and hash, the sizes of the payloads in dead letters."""
 
@@ -188,6 +194,11 @@ class _Search:
         elif not found.rest:
             self._emptied.append(_order_for(header))
         return [len(payload) for _, payload in named.values()]
+
+    def name_copy(self, header: MsgHeader) -> None:
+        """Give a copy an order with its slot, without which an archive cannot explain the hole."""
+        if len(self._copies) < COPY_ORDERS_MAX:
+            self._copies.append(_order_for(header))
 
     def _place_records(self, copied: Sequence[bytes]) -> None:
         """Note the packs of the targets that a copy has, for those packs may have expired here."""
@@ -230,7 +241,7 @@ class _Search:
         preview.orders = [
             Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()
         ]
-        preview.orders += [*self._ahead.values(), *self._emptied]
+        preview.orders += [*self._ahead.values(), *self._emptied, *self._copies]
         preview.unmatched = [each for each in self._targets if each not in slots]
         return preview
 

@@ -101,6 +101,7 @@ def test_orders_erase_messages_and_dead_letters_and_nothing_is_missed_or_fetched
         ingest(spark, **options, derived=False)
         assert not verify(ArchiveReader(out), relays=options["relays"], rng=Random(1)).wrong
         relay.publish([PURGED], 3, payload=SECRET)
+        relay.publish([f"{ROOM}/dead-letters"], 1, payload=letter(ROOM, 2))  # never archived
         obey(relay, *orders)
         relay.wait(1)
         relay.publish([PURGED], 4)

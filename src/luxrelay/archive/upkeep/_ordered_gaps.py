@@ -3,6 +3,10 @@
 A relay's word that it has erased a range is unsigned. The range is no gap only if the archive
 holds an order that can cover it. The erased messages are not there to be looked at, so their
 neighbours in the archive stand in for their sender and their time.
+
+Nothing shows whose dead letter a hole was. In a default topic of dead letters, which the relays
+write themselves, they are believed if an order can cover a job. Any other copy gets an order of its
+own from ``node erase``.
 """
 
 from __future__ import annotations
@@ -17,16 +21,25 @@ from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, Row
 from luxrelay.archive.source.offsets import Span, beside, joined
 from luxrelay.archive.tables.delta import erasure_orders, is_in, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._erasure import Erasures, OrderScope
+from luxrelay.bus._model.groups import DEAD_LETTERS
 from luxrelay.bus.header import message_id
 
 _SLOTS_MAX: Final = 100_000
 """Sequences that one run compares with the orders for single messages."""
 
 
-def ordered(folder: ArchiveFolder, spans: Sequence[Span], parents: Mapping[str, str]) -> list[Span]:
-    """Return what of some spans an order of the archive covers; ``parents`` is by lane, in hex."""
+def ordered(
+    folder: ArchiveFolder,
+    spans: Sequence[Span],
+    parents: Mapping[str, str],
+    topics: Mapping[bytes, str],
+) -> list[Span]:
+    """Return what of some spans an order of the archive covers.
+
+    ``parents`` is by lane in hex, and ``topics`` has the known names by lane.
+    """
     erasures = Erasures(erasure_orders(folder) if spans else ())
     if not erasures.count:
         return []
@@ -41,6 +54,7 @@ def ordered(folder: ArchiveFolder, spans: Sequence[Span], parents: Mapping[str, 
             targets = {"lane": name, "topic": parent, "sender": row["sender_address"]}
             until_ms = max(orders[OrderScope(x)].get(y, -1) for x, y in targets.items())
         covered = until_ms >= (before["timestamp"] if before else 0)
+        covered = covered or _may_cover_letters(erasures, topics.get(name, ""))
         (found if covered else others).append(span)
     slots = ((x, seq) for x, first, last in others for seq in range(first, last + 1))
     for name, seq in islice(slots, _SLOTS_MAX if orders[OrderScope.MESSAGE] else 0):
@@ -48,6 +62,15 @@ def ordered(folder: ArchiveFolder, spans: Sequence[Span], parents: Mapping[str, 
             found.append(Span(name, seq, seq))
     # Whether orders explain an excerpt was decided by its records, when it was written.
     return beside(joined(found), excerpted(folder, found))
+
+
+def _may_cover_letters(erasures: Erasures, topic: str) -> bool:
+    """Return whether a topic has dead letters, and some order can cover one of their jobs."""
+    if not (jobs := topic.removesuffix(DEAD_LETTERS)) or jobs == topic:
+        return False
+    orders = erasures.until_ms
+    others = (orders[scope] for scope in OrderScope if scope is not OrderScope.TOPIC)
+    return any(others) or topic_namespace(jobs) in orders[OrderScope.TOPIC]
 
 
 def excerpted(folder: ArchiveFolder, spans: Sequence[Span]) -> list[Span]:

@@ -150,7 +150,8 @@ def retry(
             survey = surveyor.survey()
             if not survey.down and note_late_starts(run, gaps, survey):
                 gaps = fillable_gaps(run.folder)
-            if gone := ordered(run.folder, survey.erased([x.span for x in gaps]), survey.parents):
+            claimed = survey.erased([x.span for x in gaps])
+            if gone := ordered(run.folder, claimed, survey.parents, survey.names_of(claimed)):
                 change_rows(run, PASSED, (), (asdict(PassedRow(*x, run.now_ms)) for x in gone))
                 settle_account(run)
                 gaps = fillable_gaps(run.folder)

@@ -34,10 +34,26 @@ START, MIDDLE = Span(LANE, 1, 2), Span(LANE, 4, 6)
     ],
 )
 def test_an_order_must_fit_lane_sender_and_time(tmp_path, archive_of, order, covered):
+    assert explained(tmp_path, archive_of, order, "/a") == covered
+
+
+@pytest.mark.parametrize(
+    ("order", "covered"),
+    [
+        (("topic", OTHER, T0), []),
+        (("topic", topic_namespace("/jobs"), 1), [START, MIDDLE]),
+        (("message", b"c" * 32, 1), [START, MIDDLE]),
+    ],
+)
+def test_an_order_that_can_cover_a_job_explains_dead_letters(tmp_path, archive_of, order, covered):
+    assert explained(tmp_path, archive_of, order, "/jobs/dead-letters") == covered
+
+
+def explained(tmp_path, archive_of, order, name):
     third = WireMessage(header_of(LANE, 3, b"hello", T0).encode(), b"hello")
     path = archive_of(tmp_path / "archive", [replace(third, received_at=T0)], parents={LANE: TOPIC})
     folder, row = open_folder(path), dict(zip(ERASURES.names, order, strict=True))
     rows = pa.Table.from_pylist([row], schema=ERASURES.arrow())
     write_deltalake(str(folder.table(ERASURES)), rows, mode="append")
 
-    assert ordered(folder, [START, MIDDLE], {LANE.hex(): TOPIC.hex()}) == covered
+    return ordered(folder, [START, MIDDLE], {LANE.hex(): TOPIC.hex()}, {LANE: name})
