@@ -85,8 +85,7 @@ limited.stop()
 batches = (each for each in limited.recentProgress if each["numInputRows"])
 seen["limited"] = [[each["numInputRows"], stream_status(each).lag] for each in batches]
 spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
-seen["filtered"] = [
-    sorted(row.seq for row in x.where("seq < 2").union(x.where("seq >= 2")).collect())
-    for x in (read(pushFilters=True), read())
-]
+whole = read()
+halves = whole.where("seq < 2").union(whole.where("seq >= 2"))
+seen["filtered"] = [sorted(row.seq for row in x.collect()) for x in (halves, whole)]
 print("\nSEEN", json.dumps(seen))

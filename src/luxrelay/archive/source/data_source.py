@@ -88,13 +88,8 @@ class LuxRelaySource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return a batch reader of everything that the relays have now."""
         options = self._options_for(schema)
-        if options.push_filters:
-            # Spark 4.1 to 4.3 use one scan's plan for all scans of a DataFrame, so a union or a
-            # later query would get the rows of another filter.
-            _LOG.warning(
-                "source luxrelay: pushFilters has no effect, because it could return wrong rows;"
-                " narrow the read with namespaces, startingOffsets and endingOffsets"
-            )
+        # It takes no filters: Spark 4.1 to 4.3 use one scan's plan for all scans of a DataFrame,
+        # so a union or a later query would get the rows of another filter.
         return RelayBatchReader(options, chosen_columns(options, schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802

@@ -125,8 +125,6 @@ class SourceOptions:
     time_type: TimeType = "bigint"
     """``timeType``: ``received_at`` and ``expires_at`` as Unix milliseconds (``bigint``) or as
     ``timestamp``."""
-    push_filters: bool = False
-    """``pushFilters``: accepted, with a warning that it has no effect."""
     tls_ca: str = ""
     """``tlsCa``: a PEM file with the authority of the relays; TLS is spoken when any of the three
     is given. The files are read where tasks run. Each option that names a file may instead be a
@@ -599,7 +597,6 @@ _TABLE: Final = (
     ("timeoutMs", _Number("timeout_ms", TIMEOUT_MAX_MS, TIMEOUT_MIN_MS)),
     ("outageTimeoutMs", _Number("outage_ms", OUTAGE_MAX_MS, 0)),
     ("timeType", _ChoiceOption("time_type", ("bigint", "timestamp"))),
-    ("pushFilters", _Flag("push_filters")),
     ("tlsCa", _PathText("tls_ca")),
     ("tlsCertificate", _PathText("tls_certificate")),
     ("tlsKey", _PathText("tls_key")),

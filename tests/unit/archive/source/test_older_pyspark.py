@@ -103,13 +103,12 @@ def test_an_end_that_was_planned_before_the_checkpoint_was_named_is_refused(memo
 
 
 @pytest.mark.parametrize("version", ["4.0.1", "4.1.0", "4.2.1", "4.3.0"])
-def test_no_filter_is_pushed_where_scans_share_their_plan(monkeypatch, caplog, version):
+def test_no_filter_is_pushed_where_scans_share_their_plan(monkeypatch, version):
     monkeypatch.setattr(pyspark, "__version__", version)
-    reader = LuxRelaySource({"relays": "a:1", "pushFilters": "true"}).reader(StructType())
+    reader = LuxRelaySource({"relays": "a:1"}).reader(StructType())
     filters = [EqualTo(("seq",), 2)]
 
     assert list(reader.pushFilters(filters)) == filters
-    assert "pushFilters has no effect" in caplog.text
 
 
 def test_starting_offsets_hold(memory_relays, forge):
