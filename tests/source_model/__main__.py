@@ -19,7 +19,7 @@ def main():
 
     parser = argparse.ArgumentParser(prog="python -m tests.source_model", description=__doc__)
     parser.add_argument("--seeds", type=seeds, default="0-99", help="such as 0-99 or 7,12")
-    parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, help="written histories instead")
+    parser.add_argument("--scripts", nargs="*", choices=SCRIPTS, help="written histories, or all")
     parser.add_argument("--story", action="store_true", help="print what happens in each")
     parser.add_argument("--verbose", action="store_true", help="with offsets and warnings")
     parser.add_argument("--features", nargs="+", default=(), help="in place of the seed's own")
@@ -32,8 +32,8 @@ def main():
         del RULES[given.without]
     gc.freeze()  # the collector need not look at the imported modules again
     failed, seen = [], Counter()
-    kind = Script if given.scripts else History
-    for seed in given.scripts or given.seeds:
+    kind = History if given.scripts is None else Script
+    for seed in given.seeds if given.scripts is None else given.scripts or SCRIPTS:
         outcome = run(kind, seed, features=given.features, verbose=given.verbose)
         seen.update(outcome.seen)
         failed += [outcome] if outcome.violation else []

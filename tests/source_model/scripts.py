@@ -29,6 +29,9 @@ class Script(History):
         self.world.wait(3 * self.ttl_ms)
         more = {"holePatienceMs": 1_000, "timeoutMs": 2_000, **options}
         self.job = Job((*self.world.relays,), ("subscribe", A), strict=strict, more=more)
+        return self.new_lane()
+
+    def new_lane(self):
         return self._new_lane(A)
 
     def _draw_run(self):
@@ -39,10 +42,10 @@ class Script(History):
         self.tell(f"{lane} holds {count} back")
         return [self._sign(lane) for _ in range(count)]
 
-    def send_late(self, messages):
+    def send_late(self, messages, relay=0):
         self.tell(f"{listed(messages)} arrive")
         for message in messages:
-            self._copy(message, self.world.relays[0], 0)
+            self._copy(message, self.world.relays[relay], 0)
 
 
 def _begins_above_one(history):
@@ -127,6 +130,48 @@ def _returns_without_a_trace(history):
     history.wait(2 * history.ttl_ms)
 
 
+def _expired_start_at_one_relay(history):
+    """A token is not served what has expired, and the other relay has only the next message."""
+    setting = Setting(history.ttl_ms, gateway=True, cycle_ms=3 * history.ttl_ms)
+    history.send(history.set_up(setting, setting, strict=False), 1)
+    history.catch_up()
+    history.stop()
+    lane = history.new_lane()
+    history.send_late(history.hold_back(lane, 3))
+    history.wait(history.ttl_ms // 2)
+    history.send_late(history.hold_back(lane, 1), relay=1)
+    history.wait(history.ttl_ms // 2 + 5_000)
+    history.catch_up()
+
+
+def _expired_start_above_one(history):
+    """The same where the sender has begun above 1, and one relay has all of its messages."""
+    setting = Setting(history.ttl_ms, gateway=True, cycle_ms=3 * history.ttl_ms)
+    history.send(history.set_up(setting, setting, strict=False), 1)
+    history.catch_up()
+    history.stop()
+    lane = history.new_lane()
+    history.hold_back(lane, 2)
+    for count, time_ms in ((3, 0), (2, 5_000)):
+        history.send_late(history.hold_back(lane, count))
+        history.wait(history.ttl_ms // 2 + time_ms)
+    history.catch_up()
+
+
+def _expired_with_latest_heads(history):
+    """A stream with heads=latest reads no page before its batch, and the head shows no loss."""
+    setting = Setting(history.ttl_ms, gateway=True, cycle_ms=3 * history.ttl_ms)
+    lane = history.set_up(setting, heads="latest")
+    history.send(lane, 1)
+    history.catch_up()
+    history.stop()
+    history.send(lane, 3)
+    history.wait(history.ttl_ms // 2)
+    history.send(lane, 1)
+    history.wait(history.ttl_ms // 2 + 5_000)
+    history.catch_up()
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -137,5 +182,8 @@ SCRIPTS = {
         _gaps_with_latest_heads,
         _kept_by_an_absent_relay,
         _returns_without_a_trace,
+        _expired_start_at_one_relay,
+        _expired_start_above_one,
+        _expired_with_latest_heads,
     )
 }

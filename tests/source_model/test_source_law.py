@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from ast import literal_eval
-from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -51,9 +50,7 @@ def test_each_message_is_read_once_or_reported_as_lost(first):
 
 
 def test_the_law_holds_in_the_written_histories():
-    scripts = (x.split()[1:] for x in NEEDED_IN.values() if x.startswith("--scripts"))
-
-    ran = model("--scripts", *chain.from_iterable(scripts))
+    ran = model("--scripts")
 
     assert ran.returncode == 0, ran.stdout + ran.stderr
 

@@ -102,7 +102,7 @@ class Cases:
             may_return=may_come or (bool(bystanders) and not is_over),
             is_held=inside(self._deferred.get(lane, ()), seq),
             is_bare=is_bare,
-            is_stated=any(0 < head.earliest_seq <= span.last for head in heads.values()),
+            is_stated=0 < facts.stated_firsts.get(lane, 0) <= span.last,
             is_planned=is_planned,
             is_overdue=date_ms + self._grace_ms <= facts.now_ms,
             is_attested=len(deleted) == len(facts.listed) or self._is_attested(lane),

@@ -77,6 +77,8 @@ class Facts:
     """The known names of topics."""
     dates: Mapping[str, int] = field(default_factory=dict)
     """The newest timestamp of each lane in `reach`."""
+    stated_firsts: Mapping[str, int] = field(default_factory=dict)
+    """By lane, the lowest sequence that a relay calls stored, even without showing it."""
     scope: AbstractSet[str] = frozenset()
     """The topics and lanes that the options name."""
     added: AbstractSet[str] = frozenset()

@@ -99,9 +99,18 @@ def facts_of(
         seen_ms=seen_ms,
         names={**names, **survey.topics} if names else survey.topics,
         dates=survey.dates,
+        stated_firsts=_stated_firsts(survey, heads.keys()),
         scope=options.scope,
         pass_erasures=options.pass_erasures,
     )
+
+
+def _stated_firsts(survey: Survey, lanes: AbstractSet[str]) -> dict[str, int]:
+    found = dict[str, int]()
+    for head in chain.from_iterable(survey.stated.values()):
+        if head.earliest_seq and (lane := head.namespace_id.hex()) in lanes:
+            found[lane] = min(head.earliest_seq, found.get(lane, MAX_I64))
+    return found
 
 
 def recalled_ms(start: Position, relay: str, known_ms: int) -> int:

@@ -183,7 +183,10 @@ class StreamView:
             added = added_at_first(options, start, facts.topics)
         else:
             added = of_added_topics(options, start, facts) | of_added_relays(options, start, facts)
-        if (shown := without_hidden(options, survey, added)) is not survey:
+        unchecked = {*added}
+        if reader is ReadKind.LATEST:  # it plans by the heads alone, so no page would show a loss
+            unchecked |= {x for x, y in survey.reach.items() if y.last > begin.lasts.get(x, 0)}
+        if (shown := without_hidden(options, survey, unchecked)) is not survey:
             survey, facts = shown, facts_of(self.surveyor, shown, begin, reader, known_ms)
         self.reporter.unserved(start, survey)
         denying = self.reporter.denying(start.status)
