@@ -162,7 +162,7 @@ def test_a_retry_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, even
     counts = done["messages"], done["retries"], done["deadLetters"]
     assert (counts, done["samePayload"]) == ((2, 1, 2), [unmarked])
     # An archive that has never had the retry explains its hole by this slot.
-    lines = (relays.folder / "relay-1/data/erasures.jsonl").read_text().splitlines()
+    lines = (data(relays, 1) / "erasures.jsonl").read_text().splitlines()
     (retry,) = (x.header for x in copies[2:] if x.header.content_id.hex() != job)
     assert [x["slot"] for x in map(json.loads, lines) if "slot" in x] == [retry.message_id.hex()]
     confirmed(relays, "--message", unmarked)
