@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import reduce
 from hashlib import sha3_256, sha256
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ from nacl.signing import VerifyKey
 
 STATES = {"unknown": 5, "open": 3, "lost": 4, "partial": 6}
 """In the order in which they apply; `failed` ends the program at once."""
+DOUBTS = "open", "unknown", "lost"
 DAY = 86_400_000
 BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 SECP256K1_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
@@ -290,14 +292,22 @@ def rebuild(
     for run in (x for x in seal.runs if overlap(x.times, period)):
         own: list[Message] = []
         for x in candidates[run.digest if run.is_rival else run.lane]:
-            if x.seq in run.seqs and x.time in run.times and (not own or own[-1].seq < x.seq):
-                own.append(x)
-            if len(run.seqs) == 1 and sha3(bytes(32), x.id) == run.digest:
+            if x.seq not in run.seqs or x.time not in run.times or is_rebuilt(run, own):
+                continue
+            before = [y for y in own if y.seq >= x.seq]
+            if len(run.seqs) == 1:
                 own = [x]
-        is_other = len(run.seqs) == 1 and any(sha3(bytes(32), x.id) != run.digest for x in own)
-        seal.listed.update(() if is_other else own)
+            elif not before or not all(seal.covers(y.time, *DOUBTS) for y in (x, *before)):
+                own.append(x)
+        seal.listed.update(own if len(run.seqs) > 1 or is_rebuilt(run, own) else ())
         found.append((run, own))
     return found
+
+
+def is_rebuilt(run: Run, own: list[Message]) -> bool:
+    """Return whether some messages are those of a run."""
+    is_whole = len(own) == len(run.seqs) and [x.seq for x in own] == [*run.seqs]
+    return is_whole and reduce(sha3, (x.id for x in own), bytes(32)) == run.digest
 
 
 def check_run(run: Run, own: list[Message], erased: list[tuple[bytes, range]]) -> Iterator[str]:
@@ -307,7 +317,10 @@ def check_run(run: Run, own: list[Message], erased: list[tuple[bytes, range]]) -
         is_erased = any(lane == run.lane and seq in seqs for lane, seqs in erased)
         require(is_erased, f"{run.lane.hex()} has the sequence {seq}")
         yield "partial"
-    require(missing or reduce(sha3, (x.id for x in own), bytes(32)) == run.digest, "a run's digest")
+    if any(x.seq >= y.seq for x, y in pairwise(own)):  # it is contested
+        yield "partial"
+    else:
+        require(missing or is_rebuilt(run, own), "a run's digest")
 
 
 def check_signature(key: bytes, signed: bytes, signature: bytes) -> None:
@@ -355,7 +368,7 @@ def check_listed(
     message: Message, witness: list[Seal], others: list[Seal], counted: list[Seal]
 ) -> Iterator[str]:
     """Rule 4; ``others`` are the seals that may list a retry in place of the witness."""
-    certain = [x for x in witness if x.covers(message.time, "open", "unknown", "lost")]
+    certain = [x for x in witness if x.covers(message.time, *DOUBTS)]
     if not certain or any(message in x.listed for x in witness):
         return
     require(message.blob is None or message.blob.startswith(RETRY), "every message is listed")

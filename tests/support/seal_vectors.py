@@ -157,6 +157,16 @@ def _runs() -> Iterator[Case]:
     late = seal(SHIPPER, *RUNS, run(first, is_rival=True))
     yield case("only a later seal has a rival", 0, day([early, late], [*ALL, first]))
     yield case("a later rival stands in", 1, day([early, late], [A1, first, A3, B1]))
+    for name, code, doubted, messages in (
+        ("a contested run", 6, 9.1, [*ALL, first]),
+        ("a contested run whose own message is in doubt", 6, 10, [*ALL, first]),
+        ("a contested run lacks a sequence", 1, 9.1, [A1, first, A2, B1]),
+        ("a doubt at another time contests no run", 1, 9, [*ALL, first]),
+        ("a doubt alone contests no run", 1, 9.1, [A1, first, A3, B1]),
+    ):
+        doubts = (SealDoubt("unknown", hour(doubted), hour(doubted) + 1, "a lost store"),)
+        notes = [seal(SPARE, *RUNS, doubts=doubts), late]
+        yield case(name, code, day(notes, messages), signers=[[SHIPPER, SPARE]])
     twin = message(BOB, 1, B1.header.timestamp, b"at the same time")
     yield case("two runs of one message", 0, day([seal(SHIPPER, *RUNS, run(twin))], [*ALL, twin]))
     tail = [A1.bare, A2.bare, A3]

@@ -171,6 +171,9 @@ def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     if verdict.erased:
         others = f"; {verdict.uncompared:,} beside them can no longer be compared with the seals"
         yield "erased", _messages(verdict.erased) + others * bool(verdict.uncompared)
+    if verdict.contested:
+        cause = "their sender has signed a sequence twice, and a signer may have lost one"
+        yield "contested", f"{_messages(verdict.contested)} cannot be compared: {cause}"
     if verdict.without_payload:
         yield (
             "omitted",
@@ -261,6 +264,7 @@ def _json(question: ExportQuestion, verdict: ExportVerdict) -> dict[str, Any]:
         "doubts": doubts,
         "erased": verdict.erased,
         "uncompared": verdict.uncompared,
+        "contested": verdict.contested,
         "withoutPayload": verdict.without_payload,
         "unsigned": verdict.unsigned,
         "withheld": [{"signer": signer, **times(*period)} for signer, period in verdict.withheld],

@@ -18,7 +18,7 @@ from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.bus import MsgHeader, seq_ranges
 from luxrelay.bus import constants as c
 from luxrelay.bus._seals.seal import SealedRun
-from luxrelay.bus._seals.tally import RunTally, share_rivals
+from luxrelay.bus._seals.tally import Mismatch, RunTally, share_rivals
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict
 from luxrelay.bus.seq_ranges import SeqRanges
 
@@ -100,8 +100,8 @@ def compare(
     for entry in entries:
         _check(found, [*members.values()], entry, may_ask=may_ask)
     for each in (x for witnesses in members.values() for x in witnesses):
-        for run, missing in each.tally.mismatches():
-            _explain(found, each.seal.signer, run, missing, excuses)
+        for mismatch in each.tally.mismatches():
+            _explain(found, each.seal.signer, mismatch, excuses)
     return found
 
 
@@ -145,10 +145,11 @@ def _check(
             found.add(fault, seq, seq)
 
 
-def _explain(
-    found: SealFindings, signer: str, run: SealedRun, missing: SeqRanges, excuses: Excuses
-) -> None:
-    if not missing:
+def _explain(found: SealFindings, signer: str, mismatch: Mismatch, excuses: Excuses) -> None:
+    run, missing, is_contested = mismatch
+    if is_contested:
+        found.remarks.add(("partial", "a sender has signed a sequence twice"))
+    elif not missing:
         found.add(ExportFault("different", signer, run.sender, run.lane), run.first, run.last)
         return
     for reason, excused in excuses(run):

@@ -125,14 +125,13 @@ class DaySeals:
         return WholeSeal(first, self._period, reader, is_kept, tally, [], part.issued_ms, sources)
 
     def _add_part(self, seal: WholeSeal, part: Seal) -> None:
-        doubts = {x for x in _doubts_of(part) if self._period.meets(*_span(x))} - seal.doubts
         self._runs += len(part.runs)
-        self._doubts += len(doubts)
+        self._doubts += len(set(part.doubts) - seal.tally.doubts)
         if self._runs > RUNS_MAX or self._doubts > DAY_DOUBTS_MAX:
             what = f"a day has more than {RUNS_MAX:,} runs, or {DAY_DOUBTS_MAX:,} doubts"
             raise seal.file.error(what)
         seal.tally.add(part)
-        seal.doubts |= doubts
+        seal.doubts.update(x for x in _doubts_of(part) if self._period.meets(*_span(x)))
         # The parts are signed one after another, and the whole holds for the earliest of them.
         seal.issued_ms = min(seal.issued_ms, part.issued_ms)
         seal.sources &= set(part.sources)

@@ -7,6 +7,10 @@ is kept.
 A sender may sign a sequence twice, and a run does not say which of the two it has. The seal names
 the other as a rival if its signer had stored it; if that came later, the signer's later seal does.
 Neither can excuse a change, since a run must still have its digest.
+
+A signer that has lost one of the two cannot name it. Finding the run's own messages would then take
+two digests for each such sequence, multiplied. So the run is *contested*: it is not compared, and
+the export is at best `partial`. That needs a time of which the seal is not certain.
 """
 
 from __future__ import annotations
@@ -20,9 +24,11 @@ from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
+from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, SealedRun, SealPeriod, chained
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.header import MsgHeader
+from luxrelay.bus.seq_ranges import SeqRanges
 
 _OVERLAPS_MAX: Final = 64
 """Unfinished runs of a lane that a message is tried against. An honest signer has one, or a few if
@@ -39,7 +45,9 @@ class Mismatch(NamedTuple):
 
     run: SealedRun
     missing: list[tuple[int, int]]
-    """Its sequences that had no message; empty if all had one, and the digest differs."""
+    """Its sequences that had no message; empty if all had one."""
+    is_contested: bool = False
+    """Whether it cannot be compared. If not, and nothing is missing, its digest differs."""
 
 
 @dataclass(slots=True)
@@ -48,11 +56,36 @@ class _Progress:
     taken: int = 0
     """A bit for each sequence that had a message, so that gaps take no further memory."""
     digest: bytes = EMPTY_DIGEST
+    doubted: int = 0
+    """One more than the highest place of a message at whose time the seal is not certain."""
+    is_contested: bool = False
+
+    def take(self, header: MsgHeader, *, is_certain: bool) -> bool:
+        """Count a message of its lane, sequences and times; return whether it lists that."""
+        place = header.seq - self.run.first
+        if self.run.first == self.run.last:
+            self.taken, self.digest = 1, chained(EMPTY_DIGEST, header.content_id)
+            return self.digest == self.run.digest  # else its message may still come
+        if self.taken.bit_length() <= place:
+            self.digest = chained(self.digest, header.content_id)
+        elif is_certain and self.doubted <= place:
+            return False
+        else:
+            self.is_contested = True
+        self.taken |= 1 << place
+        if not is_certain:
+            self.doubted = max(self.doubted, place + 1)
+        return True
+
+    def is_rebuilt(self) -> bool:
+        is_whole = self.taken.bit_count() > self.run.last - self.run.first
+        return self.digest == self.run.digest and is_whole and not self.is_contested
 
     def mismatch(self) -> Mismatch:
         first, last = self.run.first, self.run.last
         gaps = re.finditer("0+", f"{self.taken:0{last - first + 1}b}"[::-1])
-        return Mismatch(self.run, [(first + x.start(), first + x.end() - 1) for x in gaps])
+        missing = [(first + x.start(), first + x.end() - 1) for x in gaps]
+        return Mismatch(self.run, missing, self.is_contested)
 
 
 class RunTally:
@@ -66,7 +99,8 @@ class RunTally:
     def __init__(self, period: SealPeriod) -> None:
         self._period = period
         self._waiting: list[bytes] = []
-        self._is_sorted = False
+        self._certain: SeqRanges | None = None
+        """The times of the seal without a doubt; known from the first message on."""
         self._begun: dict[bytes, list[_Progress]] = {}
         """By lane, in the order of their first sequences."""
         self._rivals: dict[bytes, SealedRun] = {}
@@ -76,7 +110,9 @@ class RunTally:
         self._later: list[set[bytes]] = []
         """The digests of the rivals in later seals of the same signer."""
         self._issued_ms = MAX_U64
-        self._unknown: set[SealDoubt] = set()
+        self._sealed = period
+        self.doubts: set[SealDoubt] = set()
+        """Those of all parts, also outside the period."""
         self._failed: list[_Progress] = []
         self.reach = period
         """The period with the times of those runs, some of which begin or end outside it."""
@@ -84,8 +120,8 @@ class RunTally:
     def add(self, part: Seal) -> None:
         """Take the runs of one part."""
         self._issued_ms = min(self._issued_ms, part.issued_ms)
-        unknown = (x for x in part.doubts if x.kind == "unknown")
-        self._unknown |= {x for x in unknown if self._period.meets(x.since_ms, x.until_ms - 1)}
+        self._sealed = part.period
+        self.doubts.update(part.doubts)
         since_ms, until_ms = self.reach
         for x in part.runs:
             if x.is_rival:
@@ -103,12 +139,19 @@ class RunTally:
     def learn_from(self, other: RunTally) -> None:
         """Take the rivals of another seal of the same signer, if that is a later one."""
         # A signer that has lost its store may have got the same messages in another order.
-        is_same_store = other._all_rivals > self._all_rivals and other._unknown <= self._unknown
-        if is_same_store and other._issued_ms > self._issued_ms:
+        is_later = other._issued_ms > self._issued_ms and other._all_rivals > self._all_rivals
+        if is_later and other._unknown() <= self._unknown():
             self._later.append(other._all_rivals)
+
+    def _unknown(self) -> set[SealDoubt]:
+        unknown = (x for x in self.doubts if x.kind == "unknown")
+        return {x for x in unknown if self._period.meets(x.since_ms, x.until_ms - 1)}
 
     def take(self, header: MsgHeader) -> bool:
         """Count the next message; return whether a run has a place for it."""
+        if self._certain is None:
+            self._waiting.sort(reverse=True)
+            self._certain = self._certain_times()
         self._begin_runs(header.timestamp)
         if self._all_rivals or self._later:
             alone = chained(EMPTY_DIGEST, header.content_id)
@@ -117,19 +160,14 @@ class RunTally:
             if alone in self._all_rivals or any(alone in each for each in self._later):
                 return False
         begun, seq, is_listed = self._begun.get(header.namespace_id, []), header.seq, False
+        is_certain = seq_ranges.inside(self._certain, header.timestamp)
         end = bisect_right(begun, seq, key=_FIRST)
         for at in reversed(range(max(0, end - _OVERLAPS_MAX), end)):
             each = begun[at]
             is_over = each.run.newest_ms < header.timestamp
-            place = seq - each.run.first
-            if not is_over and seq == each.run.first == each.run.last:
-                each.taken, each.digest = 1, chained(EMPTY_DIGEST, header.content_id)
-                is_over = each.digest == each.run.digest  # else its message may still come
-                is_listed |= is_over
-            elif not is_over and seq <= each.run.last and each.taken.bit_length() <= place:
-                each.taken |= 1 << place
-                each.digest = chained(each.digest, header.content_id)
-                is_listed, is_over = True, seq == each.run.last
+            if not is_over and seq <= each.run.last:
+                is_listed |= each.take(header, is_certain=is_certain)
+                is_over = each.is_rebuilt()
             if is_over:
                 self._end(begun.pop(at))
         if not begun:
@@ -146,11 +184,14 @@ class RunTally:
         for run in chain(self._rivals.values(), map(_unpacked, reversed(self._waiting))):
             yield Mismatch(run, [(run.first, run.last)])
 
+    def _certain_times(self) -> SeqRanges:
+        since_ms, until_ms = self._sealed
+        past = seq_ranges.within([(since_ms, until_ms - 1)], 0, self._issued_ms - 1)
+        doubted = seq_ranges.union((x.since_ms, x.until_ms - 1) for x in self.doubts)
+        return seq_ranges.minus(past, doubted)
+
     def _begin_runs(self, timestamp: int) -> None:
         waiting = self._waiting
-        if not self._is_sorted:
-            waiting.sort(reverse=True)
-            self._is_sorted = True
         while waiting and int.from_bytes(waiting[-1][:8]) <= timestamp:
             run = _unpacked(waiting.pop())
             insort(begun := self._begun.setdefault(run.lane, []), _Progress(run), key=_FIRST)
@@ -158,8 +199,7 @@ class RunTally:
                 self._end(begun.pop(0))
 
     def _end(self, progress: _Progress) -> None:
-        run = progress.run
-        if progress.taken.bit_count() <= run.last - run.first or progress.digest != run.digest:
+        if not progress.is_rebuilt():
             self._failed.append(progress)
 
 

@@ -65,6 +65,8 @@ class ExportVerdict:
     """Messages that a seal lists, and that the export declares as erased."""
     uncompared: int = 0
     """The other messages of their runs, which only their senders' signatures vouch for."""
+    contested: int = 0
+    """The sequences of the runs that cannot be compared, because a sender has signed one twice."""
     without_payload: int = 0
     unsigned: int = 0
     """Headers with a fee proof or a sidecar reference that nothing covers."""
@@ -89,7 +91,7 @@ class ExportVerdict:
     @property
     def is_vouched_for(self) -> bool:
         """Whether nothing but omitted payloads rests on the word of the export's owner."""
-        return not (self.erased or self.unsigned or self.withheld or self.unvouched)
+        return not any((self.erased, self.contested, self.unsigned, self.withheld, self.unvouched))
 
     def add_fault(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""

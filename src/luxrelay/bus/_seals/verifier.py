@@ -19,7 +19,7 @@ Memory grows with the runs of one day, and not with the messages or the days.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import compress, islice
 from typing import Final, NamedTuple
 
@@ -138,6 +138,14 @@ def _witnesses(
             yield own
 
 
+class _Excused(NamedTuple):
+    """The counts of `ExportVerdict` for one seal."""
+
+    erased: int
+    uncompared: int
+    contested: int
+
+
 class _Day:
     """The rules about the messages of one UTC day."""
 
@@ -226,27 +234,29 @@ class _Day:
                 raise export.error(f"a day has more than {ERASED_MAX:,} erased ranges")
             declared.setdefault(name, []).append((first, last))
         declared = {name: seq_ranges.union(ranges) for name, ranges in declared.items()}
-        verdict, counts = self._verdict, [(0, 0)]
-        for seal in self._seals.counted:
-            signer, erased, uncompared = seal.signer, 0, 0
-            cause = "in the kept seal" * seal.is_kept
-            for run, missing in seal.tally.mismatches():
-                lacking = _without(missing, declared.get(run.lane, []))
-                fault = ExportFault(
-                    "missing" if missing else "different", signer, run.sender, run.lane, cause
-                )
-                for first, last in lacking if missing else [(run.first, run.last)]:
-                    verdict.add_fault(fault, first, last)
-                if excused := _count(missing) - _count(lacking):
-                    erased += excused
-                    uncompared += run.last - run.first + 1 - _count(missing)
-            counts.append((erased, uncompared))
+        counts = [self._check_seal(each, declared) for each in self._seals.counted]
         # Signers mostly list the same messages, which must not count once for each.
-        erased, uncompared = map(max, zip(*counts, strict=True))
-        verdict.erased, verdict.uncompared = (
-            verdict.erased + erased,
-            verdict.uncompared + uncompared,
-        )
+        self._verdict.erased += max((x.erased for x in counts), default=0)
+        self._verdict.uncompared += max((x.uncompared for x in counts), default=0)
+        self._verdict.contested += max((x.contested for x in counts), default=0)
+
+    def _check_seal(self, seal: WholeSeal, declared: Mapping[bytes, SeqRanges]) -> _Excused:
+        erased = uncompared = contested = 0
+        cause = "in the kept seal" * seal.is_kept
+        for run, missing, is_contested in seal.tally.mismatches():
+            lacking, size = _without(missing, declared.get(run.lane, [])), run.last - run.first + 1
+            for first, last in lacking:
+                fault = ExportFault("missing", seal.signer, run.sender, run.lane, cause)
+                self._verdict.add_fault(fault, first, last)
+            if excused := _count(missing) - _count(lacking):
+                erased += excused
+                uncompared += size - _count(missing)
+            elif is_contested:
+                contested += size
+            elif not missing:
+                fault = ExportFault("different", seal.signer, run.sender, run.lane, cause)
+                self._verdict.add_fault(fault, run.first, run.last)
+        return _Excused(erased, uncompared, contested)
 
 
 def _partners(certain: Sequence[WholeSeal], listing: Sequence[WholeSeal]) -> list[WholeSeal]:

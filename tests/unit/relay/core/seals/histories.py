@@ -220,11 +220,8 @@ class SealHistory:
             notes = {day: [*kept[day], *each] for day, each in notes.items()}
         holdings = Holdings(notes, self.shared)
         verdict = verdict_of(period, holdings, self.firms, kept)
-        culprits = {fault.sender for fault in verdict.faults}
         has_lost = self.has_doubts or any(each.losses for each in self.relays)
-        # A relay that has lost one of two messages with a sequence cannot name it as a rival.
-        suspects = [TWICE] * has_lost
-        assert culprits <= {sent(x, 1, 0).header.sender_address for x in suspects}, verdict.faults
+        assert not verdict.faults, verdict.faults
         assert not verdict.unsealed
         if kept and world.verdict_of_seals(period, kept, self.firms[:1]).state != "verified":
             return False
@@ -337,7 +334,7 @@ class SealHistory:
             changes.append([x for x in held if x.header.sender_pub_key != header.sender_pub_key])
             erased = {header.namespace_id: seq_ranges.of_seqs([header.seq])}
             state = verdict_of(period, Holdings(notes, others, erased), self.firms).state
-            assert state == "partial" or (state == "failed" and sender == TWICE), state
+            assert state == "partial", state
         for each in changes:
             assert verdict_of(period, Holdings(notes, each), self.firms).state == "failed"
         if inside:
