@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import reduce
 from hashlib import sha3_256, sha256
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -75,6 +74,19 @@ class Message(NamedTuple):
     id: bytes
     header: bytes
     blob: bytes | None
+
+
+class Rebuilt(NamedTuple):
+    """A run, with the messages that it has taken and those that contest it."""
+
+    run: Run
+    own: list[Message]
+    contestants: list[Message]
+
+    def holds(self) -> bool:
+        """Return whether the messages that it has taken have its digest."""
+        is_whole = len(self.own) == len(self.run.seqs)
+        return is_whole and reduce(sha3, (x.id for x in self.own), bytes(32)) == self.run.digest
 
 
 @dataclass(eq=False)
@@ -282,45 +294,43 @@ def rivals_of(seal: Seal, period: range, seals: list[Seal]) -> set[bytes]:
 
 def rebuild(
     seal: Seal, period: range, messages: list[Message], rivals: set[bytes]
-) -> list[tuple[Run, list[Message]]]:
+) -> list[Rebuilt]:
     """Return the runs that reach into the period with their messages, and fill ``seal.listed``."""
+    found = [Rebuilt(x, [], []) for x in seal.runs if overlap(x.times, period)]
     candidates = defaultdict(list)
-    for message in messages:
-        alone = sha3(bytes(32), message.id)
-        candidates[alone if alone in rivals else message.lane].append(message)
-    found = []
-    for run in (x for x in seal.runs if overlap(x.times, period)):
-        own: list[Message] = []
-        for x in candidates[run.digest if run.is_rival else run.lane]:
-            if x.seq not in run.seqs or x.time not in run.times or is_rebuilt(run, own):
-                continue
-            before = [y for y in own if y.seq >= x.seq]
+    for each in found:
+        candidates[each.run.digest if each.run.is_rival else each.run.lane].append(each)
+    for x in messages:
+        alone = sha3(bytes(32), x.id)
+        runs = candidates[alone if alone in rivals else x.lane]
+        runs = [y for y in runs if x.seq in y.run.seqs and x.time in y.run.times and not y.holds()]
+        for run, own, _ in runs:
             if len(run.seqs) == 1:
-                own = [x]
-            elif not before or not all(seal.covers(y.time, *DOUBTS) for y in (x, *before)):
+                own[:] = [x]
+                seal.listed.update([x] * (alone == run.digest))
+            elif not own or own[-1].seq < x.seq:
                 own.append(x)
-        seal.listed.update(own if len(run.seqs) > 1 or is_rebuilt(run, own) else ())
-        found.append((run, own))
+                seal.listed.add(x)
+        for run, own, contestants in () if x in seal.listed else runs:
+            in_the_way = (y for y in own if y.seq >= x.seq)
+            if len(run.seqs) > 1 and not any(seal.covers(y.time, *DOUBTS) for y in in_the_way):
+                contestants.append(x)
+                seal.listed.add(x)
     return found
 
 
-def is_rebuilt(run: Run, own: list[Message]) -> bool:
-    """Return whether some messages are those of a run."""
-    is_whole = len(own) == len(run.seqs) and [x.seq for x in own] == [*run.seqs]
-    return is_whole and reduce(sha3, (x.id for x in own), bytes(32)) == run.digest
-
-
-def check_run(run: Run, own: list[Message], erased: list[tuple[bytes, range]]) -> Iterator[str]:
+def check_run(seal: Seal, found: Rebuilt, erased: list[tuple[bytes, range]]) -> Iterator[str]:
     """Rule 2."""
-    missing = set(run.seqs) - {x.seq for x in own}
+    run, own, contestants = found
+    missing = set(run.seqs) - {x.seq for x in own + contestants}
     for seq in missing:
         is_erased = any(lane == run.lane and seq in seqs for lane, seqs in erased)
         require(is_erased, f"{run.lane.hex()} has the sequence {seq}")
+    require(missing or contestants or found.holds(), "a run's digest")
+    is_certain = any(seal.covers(x.time, *DOUBTS) for x in contestants)
+    require(not (is_certain and found.holds()), "a rival is listed")
+    if missing or contestants:
         yield "partial"
-    if any(x.seq >= y.seq for x, y in pairwise(own)):  # it is contested
-        yield "partial"
-    else:
-        require(missing or is_rebuilt(run, own), "a run's digest")
 
 
 def check_signature(key: bytes, signed: bytes, signature: bytes) -> None:
@@ -393,9 +403,9 @@ def check_day(
     require(len({x.is_bound for x in counted}) == 1, "one kind of signatures")
     for seal in earlier + exported:
         rivals = rivals_of(seal, period, earlier + exported)
-        for run, own in rebuild(seal, period, day.messages, rivals):
+        for found in rebuild(seal, period, day.messages, rivals):
             if seal in counted:
-                yield from check_run(run, own, day.erased)
+                yield from check_run(seal, found, day.erased)
     witnesses = [(file, file) for file in kept]
     for keys in signers:
         witnesses += (([x for x in file if x.signers & keys], file) for file in kept)

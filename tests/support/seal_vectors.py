@@ -157,15 +157,17 @@ def _runs() -> Iterator[Case]:
     late = seal(SHIPPER, *RUNS, run(first, is_rival=True))
     yield case("only a later seal has a rival", 0, day([early, late], [*ALL, first]))
     yield case("a later rival stands in", 1, day([early, late], [A1, first, A3, B1]))
+    after = message(ALICE, 2, hour(10.5), b"charge 2, which was lost")
     for name, code, doubted, messages in (
         ("a contested run", 6, 9.1, [*ALL, first]),
-        ("a contested run whose own message is in doubt", 6, 10, [*ALL, first]),
         ("a contested run lacks a sequence", 1, 9.1, [A1, first, A2, B1]),
-        ("a doubt at another time contests no run", 1, 9, [*ALL, first]),
+        ("a message of a certain time is not contested", 1, 10, [*ALL, first]),
         ("a doubt alone contests no run", 1, 9.1, [A1, first, A3, B1]),
+        ("a contestant of a certain time is refuted", 1, 10, [*ALL, after]),
     ):
         doubts = (SealDoubt("unknown", hour(doubted), hour(doubted) + 1, "a lost store"),)
-        notes = [seal(SPARE, *RUNS, doubts=doubts), late]
+        rivals = [run(x, is_rival=True) for x in (first, after) if x in messages]
+        notes = [seal(SPARE, *RUNS, doubts=doubts), seal(SHIPPER, *RUNS, *rivals)]
         yield case(name, code, day(notes, messages), signers=[[SHIPPER, SPARE]])
     twin = message(BOB, 1, B1.header.timestamp, b"at the same time")
     yield case("two runs of one message", 0, day([seal(SHIPPER, *RUNS, run(twin))], [*ALL, twin]))

@@ -46,7 +46,8 @@ def register(actions: SubParsers) -> None:
         actions,
         "close",
         "close the lanes of all senders that the policy in force does not list; name every relay",
-        "luxrelay policy close --topic /chat/1/room --key owner.pem --gateway a:9643,b:9643",
+        "luxrelay policy close --topic /chat/1/room --key owner.pem "
+        "--gateway https://a:9643,https://b:9643",
         _close,
     )
     add_namespace(close)

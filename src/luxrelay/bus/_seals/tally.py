@@ -10,7 +10,7 @@ Neither can excuse a change, since a run must still have its digest.
 
 A signer that has lost one of the two cannot name it. Finding the run's own messages would then take
 two digests for each such sequence, multiplied. So the run is *contested*: it is not compared, and
-the export is at best `partial`. That needs a time of which the seal is not certain.
+the export is at best `partial`. A message of a time of which the seal is certain keeps its place.
 """
 
 from __future__ import annotations
@@ -56,36 +56,46 @@ class _Progress:
     taken: int = 0
     """A bit for each sequence that had a message, so that gaps take no further memory."""
     digest: bytes = EMPTY_DIGEST
-    doubted: int = 0
-    """One more than the highest place of a message at whose time the seal is not certain."""
+    settled: int = 0
+    """One more than the highest place of a message of whose time the seal is certain."""
     is_contested: bool = False
+    has_certain_contestant: bool = False
 
     def take(self, header: MsgHeader, *, is_certain: bool) -> bool:
-        """Count a message of its lane, sequences and times; return whether it lists that."""
+        """Add a message of its lane, sequences and times if it can be the next."""
         place = header.seq - self.run.first
         if self.run.first == self.run.last:
             self.taken, self.digest = 1, chained(EMPTY_DIGEST, header.content_id)
             return self.digest == self.run.digest  # else its message may still come
-        if self.taken.bit_length() <= place:
-            self.digest = chained(self.digest, header.content_id)
-        elif is_certain and self.doubted <= place:
+        if self.taken.bit_length() > place:
             return False
-        else:
-            self.is_contested = True
         self.taken |= 1 << place
-        if not is_certain:
-            self.doubted = max(self.doubted, place + 1)
+        self.digest = chained(self.digest, header.content_id)
+        if is_certain:
+            self.settled = place + 1
         return True
 
-    def is_rebuilt(self) -> bool:
+    def contest(self, seq: int, *, is_certain: bool) -> bool:
+        """Accept a message that no run has taken, if the signer may lack those in its way."""
+        place = seq - self.run.first
+        if self.run.first == self.run.last or place < self.settled:
+            return False
+        self.taken |= 1 << place
+        self.is_contested = True
+        self.has_certain_contestant |= is_certain
+        return True
+
+    def has_digest(self) -> bool:
         is_whole = self.taken.bit_count() > self.run.last - self.run.first
-        return self.digest == self.run.digest and is_whole and not self.is_contested
+        return self.digest == self.run.digest and is_whole
 
     def mismatch(self) -> Mismatch:
         first, last = self.run.first, self.run.last
         gaps = re.finditer("0+", f"{self.taken:0{last - first + 1}b}"[::-1])
         missing = [(first + x.start(), first + x.end() - 1) for x in gaps]
-        return Mismatch(self.run, missing, self.is_contested)
+        # A message that the signer must have had is neither in the run nor a rival.
+        is_refuted = self.has_certain_contestant and self.has_digest()
+        return Mismatch(self.run, missing, self.is_contested and not is_refuted)
 
 
 class RunTally:
@@ -161,18 +171,20 @@ class RunTally:
                 return False
         begun, seq, is_listed = self._begun.get(header.namespace_id, []), header.seq, False
         is_certain = seq_ranges.inside(self._certain, header.timestamp)
-        end = bisect_right(begun, seq, key=_FIRST)
+        end, passed = bisect_right(begun, seq, key=_FIRST), list[_Progress]()
         for at in reversed(range(max(0, end - _OVERLAPS_MAX), end)):
             each = begun[at]
             is_over = each.run.newest_ms < header.timestamp
             if not is_over and seq <= each.run.last:
-                is_listed |= each.take(header, is_certain=is_certain)
-                is_over = each.is_rebuilt()
+                if each.take(header, is_certain=is_certain):
+                    is_listed, is_over = True, each.has_digest()
+                else:
+                    passed.append(each)
             if is_over:
                 self._end(begun.pop(at))
         if not begun:
             self._begun.pop(header.namespace_id, None)
-        return is_listed
+        return is_listed or any([x.contest(seq, is_certain=is_certain) for x in passed])  # noqa: C419  each must see it
 
     def mismatches(self) -> Iterator[Mismatch]:
         """Yield what is wrong after the day's last message."""
@@ -199,7 +211,7 @@ class RunTally:
                 self._end(begun.pop(0))
 
     def _end(self, progress: _Progress) -> None:
-        if not progress.is_rebuilt():
+        if progress.is_contested or not progress.has_digest():
             self._failed.append(progress)
 
 

@@ -47,6 +47,8 @@ class RunPage:
     """The position of the next run; empty after the last."""
     hidden: list[SealPeriod] = field(default_factory=list)
     """The times of the runs that are left out, because only a part of them is visible."""
+    doubted: list[SealPeriod] = field(default_factory=list)
+    """The times of the messages that are recorded as `RunKind.DOUBT`."""
     omits_retries: bool = False
     floor_ms: int = 0
     """Messages dated before this time may have no run."""
@@ -71,7 +73,9 @@ class RunPager:
         """Return the runs that reach into the period, and the rivals of its day."""
         query, table, page = self._query, self._ledger.runs, RunPage()
         for position, kind, run in table.runs(query.topic, query.period.day, query.start):
-            if RunKind.RETRY in kind and not query.with_retries:
+            if RunKind.DOUBT in kind:
+                page.doubted.append(SealPeriod(run.oldest_ms, run.newest_ms + 1))
+            elif RunKind.RETRY in kind and not query.with_retries:
                 is_due = _meets(self._windows, run)
                 page.omits_retries = page.omits_retries or (is_due and self._parts(run) != [])
             elif (parts := self._parts(run)) is None:

@@ -56,6 +56,9 @@ class RunKind(IntFlag):
     RETRY = 1
     """Partners get neither the messages nor their runs."""
     RIVAL = 2
+    DOUBT = 4
+    """An erased message that a seal cannot list. Either its payload had not come, so it may be a
+    retry; or it came to a slot with another content, so it may be in a run already."""
 
 
 class RunTable:

@@ -84,6 +84,14 @@ class SealedWrite:
                 return
         self._begin(header, series, tail)
 
+    def add_doubt(self, header: MsgHeader, topic: bytes) -> None:
+        """Record a message as `RunKind.DOUBT`."""
+        is_foreign = header.namespace_id in self._foreign
+        if header.timestamp >= self._table.floors_ms[is_foreign]:
+            day = is_foreign, header.timestamp // DAY_MS
+            series = day, topic, header.namespace_id, int(RunKind.DOUBT)
+            self._begin(header, series, self._tails.get(series) or self._table.tail(series))
+
     def _may_span(self, series: RunSeries, before_ms: int, timestamp: int) -> bool:
         """Return whether a run goes on over a pause; on a day with many runs it always does.
 

@@ -33,7 +33,11 @@ class EraseGroup(ReleaseGroup):
             slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
             if content in (rows := self._touched.rows[slot]):
                 lane, seq = layout.split_slot(key)
-                timestamp = self._erase(self._known(lane), slot, rows, content)
+                state, row = self._known(lane), layout.decode_row(rows[content])
+                is_bare = not (row.blob_len or row.excerpt)
+                if is_bare and (header := MsgHeader.decode(row.header)).blob_len:
+                    self._runs.add_doubt(header, state.parent)
+                timestamp = self._erase(state, slot, rows, content)
                 self.changed.add(lane)
                 if not rows:
                     emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
@@ -70,8 +74,18 @@ class EraseGroup(ReleaseGroup):
     def pass_over(self, messages: Sequence[IncomingMessage]) -> None:
         """Record erased messages that another relay has accepted, as if they had been stored.
 
-        A dead letter is recognised by its payload, so its header may be stored already.
+        A dead letter is recognised by its payload, so its header may be stored already. Seals list
+        these messages, or the export of a partner that still has one would fail against them.
         """
+        for message in messages:
+            header = message.header
+            state = self._state(header.namespace_id, message.parent)
+            slot = layout.slot_key(header.namespace_id, header.seq)
+            rows = self._touched.read(state, slot, header.seq)
+            if rows and header.content_id not in rows:
+                self._runs.add_doubt(header, state.parent)
+            elif not state.holds(header.seq):
+                self._record(state, message, rival=False)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
         empty: dict[NamespaceId, list[ReleasedRun]] = {}

@@ -234,7 +234,8 @@ class PendingWrite:
         if not rows and state.holds(header.seq) and self._stays_empty(state, slot, message):
             return PutOutcome.LOST_SLOT
         leaving: list[ContentId] = []
-        known_equivocations, is_rival = self.equivocations, bool(rows)
+        known_equivocations = self.equivocations
+        is_rival = bool(rows) or inside(state.erased, header.seq)  # an erased one is in a run too
         if rows:
             held = rows.get(content)
             if held is not None:

@@ -134,6 +134,8 @@ class SealSigner:
         is_shared = any(crossed(each, topic, 0, MAX_U64) for each in histories)
         floor_ms = max(page.floor_ms, page.partners_floor_ms * is_shared)
         yield SealDoubt("unknown", 0, floor_ms, "this relay has no records for seals of that time")
+        cause = "a message was erased before this relay had stored it"
+        yield from (SealDoubt("unknown", *each, cause) for each in page.doubted)
         if page.is_overflown:
             cause = "the day had too many senders for the records; raise store.max_storage_bytes"
             yield SealDoubt("unknown", 0, MAX_U64, cause)

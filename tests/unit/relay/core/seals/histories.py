@@ -220,7 +220,7 @@ class SealHistory:
             notes = {day: [*kept[day], *each] for day, each in notes.items()}
         holdings = Holdings(notes, self.shared)
         verdict = verdict_of(period, holdings, self.firms, kept)
-        has_lost = self.has_doubts or any(each.losses for each in self.relays)
+        has_lost = self.has_doubts or any(x.losses or x.has_erased_unlisted for x in self.relays)
         assert not verdict.faults, verdict.faults
         assert not verdict.unsealed
         if kept and world.verdict_of_seals(period, kept, self.firms[:1]).state != "verified":

@@ -264,6 +264,40 @@ def erase(relay, message):
     relay.store.eraser.enforce([order]), relay.store.eraser.sweep([order])
 
 
+def test_a_message_that_is_erased_on_arrival_is_listed_for_those_who_keep_it(new_relay, clock):
+    relay, held = new_relay(), [sent(1, seq, clock.now_ms) for seq in (1, 2, 3)]
+    erase(relay, held[1])
+    relay.offer(held), relay.offer(held)
+    clock.now_ms += DAY_MS + 60_000
+
+    assert runs_of(relay, DAY) == [run(held[1]), run(held[0]), run(held[2])]
+    assert state_of(relay, held) == "verified"
+    assert state_of(relay, held[::2]) == "failed"
+
+
+def test_a_message_that_is_erased_before_its_payload_comes_leaves_its_time_unknown(
+    new_relay, clock
+):
+    relay = new_relay()
+    relay.offer([message := sent(1, 1, clock.now_ms)], whole=False)
+    erase(relay, message)
+    relay.offer([message])
+    clock.now_ms += DAY_MS + 60_000
+
+    assert state_of(relay, [message]) == "unknown"
+
+
+def test_a_rival_that_is_erased_on_arrival_leaves_its_time_unknown(new_relay, clock):
+    relay = new_relay()
+    held = steady(relay, clock)
+    erase(relay, rival := sent(1, 2, held[0].header.timestamp + 1, b"other"))
+    relay.offer([rival])
+    clock.now_ms += DAY_MS
+
+    assert state_of(relay, [*held, rival]) == "unknown"
+    assert state_of(relay, held[1:]) == "failed"
+
+
 MINUTES_4_AND_5 = SealPeriod(MIDNIGHT_MS + 150_000, MIDNIGHT_MS + 270_000)
 
 

@@ -75,6 +75,9 @@ class Relay:
         self.expected: list[Sent] = []
         """What other relays have acknowledged, and this one has not been offered whole."""
         self.had: set[Sent] = set()
+        self.offered: set[bytes] = set()
+        self.has_erased_unlisted = False
+        """Whether an erased message has come to a slot that was in use; a seal may doubt that."""
         self.losses: list[PossibleLoss] = []
         self.known_since_ms = 0
         self.cluster = (self.id,)
@@ -107,10 +110,13 @@ class Relay:
     def offer(self, messages, *, whole=True):
         """Store messages as a link does."""
         now_ms = self.clock_ms()
-        arriving = [each.arriving(now_ms, whole=whole) for each in messages]
+        arriving = [replace(x.arriving(now_ms, whole=whole), replicated=True) for x in messages]
         outcomes = self.store.put_many(arriving, now_ms)
         for each, incoming, outcome in zip(messages, arriving, outcomes, strict=True):
-            is_stored = outcome in {PutOutcome.STORED, PutOutcome.DUPLICATE}
+            is_stored = outcome in {PutOutcome.STORED, PutOutcome.DUPLICATE, PutOutcome.ERASED}
+            if outcome is PutOutcome.ERASED and each.header.message_id in self.offered:
+                self.has_erased_unlisted = True
+            self.offered.add(each.header.message_id)
             if outcome is PutOutcome.LOST_SLOT:
                 self.store.keep_losers([incoming], now_ms)
                 is_stored = self.store.keeps_loser(each.header.content_id, now_ms)
