@@ -18,6 +18,7 @@ from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.bus.inclusion import MessageProof
 from luxrelay.client import LaneSigner, TopicMessage
 from luxrelay.client._core.message import MessageSource
+from luxrelay.errors import ProofError
 
 TOPIC = "/shop/1/orders"
 ROWS = [(b"first", b""), (b"second", encode_attributes({"a": "1"})), (b"third", b"")]
@@ -102,3 +103,5 @@ def test_a_copy_of_a_record_keeps_its_id_and_has_no_other_record():
         assert other == message
         assert other.cursor == message.cursor
         assert other.header.content_id == message.header.content_id
+        with pytest.raises(ProofError, match="this is a copy"):
+            other.proof()

@@ -22,7 +22,7 @@ from luxrelay.bus.header import header_with_id
 from luxrelay.client._core.proof_file import ProofParts
 from luxrelay.client._core.unnamed_topic import UnnamedTopic
 from luxrelay.client.values import Message
-from luxrelay.errors import ClientArgumentError
+from luxrelay.errors import ClientArgumentError, ProofError
 
 
 class _Sourced:
@@ -109,7 +109,14 @@ class TopicMessage(_Sourced):
         source: MessageSource | None = getattr(self, "_source", None)
         topic = "" if isinstance(self.topic, UnnamedTopic) else self.topic
         if source is None:
-            return ProofParts(self.header, topic, "", b"").file(self.payload)
+            try:  # a plain message without an envelope may have all that was signed
+                return ProofParts(self.header, topic, "", b"").file(self.payload)
+            except ProofError:
+                raise ProofError(
+                    "this is a copy of a message, and lacks some of what was signed",
+                    where="proof",
+                    hint="call proof() of the received message, before it is copied or pickled",
+                ) from None
         if source.pack is None:
             parts = ProofParts(source.header, topic, source.bound_network, source.envelope)
             return parts.file(self.payload)
