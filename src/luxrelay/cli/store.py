@@ -361,15 +361,17 @@ def heads_of(store: RelayStore) -> Iterator[NamespaceHead]:
 
 
 def messages_of(store: RelayStore, namespace: NamespaceId) -> Iterator[StoredMessage]:
-    """Yield everything a namespace holds, the expired included: a copy leaves nothing out."""
+    """Yield everything a namespace holds, also expired and displaced: a copy omits nothing."""
     cursor = b""
     while True:
         query = NamespaceQuery(namespace_id=namespace, cursor=cursor, held=True)
         page = store.query(query, _now_ms())
         yield from page.messages
         if not page.has_more:
-            return
+            break
         cursor = page.next_cursor
+    displaced = (x for x in store.losers.entries(0, namespace) if x.namespace_id == namespace)
+    yield from (row.message for row in map(store.losers.read, displaced) if row)
 
 
 def _message_json(message: StoredMessage, parent: NamespaceId) -> dict[str, Any]:

@@ -212,3 +212,40 @@ def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
     relays.start(3)
     confirmed(relays)
     assert (files_with_secret(relays), served(relays, 3, signer)) == ([], [b"kept"])
+
+
+@pytest.mark.long
+def test_both_packs_of_a_contested_slot_keep_their_other_records(relays, eventually):
+    key = SigningKey.generate()
+    signers = [LaneSigner(key, topic_namespace(ROOM)) for _ in range(2)]
+    rivals = [signed_pack(x, y, SECRET) for x, y in zip(signers, (b"a", b"b"), strict=True)]
+    relays.start(1, 2, 3)
+    relays.kill(3)
+    relays.kill(2)
+    publish(relays, 1, rivals[0])
+    relays.kill(1)
+    Cluster.start(relays, 2)
+    publish(relays, 2, rivals[1], plain(signers[1], b"last"))
+    relays.start(1, 3)
+
+    def history(number):
+        with Client(relays.relay(number)) as client:
+            return sorted(each.payload for each in client.history(ROOM))
+
+    eventually(lambda: all(len(history(each)) == 5 for each in relays.numbers), WAIT_S)
+    for each in rivals:
+        confirmed(relays, "--message", id_of(each, 1))
+    relays.destroy(3)
+    relays.start(3)
+    eventually(lambda: history(1) == history(3) == [b"a", b"b", b"last"], WAIT_S)
+    assert files_with_secret(relays) == []
+
+    told = []
+    with Client(relays.relay(3)) as client, client.subscribe(ROOM, on_event=told.append) as reader:
+        read = [reader.receive(WAIT_S) for _ in range(3)]
+        assert reader.receive(0.2) is None
+    assert sorted(each.payload for each in read) == [b"a", b"b", b"last"]
+    assert all(SECRET not in each.proof() for each in read)
+    # The relays vote only on the slot's winner.
+    gaps = [(x.first, x.records, x.reason) for x in told if isinstance(x, Gap)]
+    assert sorted(gaps) == [(1, (1,), "evicted"), (1, (1,), "unanswered")]

@@ -1,14 +1,19 @@
 """A store takes single records out of packs and out of its files, and keeps the others."""
 
+import time
 from dataclasses import replace
 from random import Random
 
 import pytest
 
+from luxrelay.archive.rows.decode import check_batch
+from luxrelay.archive.source.segment_files import read_segment
+from luxrelay.bus import MsgHeader
 from luxrelay.bus._erasure import Erasures, Order, OrderScope
 from luxrelay.bus._excerpt import Excerpt, sign_pack
 from luxrelay.bus._model.dead_letter import DeadLetter
 from luxrelay.bus._pack import pack, record_id
+from luxrelay.cli.main import main
 from luxrelay.store import NamespaceQuery, PutOutcome, TopicQuery
 from luxrelay.store.erasure import search
 from luxrelay.store.maintenance.repair import salvage
@@ -106,6 +111,33 @@ def test_a_displaced_pack_keeps_its_other_records(store, packed, now, tmp_path):
     (entry,) = store.displacements(now)
     assert entry.whole
     assert payloads(store.losers.read(entry).message) == {2: b"kept"}
+
+
+@pytest.mark.parametrize("kind", ["arrow", "parquet", "json"])
+def test_an_export_has_the_excerpts_of_both_packs_of_a_slot(
+    store, packed, now, tmp_path, monkeypatch, *, kind
+):
+    monkeypatch.setattr(time, "time_ns", lambda: now * 1_000_000)
+    rivals = [packed(1, FIRST, each) for each in (b"one", b"other")]
+    out = tmp_path / "out"
+    store.put_many(rivals, now)
+    erase(store, *(order_for(each, 0) for each in rivals))
+
+    assert (
+        main(["store", "export", str(tmp_path / "store"), "--out", str(out), "--format", kind]) == 0
+    )
+
+    if kind == "json":
+        assert main(["store", "import", str(tmp_path / "again"), str(out)]) == 0
+        out = tmp_path / "segments"
+        words = "--out", str(out), "--format", "arrow"
+        assert main(["store", "export", str(tmp_path / "again"), *words]) == 0
+    (path,) = out.iterdir()
+    rows = [row for each in read_segment(path) for row in check_batch(each).to_pylist()]
+    assert [(row["code"], row["omitted"]) for row in rows] == [(0, [0])] * 2
+    kept = (Excerpt.decode(MsgHeader.decode(x["header"]), x["excerpt"]).rows for x in rows)
+    assert sorted(each[1][0] for each in kept) == [b"one", b"other"]
+    assert not files_with(tmp_path, FIRST)
 
 
 @pytest.mark.parametrize("probed", [False, True])
