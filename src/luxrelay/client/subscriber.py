@@ -187,7 +187,8 @@ class AsyncSubscriber(ClientPart):
         """Each job is settled by itself."""
         self._last: tuple[Callable[[], object], TopicMessage] | None = None
         """With explicit acknowledgements, the last job and the task that received it."""
-        self._subscription = self._reader if isinstance(self._reader, ClientSubscription) else None
+        reader = self._reader
+        self._delivery = reader.delivery if isinstance(reader, ClientSubscription) else None
         self._turn: tuple[object, float] = None, 0.0
         """The thread that has last passed the checks of ``_receive``, and when its turn ends."""
 
@@ -225,8 +226,8 @@ class AsyncSubscriber(ClientPart):
 
     def _own_pack(self) -> OpenPack | None:
         """Return the open pack, if this task has received last and its turn lasts."""
-        subscription, (thread, until) = self._subscription, self._turn
-        if subscription is None or (pack := subscription.open_pack) is None:
+        delivery, (thread, until) = self._delivery, self._turn
+        if delivery is None or (pack := delivery.open_pack) is None:
             return None
         is_in_turn = thread is THIS_THREAD.token and time.monotonic() < until
         return pack if is_in_turn and self._receiver() is running_task() else None
@@ -357,7 +358,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         super().__init__(inner, thread)
         reader, self._explicit = inner._reader, inner._explicit  # noqa: SLF001
         self._last = threading.local()
-        self._subscription = inner._subscription  # noqa: SLF001
+        self._delivery = inner._delivery  # noqa: SLF001
         self._taker: object = None
         """The thread that has last passed the checks of `_next`."""
         if settler := _settler(reader):
@@ -388,8 +389,8 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
 
     def _own_pack(self) -> OpenPack | None:
         """Return the open pack, if this thread has received last."""
-        subscription = self._subscription
-        pack = None if subscription is None else subscription.open_pack
+        delivery = self._delivery
+        pack = None if delivery is None else delivery.open_pack
         return pack if pack and self._taker is THIS_THREAD.token else None
 
     def _next(

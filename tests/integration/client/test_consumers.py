@@ -165,7 +165,7 @@ def test_one_relay_that_takes_the_token_is_enough(module_node, eventually):
 def test_a_forgotten_acknowledgement_gets_one_warning_and_a_batch_none(
     relay, topic, monkeypatch, caplog, eventually
 ):
-    monkeypatch.setattr("luxrelay.client._core.subscriptions.subscription._OVERTAKEN_S", 0.2)
+    monkeypatch.setattr("luxrelay.client._core.subscriptions.ack_watch._OVERTAKEN_S", 0.2)
     fill(relay, topic, 3)
     with Client(relay) as client:
         batch, forgetful = (client.subscribe(topic, ack="explicit") for _ in range(2))

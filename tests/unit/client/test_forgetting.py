@@ -231,6 +231,20 @@ async def test_a_partners_loss_that_a_relay_repeats_is_reported_once_until_anoth
     assert heard == [1, 0, 1]
 
 
+@virtual
+async def test_a_run_that_ends_while_it_reports_a_partners_loss_hears_of_it_again(file):
+    def fail(_):
+        raise SystemError
+
+    missed = Missed(T, "shipper", "1" * 16)
+    async with run(ScriptedRelay(), file, on_event=fail) as first:
+        with pytest.raises(SystemError):
+            await first.gets(missed)
+    async with run(ScriptedRelay(), file) as second:
+        await second.gets(missed)
+    assert second.events == [missed]
+
+
 @pytest.mark.parametrize(("forgotten_ms", "missed"), [(T + 9, []), (T + 10, [Missed(T + 9)])])
 @virtual
 async def test_an_absence_beyond_the_horizon_is_one_event(file, tmp_path, forgotten_ms, missed):

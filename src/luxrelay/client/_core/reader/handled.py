@@ -54,6 +54,10 @@ class HandledMessages:
         self._current.add(name)
         self._current_ms = max(self._current_ms, timestamp)
 
+    def has_contested(self, name: bytes) -> bool:
+        """Return whether `add_contested` has had an id."""
+        return name in self._contested
+
     def add_contested(self, name: bytes) -> bool:
         """Remember a content of a contested slot; False if it was remembered as one."""
         if name in self._contested:

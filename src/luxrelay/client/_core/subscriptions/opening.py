@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.requests import HANDLED_BYTES
+from luxrelay.bus._model.topics import WATCHED_TOPICS_MAX
 from luxrelay.bus._pack import RECORDS_MAX
 from luxrelay.bus.answers import Head
 from luxrelay.client._core.activity import LOG
@@ -31,10 +33,31 @@ from luxrelay.client._core.witnesses.claims import HeadClaims
 from luxrelay.client._wire.events import Began
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
+_TOPICS_PER_STREAM: Final = 64
+"""Unless the relay names another limit."""
+
 
 def lanes_max(core: ClientCore[ReadRelay]) -> int:
     """Return how many lanes a subscriber of an open client may have to keep."""
     return max(LANES_MAX, int(core.first_limits.number("positionsMax", 0)))
+
+
+def split_into_streams(
+    core: ClientCore[ReadRelay],
+    topics: Topics,
+    position: SubscriberPosition,
+    start: StoredStart | None,
+) -> list[tuple[Topics, StoredStart | None]]:
+    """Return the topics of each stream; those that resume are apart, as it has one start."""
+    if isinstance(topics, Patterns):
+        return [(topics, start)]
+    parts: dict[StoredStart | None, list[str]] = {}
+    for topic, name in topics.names.items():
+        parts.setdefault(None if topic in position.lanes else start, []).append(name)
+    most = core.first_limits.number("subscriptionNamespacesMax", _TOPICS_PER_STREAM)
+    most = min(int(most), WATCHED_TOPICS_MAX)
+    whole = {x: Topics(y) if len(parts) > 1 else topics for x, y in parts.items()}
+    return [(part, begin) for begin, each in whole.items() for part in each.split(most)]
 
 
 class FeedOpening:
