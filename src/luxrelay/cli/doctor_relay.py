@@ -231,7 +231,9 @@ def _of_folder(
         yield Finding("node", "fail", f"no running relay was found on {config.data_dir}", remedy)
         if pending := sorted(each.name for each in config.data_dir.glob("*.pending")):
             found = "its store is new or restored, and waits for a peer that has kept its data"
-            remedy = f"start the other relays; if they are lost, delete {' and '.join(pending)}"
+            orders = "give it a current erasures.jsonl, and " if config.erase_keys else ""
+            files = " and ".join(pending)
+            remedy = f"start the other relays; if they are lost, {orders}delete {files}"
             yield Finding("revocations", "note", found, remedy)
         for each in Certificates(config, _now_ms).problems():
             yield Finding(each.check, "fail" if each.failing else "note", each.text, each.remedy)

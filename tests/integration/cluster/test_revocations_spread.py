@@ -2,12 +2,14 @@
 
 import shutil
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
 import jwt
 import pytest
 from clusters import Cluster
 from forked import run_command
+from relay_pages import get
 from releases import source_of
 
 from luxrelay import Client
@@ -148,7 +150,13 @@ def test_a_restored_relay_opens_no_port_before_it_has_heard_a_peer(relays, event
         starting = pool.submit(Cluster.start, relays, 1)
         try:
             eventually(lambda: "its ports stay closed" in (home / "log").read_text(), WAIT_S)
-            assert ".pending" in run_command("doctor", "--config", home / "relay.toml").stdout
+            pages = tomllib.loads((home / "relay.toml").read_text())["http"]["listen"]
+            doctor = run_command("doctor", "--config", home / "relay.toml").stdout
+            status, health = get(pages, "/healthz")
+            problems = {x["check"]: x["remedy"] for x in health["problems"]}
+            assert status == 503
+            for said in doctor, problems["restored"]:
+                assert ("erasures.jsonl" in said, ".pending" in said) == (True, True)
             assert not starting.done()
         finally:
             Cluster.start(relays, 2)

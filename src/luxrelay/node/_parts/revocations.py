@@ -21,6 +21,11 @@ log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
 _LOOK_S: Final = 0.1
 _REMEDY: Final = "start the other relays; if they are lost, delete *.pending in node.data_dir"
+_CLOSED: Final = "the store is restored, so its ports stay closed until a peer is heard"
+_CLOSED_REMEDY: Final = (
+    "start the other relays; if they are lost, stop this one, put a current erasures.jsonl into "
+    "node.data_dir, and delete *.pending there"
+)
 
 
 class RevocationParts:
@@ -47,6 +52,7 @@ class RevocationParts:
         self._may_lack_orders = (
             bool(config.erase_keys) and self.tokens.pending() is Pending.RESTORED
         )
+        self._keeps_ports_closed = False
         if not self.tokens.is_pending():
             # Every revocation that has succeeded is in its file, so a restart delays no operator.
             self.tokens.fetched.set()
@@ -63,19 +69,24 @@ class RevocationParts:
                 nursery.start_soon(each.run)
 
     async def wait_if_restored(self) -> None:
-        """Return once a restored relay has met a peer that can tell what was erased since."""
-        is_logged = False
+        """Return once a restored relay has met a peer that can tell what was erased since.
+
+        No deadline ends this wait, because the relay would then serve erased messages. Health
+        shows it, and says how the operator ends it.
+        """
         while self._may_lack_orders and await trio.to_thread.run_sync(self.tokens.is_pending):
-            if self._streams[self.tokens.subjects].is_stalled and not is_logged:
-                words = "the store is restored, so its ports stay closed until a peer is heard"
-                log(logging.WARNING, words, remedy=_REMEDY)
-                is_logged = True
+            if self._streams[self.tokens.subjects].is_stalled and not self._keeps_ports_closed:
+                log(logging.WARNING, _CLOSED, remedy=_CLOSED_REMEDY)
+                self._keeps_ports_closed = True
             await trio.sleep(_LOOK_S)
+        self._keeps_ports_closed = False
 
     def problems(self) -> Iterator[Problem]:
-        """Say why the gateway refuses tokens; any thread."""
+        """Say why the ports are closed, or the gateway refuses tokens; any thread."""
         stalled = [subjects for subjects, each in self._streams.items() if each.is_stalled]
-        if stalled and self._has_gateway:
+        if self._keeps_ports_closed:
+            yield Problem("restored", _CLOSED, _CLOSED_REMEDY, failing=False)
+        elif stalled and self._has_gateway:
             text = "the store is new or restored, and refuses tokens until a peer that has kept "
             text += f"its data says which {' and '.join(stalled)} are revoked"
             yield Problem("revocations", text, _REMEDY, failing=False)

@@ -72,8 +72,10 @@ def peer_problems(
 
     if bare := [peer for peer, x in statements.items() if x.version is None]:
         is_own = not set(bare).isdisjoint(cluster)
-        text = f"the relay {named(bare)} has no roster, so anybody who reaches it can read " + (
-            "this firm's topics, also the private ones" if is_own else "what it is sent"
+        topics = "this firm's topics, also the private ones," if is_own else "what it is sent"
+        text = (
+            f"the relay {named(bare)} has no roster, so it ignores limits and passes {topics} to "
+            "every relay in its gossip.peers; to anybody if it is open or runs 0.7.0"
         )
         remedy = "give it the table [consortium] and the roster's file, and restart it"
         yield _warning("roster-missing", text, remedy)
