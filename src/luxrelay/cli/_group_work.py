@@ -1,7 +1,6 @@
 """group work: run a program on each job of a consumer group.
 
-A program that fails while its worker is stopping, as when systemd signals both, costs no attempt,
-unless the worker has no connection then.
+A program that fails while its worker is stopping, as when systemd signals both, costs no attempt.
 """
 
 from __future__ import annotations

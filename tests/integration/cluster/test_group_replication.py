@@ -14,7 +14,7 @@ from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay._relay.core.groups.file import read_group
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
-from luxrelay.client import PublisherConfig, Query
+from luxrelay.client import Gap, PublisherConfig, Query
 from luxrelay.client.calls import Call
 from luxrelay.errors import PublishError
 from luxrelay.node.folder import read_runtime
@@ -66,6 +66,12 @@ class Relays(Cluster):
             file.write_text(TokenFile(keys, 9).new("admin", ["admin"], 1_700_000_000_000)[0])
         address = ["--gateway", self.at(number).admin, "--token-file", str(file)]
         self._eventually(lambda: main(["group", words[0], *address, TOPIC, *words[1:]]) == 0)
+
+
+def with_short_ttl(config):
+    text, count = re.subn(r"(?m)^ttl_ms = .*", "ttl_ms = 3000", config)
+    assert count
+    return text
 
 
 @pytest.fixture
@@ -199,7 +205,7 @@ def test_progress_is_taken_only_from_a_configured_peer(relays, eventually):
 def test_what_expires_at_a_relay_with_other_settings_is_not_finished(relays, eventually):
     relays.stop(2)
     config = relays.folder / "relay-2" / "relay.toml"
-    text = re.sub(r"queue_groups.*\n", "", config.read_text()).replace('"7d"', '"3s"')
+    text = with_short_ttl(re.sub(r"queue_groups.*\n", "", config.read_text()))
     config.write_text(text.replace("[store]", "[store]\nexpire_interval_ms = 200"))
     relays.start(2)
     relays.submit(2, range(5), replicas=2)
@@ -208,6 +214,31 @@ def test_what_expires_at_a_relay_with_other_settings_is_not_finished(relays, eve
     assert relays.groups(2)[0]["expired"] == 0  # its peers still have them
     relays.stop(2)
     assert relays.work(1, 5) == [str(each) for each in range(5)]
+
+
+@pytest.mark.long
+def test_a_worker_is_told_of_expired_jobs_once_whichever_relay_serves_it(relays, eventually):
+    for number in (1, 2):
+        relays.stop(number)
+        config = relays.folder / f"relay-{number}" / "relay.toml"
+        config.write_text(with_short_ttl(config.read_text()))
+    relays.start(1, 2)
+    relays.submit(1, range(5), replicas=2)
+    eventually(lambda: [relays.groups(x)[0]["expired"] for x in (1, 2)] == [5, 5], 90)
+
+    def gaps_at(number):
+        events, relay = [], connect(relays.at(number).gateway, relays.token)
+        with (
+            Client(relay) as client,
+            client.subscribe(TOPIC, group=GROUP, ack="next", on_event=events.append) as jobs,
+        ):
+            eventually(lambda: client.publish(TOPIC, "next") and jobs.receive(1), 60)
+        return [(x.first, x.last) for x in events if isinstance(x, Gap) and x.last == 5]
+
+    assert gaps_at(1) == [(1, 5)]
+    coordinator = [relays.at(x).peer_id for x in (1, 2)].index(relays.groups(1)[0]["coordinator"])
+    relays.stop(1 + coordinator)
+    assert gaps_at(2 - coordinator) == []
 
 
 @pytest.mark.long

@@ -1,7 +1,10 @@
 """The health page warns before a job expires, and says what would have saved a lost one."""
 
+from contextlib import closing
+
 import pytest
 
+from luxrelay._relay.core.groups.waiting import jobs
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.node._health.groups import group_problems
 
@@ -52,6 +55,33 @@ def test_an_expired_job_is_not_cured_by_a_queue(works):
     (warning,) = said(relay, "group-expired")
     assert ("raise the topic's ttl_ms" in warning, "queue" in warning) == (True, False)
     assert said(relay, "group-expiring") == []
+
+
+@pytest.mark.parametrize("state", ["unread", "read", "on disk"])
+def test_a_job_is_not_due_between_its_expiry_and_its_deletion(works, monkeypatch, state):
+    if state == "on disk":
+        monkeypatch.setattr(jobs, "IN_MEMORY_MAX", 0)
+    relay, one = works(), sender()
+    envelope = MessageEnvelope(delay_ms=TTL_MS // 4) if state == "on disk" else None
+    relay.send(one, *[wrap(b"lost", envelope)] * 3)
+    if state != "unread":
+        with closing(relay.socket(0)):
+            relay.eventually(lambda: relay.group._state.lanes[one.namespace_id].progress.position)
+    relay.checked()
+    assert relay.group._state.lanes[one.namespace_id].on_disk.rows == 3 * (state == "on disk")
+    relay.clock[0] += TTL_MS // 2
+    relay.send(one, b"stays")
+    relay.clock[0] += TTL_MS // 2 + 1000
+    relay.checked()
+    assert (relay.status().due, relay.status().expired, relay.stand.store.stats().messages) == (
+        1,
+        3,
+        4,
+    )
+
+    relay.pass_time(0)
+    assert (relay.work(1), relay.status().expired) == ([b"stays"], 3)
+    assert sum(x.last - x.first + 1 for x in relay.gaps) == 3
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from luxrelay._relay.core.groups.exchange import Frame
 from luxrelay._relay.core.groups.runner import GroupRunner
 from luxrelay._relay.core.subscriptions import horizon
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.client import Live, Message, Missed, RelayClient
+from luxrelay.client import LaneSigner, Live, Message, Missed, RelayClient
 from luxrelay.client._core.subscriptions.place import Place
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms
@@ -259,11 +259,51 @@ def test_a_gap_is_repeated_until_a_worker_confirms_it(works, eventually, restart
         with pytest.raises(LookupError, match="1, 2"):
             relay.subscriber(group="billing", on_event=fail).receive(60)
         eventually(lambda: not relay.group.members)
-        return not relay.group._state.dispatcher.unsent_losses()
+        return not relay.group._state.unsent_losses()
 
     eventually(a_failing_worker_confirms)  # its abrupt end may overtake its report
     relay.send(sender(), b"next")
     assert (relay.work(1), relay.gaps) == ([b"next"], [])
+
+
+def pass_on_confirmations(source, target):
+    offer = source.group.offer()._replace(told=sorted(source.group.told))
+    target.on_loop(target.stand.relay.groups.merge, *sent(Frame([offer])).groups)
+    target.checked()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("found_first", [False, True])
+def test_a_relay_that_takes_over_repeats_no_confirmed_loss(works, found_first, restarts):
+    first, one = works("first", cold_store_ttl_ms=TTL_MS // 2), sender()
+    second = works("second")
+    copy(second, first.send(one, b"lost", b"lost"))
+    second.send(one, b"lost only there")
+    first.pass_time(TTL_MS // 2 + 1000)
+    first.send(sender(), b"next")
+    first.work(1)
+    assert [(x.first, x.last) for x in first.gaps] == [(1, 2)]
+
+    if not found_first:
+        pass_on_confirmations(first, second)
+    second.pass_time(TTL_MS)
+    if found_first:
+        pass_on_confirmations(first, second)
+    if restarts:
+        restart(second)
+    second.send(sender(), b"next")
+    second.work(1)
+    assert ([(x.first, x.last) for x in second.gaps], second.status().expired) == ([(3, 3)], 3)
+
+
+def test_a_confirmation_does_not_cover_sequences_that_are_used_again(works):
+    relay, one = works(), sender()
+    for _ in range(2):
+        relay.send(LaneSigner(one._key, PARENT), b"lost")
+        relay.pass_time(TTL_MS + 1000)
+        relay.send(sender(), b"next")
+        relay.work(1)
+    assert [(x.first, x.last) for x in relay.gaps] == [(1, 1), (1, 1)]
 
 
 def test_a_loss_is_found_behind_a_later_lane_that_came_through_a_third_relay(works):

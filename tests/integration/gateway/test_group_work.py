@@ -4,11 +4,14 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import psutil
 import pytest
 
+from luxrelay.client import connect
+
+from ..client.test_failover import Link  # noqa: TID252  the tests are no package
 from .conftest import TOPIC
 from .test_consumer_groups import WAIT_S, one, relay, relays  # noqa: F401
 
@@ -22,9 +25,9 @@ def working(relay, tmp_path):
     """Start a worker on one job; return it, and the processes whose ids its script prints."""
     workers, programs = [], []
 
-    def start(script, *options):
+    def start(script, *options, gateway=relay.stand.address):
         relay.publish(b"job")
-        words = ["group", "work", TOPIC, "billing", "--gateway", relay.stand.address, *options]
+        words = ["group", "work", TOPIC, "billing", "--gateway", gateway, *options]
         worker = subprocess.Popen(
             [sys.executable, "-m", "luxrelay", *words, "--", "sh", "-c", script],
             env=os.environ | {"LUXRELAY_TOKEN": relay.token, "XDG_CONFIG_HOME": str(tmp_path)},
@@ -64,6 +67,21 @@ def test_a_stop_of_worker_and_program_costs_no_attempt(relay, working, trap, num
     for each in (program, worker) if program_first else (worker, program):
         each.send_signal(number)
     worker.wait(WAIT_S)
+    assert (one(relay.member()).attempt, relay.status().dead_lettered) == (1, 0)
+
+
+def test_a_stop_without_a_connection_costs_no_attempt(relay, working, eventually):
+    with closing(Link(connect(relay.stand.address))) as link:
+        worker, (program, _) = working(SLEEPS, "--max-attempts", "1", gateway=link.url)
+        link.cut()
+        eventually(lambda: not relay.status().members)
+        for each in worker, program:
+            each.terminate()
+        eventually(lambda: has_ended(program))
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.wait(1.5)
+        link.state = "open"
+        worker.wait(WAIT_S)
     assert (one(relay.member()).attempt, relay.status().dead_lettered) == (1, 0)
 
 

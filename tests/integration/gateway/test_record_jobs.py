@@ -187,6 +187,20 @@ def test_unread_packs_that_expire_count_as_their_records(works):
     assert (relay.status().lag, relay.status().expired) == (0, 14)
 
 
+def test_packs_that_expire_while_the_relay_is_down_count_as_their_records(works, monkeypatch):
+    relay, signer = works(), sender()
+    monkeypatch.setattr(census, "READ_MAX", 0)
+    for count in (7, 5):
+        send_pack(relay, signer, count)
+    relay.checked()
+    relay.stand.stop()
+    relay.clock[0] += 2 * TTL_MS
+    relay.start()
+    relay.stand.store.expire(now_ms())
+    relay.checked()
+    assert (relay.status().lag, relay.status().expired) == (0, 12)
+
+
 def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):
     relay, hashes, sha256 = works(), [], _excerpt.sha256
     send_pack(relay, sender(), 1000)

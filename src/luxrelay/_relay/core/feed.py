@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.core.commit.batch import Batch, Commit, Origin
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._pack import PACK_BYTES_MAX
+from luxrelay.bus._pack import PACK_BYTES_MAX, stated_count
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
 
@@ -50,6 +50,8 @@ class CommitNotice:
     """Beside ``blob``, so that no head moves: it is news of the displaced messages instead."""
     size_bytes: int = 0
     """Payload bytes that came; what a header only announces does not count."""
+    records: int = 1
+    """What the payload that came says of their number."""
     lacking: int = 0
     """If not 0, nothing arrived: peers report this many sequences up to ``seq`` that we lack."""
 
@@ -304,6 +306,7 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
             timestamp=header.timestamp,
             blob=blob,
             size_bytes=len(payload or b""),
+            records=stated_count(payload, header.blob_len) if payload else 1,
         )
         for header, parent, payload in zip(batch.headers, batch.parents, batch.blobs, strict=True)
     ]

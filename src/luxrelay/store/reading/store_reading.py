@@ -694,6 +694,10 @@ class StoreReading:
         lanes = {each.namespace_id: each.messages for each in heads if each.messages}
         return sum(lanes.values()) + further_records_of(self._ledger.slices.live, lanes)
 
+    def _may_have_expired(self, lane: NamespaceId, now_ms: int) -> bool:
+        """Return False if no stored message of a lane is past its time; reads no disk."""
+        return any(where.first_ms <= now_ms for where, _ in self._ledger.slices.share(lane))
+
     def _changed_heads(self, cursor: bytes, limit: int) -> Changed:
         """Return the namespaces whose heads have changed after a cursor; all for an unknown one."""
         with self._gate.passage():

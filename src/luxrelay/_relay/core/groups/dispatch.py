@@ -254,9 +254,14 @@ class Dispatcher:
             if self._untold.get(gap) is gap:  # a loss that has grown gives an equal event
                 del self._untold[gap]
 
-    def unsent_losses(self) -> int:
-        """Return how many of the latest losses no member has confirmed."""
-        return sum(isinstance(each, Gap) and each.expired for each in self._untold)
+    def untold_gaps(self) -> list[Gap]:
+        """Return the gaps that no member has confirmed."""
+        return [each for each in self._untold.values() if isinstance(each, Gap)]
+
+    def replace_untold(self, gaps: Iterable[Gap]) -> None:
+        """Keep these in place of `untold_gaps`, for the members that join later."""
+        self._untold = OrderedDict((each, each) for each in self.untold_missed())
+        self._keep_untold(gaps)
 
     def untold_missed(self) -> list[Missed]:
         """Return the losses of partners that no member has confirmed."""
@@ -308,7 +313,7 @@ class Dispatcher:
                 self._hold(member, known, now)
         self._resume_timers(member, away_s, now)
         if self._untold:
-            member.output.gaps += (x for x in self._untold.values() if isinstance(x, Gap))
+            member.output.gaps += self.untold_gaps()
             member.output.missed += self.untold_missed()
             self.woken.add(member)
         self._tell_blocked(member, list(self.blocked.values()))

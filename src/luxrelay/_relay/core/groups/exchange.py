@@ -94,6 +94,8 @@ class GroupOffer(NamedTuple):
     old_member_changes: int = 0
     """How often it has begun or ceased to have members that know no envelopes: odd while it has
     some. It only rises, so the greater of two is the later."""
+    told: Sequence[LostJobs] = ()
+    """Losses that a member has confirmed."""
 
 
 class Frame(NamedTuple):
@@ -149,6 +151,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         members=offer.members,
         running=offer.running,
         losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
+        told=(pb.GroupLoss(**each._asdict()) for each in offer.told),
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
@@ -243,6 +246,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         attended_ms=state.attended_ms,
         old_member_changes=state.old_member_changes,
         losses=list(map(_to_loss, state.losses)) or (),
+        told=list(map(_to_loss, state.told)) or (),
     )
 
 

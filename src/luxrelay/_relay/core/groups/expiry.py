@@ -7,16 +7,17 @@ its sender's later jobs wait; after a minute they follow a ``Gap``, and the job 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from luxrelay._relay.core.groups import reading
+from luxrelay._relay.core.groups import comparison, reading
 from luxrelay._relay.core.groups.lane_table import HeadsSurvey
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.state import GroupMachine
-from luxrelay._relay.core.groups.values import Checkpoint
+from luxrelay._relay.core.groups.values import Checkpoint, LostJobs
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union
@@ -33,8 +34,10 @@ class Findings(NamedTuple):
 
     survey: HeadsSurvey
     gone: Sequence[tuple[GroupJob, NamespaceHead]]
-    """The jobs whose messages were deleted."""
+    """The jobs whose messages have expired or were deleted."""
     lag: int
+    reused: Sequence[LostJobs]
+    """The confirmed losses whose sequences are in use again."""
 
 
 class Expiry:
@@ -92,17 +95,48 @@ class Expiry:
         """Begin a check, while no lane is added to the group; blocks."""
         store, topic, lanes = self._store, self._topic, self._state.lanes
         self._asked, self._asking = self._asking, set()
-        ids = ((job, job.content_id) for job in jobs)
-        gone = [job for job, x in ids if not (store.has(x) or store.losers.entry(x, now_ms))]
-        horizon_ms, heads = store.horizon_ms(topic, now_ms), reading.heads_of(store, topic)
+        gone = self._gone(jobs, now_ms)
+        horizon_ms = store.horizon_ms(topic, now_ms)
+        heads = [self._served(head, now_ms) for head in reading.heads_of(store, topic)]
         others = sorted(lanes.keys() - {head.namespace_id for head in heads})
         unlisted = (replace(store.head(name), parent=topic) for name in others)
         displaced = {x.namespace_id for x in store.losers.entries(now_ms, topic)}
         return Findings(
             lanes.survey(heads, unlisted, displaced, horizon_ms, self._idle_max),
-            [(job, store.head(job.message.namespace_id)) for job in gone],
+            gone,
             self._state.lag(heads),
+            self.reused(self._state.told.ranges),
         )
+
+    def _gone(self, jobs: Sequence[GroupJob], now_ms: int) -> list[tuple[GroupJob, NamespaceHead]]:
+        store, found = self._store, []
+        # With a member, a job in memory may still run before the store deletes it.
+        expires = not self._state.dispatcher.members and store.believes(now_ms, time.monotonic())
+        for job in jobs:
+            message, content_id = job.message, job.content_id
+            has_expired = expires and 0 < message.expires_at <= now_ms
+            if has_expired or not (store.has(content_id) or store.losers.entry(content_id, now_ms)):
+                head = store.head(message.namespace_id)
+                found.append((job, replace(head, floor_ms=max(head.floor_ms, message.timestamp))))
+        return found
+
+    def _served(self, head: NamespaceHead, now_ms: int) -> NamespaceHead:
+        """Return a head without the unread messages that have expired."""
+        lane = self._state.lanes.get(head.namespace_id)
+        if lane is None or not (owed := lane.progress.owed(head.latest_seq)):
+            return head
+        return reading.without_expired(self._store, head, owed[0][0] - 1, now_ms)
+
+    def reused(self, losses: Iterable[LostJobs]) -> list[LostJobs]:
+        """Return the losses of lanes that have begun again since; blocks."""
+        store = self._store
+        heads = ((each, store.head(each.lane)) for each in losses)
+        return [
+            loss
+            for loss, head in heads
+            if 0 < head.earliest_seq <= loss.last
+            and comparison.has_begun_again(store, head, loss.last, loss.newest_ms)
+        ]
 
     def account(self, heads: Sequence[NamespaceHead]) -> list[Gap]:
         """Report the losses of some lanes, once the peers could say that they were finished."""

@@ -77,7 +77,11 @@ class SavedGroup:
     reported: Sequence[LostJobs] = ()
     """The losses that are remembered for a peer that was away; in a line, only the new ones."""
     unsent_losses: int = 0
-    """How many of the latest losses no member has confirmed."""
+    """How many of the latest losses include all that no member has confirmed."""
+    told: Sequence[LostJobs] | None = None
+    """The losses that members have confirmed; None if they are as in the line before."""
+    pack_sizes: Mapping[NamespaceId, Mapping[int, int]] = field(default_factory=dict)
+    """The records of unfinished packs, by sequence; in a line, only the new ones."""
 
 
 class GroupFile:
@@ -169,9 +173,24 @@ def read_group(path: Path) -> SavedGroup:
             old_member_changes=int(last.get("old_member_changes", 0)),
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
+            told=_told(states),
+            pack_sizes=_pack_sizes(states),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
+
+
+def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
+    rows = next((each["told"] for each in reversed(states) if "told" in each), None)
+    return None if rows is None else [_loss(_name(lane), *rest) for lane, *rest in rows]
+
+
+def _pack_sizes(states: Sequence[dict[str, Any]]) -> dict[NamespaceId, dict[int, int]]:
+    found: dict[NamespaceId, dict[int, int]] = {}
+    for state in states:
+        for name, sizes in state.get("pack_sizes", {}).items():
+            found.setdefault(_name(name), {}).update((int(x), int(y)) for x, y in sizes)
+    return found
 
 
 def write_deleted(folder: Path, deleted: Mapping[GroupKey, Generation]) -> None:
@@ -259,7 +278,10 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "unsent_losses": saved.unsent_losses,
         "counted_elsewhere": any(elsewhere) and elsewhere,
+        "pack_sizes": {name.hex(): [*sizes.items()] for name, sizes in saved.pack_sizes.items()},
     }
+    if saved.told is not None:
+        value["told"] = [[lane.hex(), *rest] for lane, *rest in saved.told]
     return value | {key: each for key, each in given.items() if each}
 
 

@@ -53,7 +53,8 @@ class GroupLosses:
 
     def of(self, gap: Gap) -> LostJobs:
         """Return a gap of deleted jobs as a loss."""
-        newest_ms = gap.newest_ms or self._lanes.entry(gap.namespace_id).progress.newest_ms
+        lane = self._lanes.get(gap.namespace_id)
+        newest_ms = gap.newest_ms or (lane.progress.newest_ms if lane else 0)
         return LostJobs(gap.namespace_id, gap.first, gap.last, newest_ms, gap.reason == "evicted")
 
     def defer(self, loss: LostJobs) -> list[LostJobs]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
 
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
@@ -16,11 +17,24 @@ class PackSizes:
     def __init__(self, lanes: GroupLaneTable) -> None:
         self._lanes = lanes
         self._sizes: dict[NamespaceId, dict[int, int]] = {}
+        self._unsaved: dict[NamespaceId, dict[int, int]] = {}
+        self._noting = threading.Lock()
 
     def note(self, name: NamespaceId, sizes: Mapping[int, int]) -> None:
         """Learn how many records are unfinished, by sequence; any thread may call it."""
-        if sizes:
-            self._sizes.setdefault(name, {}).update(sizes)
+        if not sizes:
+            return
+        known = self._sizes.get(name, {})
+        if new := {seq: size for seq, size in sizes.items() if known.get(seq) != size}:
+            with self._noting:
+                self._sizes.setdefault(name, {}).update(new)
+                self._unsaved.setdefault(name, {}).update(new)
+
+    def to_save(self, *, whole: bool) -> dict[NamespaceId, dict[int, int]]:
+        """Return all numbers, or those that were noted since the last call."""
+        with self._noting:
+            unsaved, self._unsaved = self._unsaved, {}
+            return {x: y.copy() for x, y in self._sizes.items() if y} if whole else unsaved
 
     def take(self, loss: LostJobs) -> int:
         """Return the number of jobs in a loss; a pack that was never noted counts as one."""
@@ -33,7 +47,8 @@ class PackSizes:
         """Forget the packs that are finished, or whose loss was reported."""
         for name, sizes in list(self._sizes.items()):
             if (lane := self._lanes.get(name)) is None or not sizes:
-                del self._sizes[name]
+                with self._noting:
+                    del self._sizes[name]
                 continue
             unreported = union((each.first, each.last) for each in lane.unreported)
             settled = minus(union(lane.finished(), lane.progress.lost), unreported)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from hashlib import sha3_256
+from typing import Final
 
 from luxrelay._relay.core.groups.progress import RANGES_MAX
 from luxrelay._relay.core.groups.values import (
@@ -25,6 +26,8 @@ from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
 from luxrelay.store._runs import ReleasedRun, spans
 from luxrelay.store.reading.merge import LaneFrom
+
+_EXPIRED_ROWS: Final = 10_000
 
 
 def store_id(store: RelayStore) -> str:
@@ -96,6 +99,32 @@ def messages_in(
                 start = None
             else:
                 start = start._replace(after=after, cursor=end.cursor)
+
+
+def without_expired(
+    store: RelayStore, head: NamespaceHead, after: int, now_ms: int
+) -> NamespaceHead:
+    """Return a head with its floor past the expired messages that follow a sequence.
+
+    The store deletes them up to an hour later. A later call passes what one page leaves.
+    """
+    name = head.namespace_id
+    is_due = store._may_have_expired(name, now_ms)  # noqa: SLF001  no user needs it
+    if not (is_due and store.believes(now_ms, time.monotonic())):
+        return head
+    end = store.merge([LaneFrom(0, name, after)], None, _EXPIRED_ROWS, 1, now_ms).ends.get(name)
+    if end is None:
+        return head
+    # Another message of the last slot may still be served.
+    floor = end.expired_seq - (bool(end.cursor) or end.first_seq == end.expired_seq)
+    if floor <= after:
+        return head
+    return replace(
+        head,
+        floor=max(head.floor, floor),
+        floor_ms=max(head.floor_ms, end.expired_ms),
+        earliest_seq=floor + 1,
+    )
 
 
 def stored_slots(

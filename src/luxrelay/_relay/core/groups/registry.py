@@ -397,8 +397,8 @@ class Groups:
                 return None
             runner.hear(offer)
             wanted = await runner.progress.merge(offer.lanes) if offer.lanes else ()
-            if offer.losses:
-                await runner.hear_losses(offer.losses)
+            await runner.hear_losses(offer.losses)
+            await runner.hear_told(offer.told)
             news, early = await runner.failures.merge(offer.failures)
             # Their relay may be lost before it has told every other.
             self._replication.failed(runner.record, news)

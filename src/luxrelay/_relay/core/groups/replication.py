@@ -3,8 +3,9 @@
 Each relay pushes to each peer on one stream, in rounds. A round first names the messages that were
 finished since the last, from a journal in memory. Then, for lanes of which the peer may have missed
 something, it sends the finished ranges; the peer answers with those that it lacks, and gets their
-content ids from the store. The attempts that have failed follow, and the dead letters that were put
-back. A round's last frame says how many members each group has, and how many jobs they have.
+content ids from the store. The attempts that have failed follow, the dead letters that were put
+back, and the losses that members have confirmed. A round's last frame says how many members each
+group has, and how many jobs they have.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -39,6 +40,7 @@ from luxrelay._relay.core.groups.values import (
     GroupKey,
     GroupRecord,
     JobFailure,
+    LostJobs,
     RetriedRun,
 )
 from luxrelay._relay.core.log import field_log
@@ -121,6 +123,8 @@ class _ReplicationPeer:
     failures: FailureOutbox = field(default_factory=FailureOutbox)
     retried: frozenset[RetriedRun] = frozenset()
     """What it has got of them."""
+    told: dict[GroupKey, frozenset[LostJobs]] = field(default_factory=dict)
+    """The confirmed losses that it has got."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -340,7 +344,7 @@ class Replication:
             link.everything, link.unsettled, offered = False, set(), self._asks
             changed = {*runners, *self._groups.deleted}
             link.failures.send_all()
-            link.retried = frozenset()
+            link.retried, link.told = frozenset(), {}
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
@@ -356,6 +360,7 @@ class Replication:
             link.answered_at = trio.current_time()
         await link.failures.send(runners, partial(self._offer_failures, link, stream))
         await self._send_retried(link, stream)
+        await self._send_told(link, stream, changed)
         await link.absence.send(
             runners.values(), partial(self._call, link, stream), trio.current_time()
         )
@@ -391,6 +396,16 @@ class Replication:
             for at in range(0, len(new), exchange.RETRIED_MAX):
                 await self._call(link, stream, Frame(retried=new[at : at + exchange.RETRIED_MAX]))
             link.retried = runs
+
+    async def _send_told(
+        self, link: _ReplicationPeer, stream: RelayStream, keys: Collection[GroupKey]
+    ) -> None:
+        for key in keys:
+            before = link.told.pop(key, frozenset())
+            if (runner := self._groups.runners.get(key)) is not None and (told := runner.told):
+                if told is not before and (new := sorted(told - before)):
+                    await self._call(link, stream, Frame([runner.offer()._replace(told=new)]))
+                link.told[key] = told
 
     async def _offer_failures(
         self, link: _ReplicationPeer, stream: RelayStream, offer: GroupOffer

@@ -86,6 +86,9 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         epoch_ms=epoch_ms,
         has_peers=lambda: peers.connected()[0] > 0,
     )
+    machine.told.add(saved.told or ())
+    for name, sizes in saved.pack_sizes.items():
+        machine.losses.sizes.note(name, sizes)
     machine.restore_losses(saved.reported, saved.unsent_losses)
     return machine
 
@@ -197,6 +200,11 @@ class GroupRunner:
         )
 
     @property
+    def told(self) -> frozenset[LostJobs]:
+        """The losses that a member has confirmed, at any relay."""
+        return self._state.told.ranges
+
+    @property
     def lacks_jobs(self) -> bool:
         """Whether it has deleted unfinished jobs that a peer still has."""
         return self._state.losses.lacks_jobs
@@ -281,8 +289,9 @@ class GroupRunner:
         self.step()
 
     def confirm(self, gaps: Sequence[Gap | Missed]) -> None:
-        """Note that a member has got these gaps, so that no restart reports them again."""
-        self._state.dispatcher.confirm(gaps)
+        """Note that a member has got these gaps, so that no relay reports them again."""
+        if self._state.confirm(gaps):
+            self._peers.changed(self.record, (), ())
         self.saver.request()
 
     def step(self) -> None:
@@ -375,6 +384,8 @@ class GroupRunner:
             self.look_everywhere()
 
     def _apply(self, notes: Sequence[CommitNotice]) -> None:
+        packs = {each.seq: each.records for each in notes if each.records > 1}
+        self._state.losses.sizes.note(notes[0].namespace_id, packs)
         self._state.note(
             notes[0].namespace_id, [Arrival(x.seq, x.content_id, x.timestamp) for x in notes]
         )
@@ -510,7 +521,9 @@ class GroupRunner:
         state.wake(began, now_ms)  # the wall clock may have been set forward
         self.warnings.gaps(await self._waiting.expire())
         look = partial(self._expiry.look, state.expirable(), now_ms)
-        survey, gone, lag = await self._work.wait_and_run(look)
+        survey, gone, lag, reused = await self._work.wait_and_run(look)
+        if state.told.forget(reused):
+            self.saver.request()
         await self._in_slices(survey.news, self._expiry.account)
         self.warnings.gaps(state.expire_jobs(gone, trio.current_time()))
         self._check_losses()
@@ -593,9 +606,18 @@ class GroupRunner:
 
     async def hear_losses(self, losses: Sequence[LostJobs]) -> None:
         """Report a peer's losses of a time that this relay has missed."""
-        if gaps := await self.progress.merge_losses(losses):
+        if losses and (gaps := await self.progress.merge_losses(losses)):
             self.warnings.gaps(gaps)
             self.saver.request()
+
+    async def hear_told(self, losses: Sequence[LostJobs]) -> None:
+        """Learn of the losses that a member has confirmed at a peer."""
+        if not losses:
+            return
+        reused = set(await self._work.wait_and_run(partial(self._expiry.reused, losses)))
+        if self._state.hear_told([each for each in losses if each not in reused]):
+            self.saver.request()
+            self._peers.changed(self.record, (), ())  # that peer may not reach every other
 
     def _ask(self, lanes: Collection[NamespaceId]) -> bool:
         self._peers.changed(self.record, (), lanes)
@@ -668,7 +690,9 @@ class GroupRunner:
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
-            unsent_losses=state.dispatcher.unsent_losses(),
+            unsent_losses=state.unsent_losses(),
+            told=state.told.to_save(whole=whole),
+            pack_sizes=state.losses.sizes.to_save(whole=whole),
         )
         state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms

@@ -41,6 +41,7 @@ from luxrelay._relay.core.groups.losses import GroupLosses
 from luxrelay._relay.core.groups.open_jobs import FINISHED_MAX, OpenJobs
 from luxrelay._relay.core.groups.records import GroupJob, PackOfJobs
 from luxrelay._relay.core.groups.schedule import ReadSchedule
+from luxrelay._relay.core.groups.told import ToldLosses
 from luxrelay._relay.core.groups.values import (
     Arrival,
     Counts,
@@ -64,6 +65,7 @@ from luxrelay._relay.core.groups.waiting.ids import JobIds
 from luxrelay._relay.core.groups.waiting.jobs import WaitingJobs, by_lane
 from luxrelay._relay.core.subscriptions.gaps import CATCH_UP_POLL_S, CATCH_UP_WAIT_S
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus._model.events import Missed
 from luxrelay.bus._model.groups import MemberReport
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
@@ -129,6 +131,7 @@ class GroupMachine:
         self._holds_since: float | None = None
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
         """The lanes that may have begun again, with the notices that wait for their comparison."""
+        self.told = ToldLosses()
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -605,7 +608,29 @@ class GroupMachine:
     def restore_losses(self, reported: Sequence[LostJobs], unsent: int) -> None:
         """Take the losses of an earlier run; the next member gets the last ``unsent`` of them."""
         self.losses.reported += reported
-        self.dispatcher.tell(self._gaps_of(reported[-unsent:] if unsent else ()))
+        self.dispatcher.tell(self.told.news_in(self._gaps_of(reported[-unsent:] if unsent else ())))
+
+    def unsent_losses(self) -> int:
+        """Return how many of the latest losses include all that no member has confirmed."""
+        untold: dict[NamespaceId, list[tuple[int, int]]] = {}
+        for gap in self.dispatcher.untold_gaps():
+            if gap.expired:
+                untold.setdefault(gap.namespace_id, []).append((gap.first, gap.last))
+        for index, loss in enumerate(self.losses.reported if untold else ()):
+            if any(x <= loss.last and loss.first <= y for x, y in untold.get(loss.lane, ())):
+                return len(self.losses.reported) - index
+        return 0
+
+    def confirm(self, gaps: Sequence[Gap | Missed]) -> bool:
+        """Note that a member has got these gaps; return whether that is news for the peers."""
+        self.dispatcher.confirm(gaps)
+        return self.told.add(self.losses.of(x) for x in gaps if isinstance(x, Gap) and x.expired)
+
+    def hear_told(self, losses: Sequence[LostJobs]) -> bool:
+        """Learn that a peer's member has got these losses; return whether that was news."""
+        if is_news := self.told.add(losses):
+            self.dispatcher.replace_untold(self.told.news_in(self.dispatcher.untold_gaps()))
+        return is_news
 
     def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
         """Count losses, report them to the members, and return them as gaps."""
@@ -613,7 +638,7 @@ class GroupMachine:
         self.counts.expired += sum(map(self.losses.sizes.take, losses))
         self.losses.reported += losses
         self.losses.unsaved += losses
-        self.dispatcher.tell(gaps)
+        self.dispatcher.tell(self.told.news_in(gaps) if gaps else gaps)
         return gaps
 
     def check_held(self, now: float, *, delivers: bool) -> None:

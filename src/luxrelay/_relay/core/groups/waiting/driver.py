@@ -363,10 +363,11 @@ class WaitingDriver:
 
     def _take_gone(self, heads: dict[NamespaceId, NamespaceHead]) -> _Taken:
         store, slots = self._parts.store, list[Slot]()
-        horizon_ms = store.horizon_ms(self._topic, self._parts.clock_ms())
+        horizon_ms = store.horizon_ms(self._topic, now_ms := self._parts.clock_ms())
         for name, lane in self._state.lanes.items():
             if lane.on_disk.rows and len(slots) < TAKEN_MAX:
-                head = store.head(name)
+                after = lane.on_disk.first - 1
+                head = reading.without_expired(store, store.head(name), after, now_ms)
                 # The store may have forgotten the lane by now.
                 if not head.messages and 0 < lane.progress.newest_ms <= horizon_ms:
                     head = replace(head, parent=self._topic, floor=lane.on_disk.last)
