@@ -12,7 +12,7 @@ import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.core.groups import exchange, state
+from luxrelay._relay.core.groups import exchange, loss_reports
 from luxrelay._relay.core.groups.absence import ASKING_S, Absence
 from luxrelay._relay.core.groups.exchange import Frame
 from luxrelay._relay.core.groups.runner import GroupRunner
@@ -38,7 +38,7 @@ def pair(works, monkeypatch):
     small, large = works("small", namespace_quota_bytes=20_000), works("large")
     small.check_losses = GroupRunner._check_losses
     monkeypatch.setattr(GroupRunner, "_check_losses", lambda _: None)
-    small.group._state._has_peers = lambda: True
+    small.group._state._has_peers = small.group._state.reports._has_peers = lambda: True
     one = sender()
     for _ in range(5):
         copy(large, small.send(one, bytes(6000)))
@@ -127,7 +127,7 @@ def test_an_ordered_lane_goes_on_after_the_gap_once_no_peer_has_them(pair):
 def test_a_peer_that_takes_over_too_late_marks_the_earlier_jobs(pair, monkeypatch):
     small, large = pair
     socket, evicted = hold(small, large)
-    monkeypatch.setattr(state, "HOLD_S", 0.0)
+    monkeypatch.setattr(loss_reports, "HOLD_S", 0.0)
     ask(small, large)
     small.take(socket, 5 - evicted)
     assert [(x.first, x.last, x.reason) for x in small.gaps] == [(1, evicted, "missing")]
@@ -259,7 +259,7 @@ def test_a_gap_is_repeated_until_a_worker_confirms_it(works, eventually, restart
         with pytest.raises(LookupError, match="1, 2"):
             relay.subscriber(group="billing", on_event=fail).receive(60)
         eventually(lambda: not relay.group.members)
-        return not relay.group._state.unsent_losses()
+        return not relay.group._state.reports.unsent_losses()
 
     eventually(a_failing_worker_confirms)  # its abrupt end may overtake its report
     relay.send(sender(), b"next")

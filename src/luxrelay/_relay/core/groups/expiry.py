@@ -145,4 +145,4 @@ class Expiry:
         if names and self._ask(names):
             self._asking |= names
             heads = [head for head in heads if head.namespace_id not in names]
-        return self._state.expire(heads)
+        return self._state.reports.expire(heads)

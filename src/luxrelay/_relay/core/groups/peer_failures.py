@@ -43,14 +43,14 @@ class PeerFailures:
     def unfinished(self, failures: Sequence[JobFailure]) -> list[JobFailure]:
         """Return those whose job may still run."""
         lanes = by_lane(failures)
-        wanted = {x: self._state.wanted(x, _seqs(own)) for x, own in lanes.items()}
+        wanted = {x: self._state.merging.wanted(x, _seqs(own)) for x, own in lanes.items()}
         return [each for each in failures if inside(wanted[each.slot[0]], each.slot[1])]
 
     async def page(self, after: Slot, limit: int) -> tuple[list[JobFailure], Slot | None]:
         """Return the lowest failures above a slot, and where more may follow."""
         async with self._compared():
             on_disk = await self._waiting.failed_rows(after, limit)
-            in_memory = (row for row in self._state.failed_in_memory() if row.slot > after)
+            in_memory = (row for row in self._state.merging.failed_in_memory() if row.slot > after)
             rows = heapq.nsmallest(limit, [*on_disk, *in_memory], key=lambda row: row.slot)
         failures: list[JobFailure] = []
         last = after
@@ -85,7 +85,7 @@ class PeerFailures:
             lanes = by_lane(await self._waiting.unknown(known))
             await self._waiting.reopen((name, _seqs(own)) for name, own in lanes.items())
             for name, own in lanes.items():
-                news += self._state.merge_failures(own, stored[name], trio.current_time())
+                news += self._state.merging.merge_failures(own, stored[name], trio.current_time())
         return news, early
 
     async def _stored(self, failures: Sequence[JobFailure]) -> dict[NamespaceId, StoredSlots]:

@@ -117,7 +117,7 @@ class PeerProgress:
             found, recent = await self._work.wait_and_run(partial(read, lane.progress.known()))
             on_disk, ids = await self._waiting.describe(name, found)
         # A content may have come into a finished slot while its notice is still on its way.
-        unsure = {x for x in recent if not state.has_finished(x)}
+        unsure = {x for x in recent if not state.merging.has_finished(x)}
         finished = minus(lane.finished(span=False), on_disk)
         slots = ((seq, own) for seq, own in found.items() if inside(finished, seq))
         contents = [
@@ -155,23 +155,23 @@ class PeerProgress:
             named = [(x.namespace_id, of_seqs(each.seq for each in x.contents)) for x in offers]
             reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
             for offer, (stored, is_current, runs, named_from) in zip(offers, found, strict=True):
-                before = state.finished(name := offer.namespace_id)
+                before = state.merging.finished(name := offer.namespace_id)
                 deleted = self._deleted(offer, stored, named_from)
                 if runs:
                     deleted = (deleted or Deleted(0))._replace(runs=runs)
                 if is_current:
-                    state.hear(name, offer.ranges, offer.newest_ms)
+                    state.merging.hear(name, offer.ranges, offer.newest_ms)
                 if offer.contents:
                     if self._releases:
                         self._finished.add(offer.contents)
-                    state.merge(offer.contents, stored, trio.current_time())
-                    moved += [name] * (state.finished(name) != before)
+                    state.merging.merge(offer.contents, stored, trio.current_time())
+                    moved += [name] * (state.merging.finished(name) != before)
                 head = stored.head
                 # Named messages that have not arrived may lie in a span that the ranges leave out.
                 absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
-                unknown = state.wanted(name, union(offer.ranges, absent), span=not reopened)
+                unknown = state.merging.wanted(name, union(offer.ranges, absent), span=not reopened)
                 lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
-                kept = state.wanted(name, held.get(name, ()))
+                kept = state.merging.wanted(name, held.get(name, ()))
                 self.kept_at = trio.current_time() if kept else self.kept_at
                 if lacking or deleted or kept:
                     # The ids of messages that are far from arriving would be forgotten by then.
@@ -200,7 +200,7 @@ class PeerProgress:
         names, head = {each.lane for each in losses}, self._parts.store.head
         async with self._compared():
             heads = await self._work.wait_and_run(lambda: {name: head(name) for name in names})
-            return self._state.report_losses(self._state.losses.unknown(losses, heads))
+            return self._state.reports.report_losses(self._state.losses.unknown(losses, heads))
 
     def losses_since(self, time_ms: int) -> list[LostJobs]:
         """Return the reported losses of jobs that may be dated after a time."""
@@ -262,7 +262,7 @@ class PeerProgress:
             each._replace(ranges=wanted)
             for each in answers
             if each.deleted
-            and (wanted := self._state.wanted(each.namespace_id, each.deleted.ranges))
+            and (wanted := self._state.merging.wanted(each.namespace_id, each.deleted.ranges))
         ]
         while answers:
             offers = await self._work.wait_and_run(partial(list[LaneOffer], map(named, answers)))

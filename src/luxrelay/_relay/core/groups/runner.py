@@ -28,9 +28,10 @@ from luxrelay._relay.core.groups.ports import GroupRole, Peers
 from luxrelay._relay.core.groups.queue_release import QueueRelease
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.saver import Saver
-from luxrelay._relay.core.groups.state import GroupLimits, GroupMachine
+from luxrelay._relay.core.groups.state import GroupMachine
 from luxrelay._relay.core.groups.values import (
     Arrival,
+    GroupLimits,
     GroupPage,
     GroupRecord,
     GroupStatus,
@@ -89,7 +90,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
     machine.told.add(saved.told or ())
     for name, sizes in saved.pack_sizes.items():
         machine.losses.sizes.note(name, sizes)
-    machine.restore_losses(saved.reported, saved.unsent_losses)
+    machine.reports.restore_losses(saved.reported, saved.unsent_losses)
     return machine
 
 
@@ -290,7 +291,7 @@ class GroupRunner:
 
     def confirm(self, gaps: Sequence[Gap | Missed]) -> None:
         """Note that a member has got these gaps, so that no relay reports them again."""
-        if self._state.confirm(gaps):
+        if self._state.reports.confirm(gaps):
             self._peers.changed(self.record, (), ())
         self.saver.request()
 
@@ -343,7 +344,7 @@ class GroupRunner:
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
         if state.dispatcher.failed or state.jobs.packs.advanced:
-            self._peers.failed(self.record, state.take_failures())
+            self._peers.failed(self.record, state.merging.take_failures())
 
     def _on_saved(self) -> None:
         saved, self._saving = self._saving, None
@@ -386,7 +387,7 @@ class GroupRunner:
     def _apply(self, notes: Sequence[CommitNotice]) -> None:
         packs = {each.seq: each.records for each in notes if each.records > 1}
         self._state.losses.sizes.note(notes[0].namespace_id, packs)
-        self._state.note(
+        self._state.arrivals.note(
             notes[0].namespace_id, [Arrival(x.seq, x.content_id, x.timestamp) for x in notes]
         )
 
@@ -412,7 +413,7 @@ class GroupRunner:
 
     def _next_use(self) -> Callable[[], Awaitable[None]] | None:
         """Return the most urgent work with the store, if any is due."""
-        if self._unchecked_since is not None or self._state.doubted:
+        if self._unchecked_since is not None or self._state.arrivals.doubted:
             return self._compare
         if self._search:
             return self._search_lanes
@@ -422,7 +423,7 @@ class GroupRunner:
             return self._expire
         if self._waiting.next_step() is not None:
             return self._use_table
-        return self._read if self._state.wants_read else None
+        return self._read if self._state.reader.wants_read else None
 
     async def _use_table(self) -> None:
         if (step := self._waiting.next_step()) is not None:
@@ -450,7 +451,7 @@ class GroupRunner:
         """Compare all lanes with the store if notices may be missing, and else the doubted ones."""
         store, state, overflows = self._parts.store, self._state, self._parts.feed.overflows
         since_ms, now_ms = self._unchecked_since, self._parts.clock_ms()
-        names = list(state.doubted if since_ms is None else state.lanes)
+        names = list(state.arrivals.doubted if since_ms is None else state.lanes)
         same_store = self._store_id == reading.store_id(store)
 
         def read() -> list[LaneChange]:
@@ -461,7 +462,7 @@ class GroupRunner:
             )
 
         differences = await self._work.wait_and_run(read)
-        await self._in_slices(differences, state.compared)
+        await self._in_slices(differences, state.arrivals.compared)
         if since_ms is not None:
             self._store_id = reading.store_id(store)
             await self._search_lanes()
@@ -489,20 +490,20 @@ class GroupRunner:
             partial(reading.heads_of, self._parts.store, self._topic)
         )
         self._search = False
-        await self._in_slices(heads, self._state.found)
+        await self._in_slices(heads, self._state.reader.found)
 
     async def _read(self) -> None:
         state, parts = self._state, self._parts
-        if not state.wants_read:  # it was due before this task had the lock
+        if not state.reader.wants_read:  # it was due before this task had the lock
             return
-        turn, pages = state.next_reads(), dict[NamespaceId, GroupPage]()
+        turn, pages = state.reader.next_reads(), dict[NamespaceId, GroupPage]()
         try:
             pages = await self._waiting.read(turn)
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
-            gaps = state.read(
+            gaps = state.reader.read(
                 turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
             self.warnings.gaps(gaps)
@@ -513,19 +514,19 @@ class GroupRunner:
         self._expiry_at, losers = began + EXPIRY_CHECK_S, self._parts.store.losers
         self._lost_mark, records = losers.since(self._lost_mark, now_ms, self._topic)
         if lost := [each.gap for each in records if isinstance(each, DisplacedLoss)]:
-            state.tell(lost)
+            state.reports.tell(lost)
             self.warnings.warn("displaced messages were dropped; their group may not have had them")
         if self._release is not None:  # first, or what the floor passes next would count as lost
             self._expiry.pass_released(await self._work.wait_and_run(self._expiry.find_released))
         state.dispatcher.coordinates = self._may_deliver()
         state.wake(began, now_ms)  # the wall clock may have been set forward
         self.warnings.gaps(await self._waiting.expire())
-        look = partial(self._expiry.look, state.expirable(), now_ms)
+        look = partial(self._expiry.look, state.reports.expirable(), now_ms)
         survey, gone, lag, reused = await self._work.wait_and_run(look)
         if state.told.forget(reused):
             self.saver.request()
         await self._in_slices(survey.news, self._expiry.account)
-        self.warnings.gaps(state.expire_jobs(gone, trio.current_time()))
+        self.warnings.gaps(state.reports.expire_jobs(gone, trio.current_time()))
         self._check_losses()
         self._tell_partners_losses()
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
@@ -540,9 +541,9 @@ class GroupRunner:
 
     def _check_losses(self) -> None:
         losses = self._state.losses
-        self.warnings.gaps(self._state.report_losses(losses.check()))
+        self.warnings.gaps(self._state.reports.report_losses(losses.check()))
         delivers = bool(self._members) and self._may_deliver()
-        self._state.check_held(trio.current_time(), delivers=delivers)
+        self._state.reports.check_held(trio.current_time(), delivers=delivers)
         if losses.lanes:
             self._ask(losses.lanes)
 
@@ -615,7 +616,7 @@ class GroupRunner:
         if not losses:
             return
         reused = set(await self._work.wait_and_run(partial(self._expiry.reused, losses)))
-        if self._state.hear_told([each for each in losses if each not in reused]):
+        if self._state.reports.hear_told([each for each in losses if each not in reused]):
             self.saver.request()
             self._peers.changed(self.record, (), ())  # that peer may not reach every other
 
@@ -627,7 +628,7 @@ class GroupRunner:
     async def _compared(self) -> AsyncIterator[None]:
         """As `_reading`, once the state is known to fit the store."""
         async with self._reading():
-            if self._unchecked_since is not None or self._state.doubted:
+            if self._unchecked_since is not None or self._state.arrivals.doubted:
                 await self._compare()
             yield
 
@@ -690,7 +691,7 @@ class GroupRunner:
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
-            unsent_losses=state.unsent_losses(),
+            unsent_losses=state.reports.unsent_losses(),
             told=state.told.to_save(whole=whole),
             pack_sizes=state.losses.sizes.to_save(whole=whole),
         )

@@ -122,6 +122,15 @@ class Counts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class GroupLimits:
+    """Limits of each group."""
+
+    unacknowledged_max: int = 1024
+    gap_wait_ms: int = 3000
+    id_window_ms: int = 3_600_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
     """An unfinished job as an operator sees it."""
 

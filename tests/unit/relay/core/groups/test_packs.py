@@ -13,8 +13,13 @@ from luxrelay._relay.core.groups.dispatch import MemberRecord
 from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
 from luxrelay._relay.core.groups.open_packs import BEGUN_WAIT_S
 from luxrelay._relay.core.groups.saved_jobs import pack_json, pack_of
-from luxrelay._relay.core.groups.state import GroupLimits
-from luxrelay._relay.core.groups.values import Checkpoint, GroupRecord, GroupSettings, StoredSlots
+from luxrelay._relay.core.groups.values import (
+    Checkpoint,
+    GroupLimits,
+    GroupRecord,
+    GroupSettings,
+    StoredSlots,
+)
 from luxrelay.bus._excerpt import Excerpt, sign_pack
 from luxrelay.bus._model.groups import id_of_job
 from luxrelay.bus._model.recent_packs import RecentPacks
@@ -38,7 +43,7 @@ def put_pack(world, lane, seq, count, *, signed=True):
 
 def join(world, window, holding=(), *, records=True, **more):
     world.group.join(member := MemberRecord(**more), holding, world.now)
-    world.group.found(map(world.head, world.slots))
+    world.group.reader.found(map(world.head, world.slots))
     world.report(member, window=window, records=records)
     return member
 
@@ -67,7 +72,9 @@ def erase(world, lane, seq, index):
 def replicate(source, target, *, records=True):
     """Send a peer what is new; one that knows no records hears only of finished messages."""
     handled, source.group.handled = source.group.handled, []
-    data = exchange.encode(Frame([GroupOffer(RECORD, failures=source.group.take_failures())]))
+    data = exchange.encode(
+        Frame([GroupOffer(RECORD, failures=source.group.merging.take_failures())])
+    )
     (offer,) = exchange.decode(data).groups
     for lane, slots in target.slots.items():
 
@@ -77,9 +84,11 @@ def replicate(source, target, *, records=True):
             return StoredSlots(contents, checkpoint, target.head(lane))
 
         if own := [each for each in handled if each.namespace_id == lane]:
-            target.group.merge(own, stored({each.seq for each in own}), target.now)
+            target.group.merging.merge(own, stored({each.seq for each in own}), target.now)
         if own := [each for each in offer.failures if each.slot[0] == lane and records]:
-            target.group.merge_failures(own, stored({each.slot[1] for each in own}), target.now)
+            target.group.merging.merge_failures(
+                own, stored({each.slot[1] for each in own}), target.now
+            )
 
 
 class Story:
@@ -294,10 +303,12 @@ def test_a_lost_pack_counts_as_its_unfinished_records(is_read):
     world.report(member, ack=list(member.jobs), window=0)
     head = world.head(A, floor=1)
     if is_read:
-        world.group.expire_jobs([(job, head) for job in world.group.jobs.values()], world.now)
+        world.group.reports.expire_jobs(
+            [(job, head) for job in world.group.jobs.values()], world.now
+        )
     else:
         restart(world)
-        world.group.expire([head])
+        world.group.reports.expire([head])
     assert world.group.counts.expired == 3
 
 

@@ -15,13 +15,14 @@ from luxrelay._relay.core.groups.dispatch import MemberRecord
 from luxrelay._relay.core.groups.file import GroupFile, SavedGroup, read_group
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
 from luxrelay._relay.core.groups.progress import LaneProgress
-from luxrelay._relay.core.groups.state import GroupLimits, GroupMachine
+from luxrelay._relay.core.groups.state import GroupMachine
 from luxrelay._relay.core.groups.values import (
     Arrival,
     Checkpoint,
     Counts,
     FinishedMessage,
     Forgotten,
+    GroupLimits,
     GroupPage,
     GroupRecord,
     GroupSettings,
@@ -89,11 +90,11 @@ class World:
     def put(self, lane: NamespaceId, *seqs: int, blob: bytes = b"x") -> None:
         for seq in seqs:
             stored = self.slots.setdefault(lane, {})[seq] = message(lane, seq, blob)
-            self.group.note(lane, [Arrival(seq, stored.header.content_id, NOW_MS)])
+            self.group.arrivals.note(lane, [Arrival(seq, stored.header.content_id, NOW_MS)])
 
     def join(self, window: int, *holding: int, **more: Any) -> MemberRecord:
         self.group.join(member := MemberRecord(**more), ids(*holding), self.now)
-        self.group.found(map(self.head, self.slots))
+        self.group.reader.found(map(self.head, self.slots))
         self.report(member, window=window)
         return member
 
@@ -110,15 +111,17 @@ class World:
         self.now += seconds
         group.wake(self.now, NOW_MS + round(1000 * self.now))
         group.dispatch(self.now)
-        while group.wants_read:
-            reads, now_ms = group.next_reads().reads, NOW_MS + round(1000 * self.now)
+        while group.reader.wants_read:
+            reads, now_ms = group.reader.next_reads().reads, NOW_MS + round(1000 * self.now)
             _, name, after, to, limit = reads[0]
             found = [x for seq, x in sorted(self.slots[name].items()) if after < seq <= (to or seq)]
-            limit = min(limit or group.room, group.room)
+            limit = min(limit or group.reader.room, group.reader.room)
             pages = {
                 name: GroupPage(found[:limit], self.head(name), NOW_MS if found[limit:] else None)
             }
-            self.gaps += group.read(reads, pages, self.now, now_ms, catching_up=self.catching_up)
+            self.gaps += group.reader.read(
+                reads, pages, self.now, now_ms, catching_up=self.catching_up
+            )
             group.dispatch(self.now)
 
 
@@ -302,7 +305,7 @@ def test_the_hole_below_a_forgotten_lane_is_waited_for_briefly_and_is_no_loss() 
     world.run(3)
     assert got(member) == [101]
     world.report(member, ack=list(member.jobs))
-    assert world.group.expire([world.head(A, 101)]) == []
+    assert world.group.reports.expire([world.head(A, 101)]) == []
     assert (world.group.counts.expired, world.group.saved()[A].unfinished) == (0, ())
 
 
@@ -312,8 +315,10 @@ def test_what_leaves_the_store_unfinished_is_reported() -> None:
     member = world.join(2)
     failed = message(A, 3).header.content_id
     world.report(member, nak={failed: 60_000})
-    (job,), head = world.group.expirable(), world.head(A, 3)
-    gaps = world.group.expire([head]) + world.group.expire_jobs([(job, head)], world.now)
+    (job,), head = world.group.reports.expirable(), world.head(A, 3)
+    gaps = world.group.reports.expire([head]) + world.group.reports.expire_jobs(
+        [(job, head)], world.now
+    )
     assert gaps == member.drain().gaps[1:] == [Gap(A, 2, 2, "expired"), Gap(A, 3, 3, "expired")]
     assert (world.group.counts.expired, world.group.saved()[A].unfinished) == (2, [(1, 1)])
 
@@ -597,8 +602,8 @@ def test_what_blocks_a_lane_is_reported_until_it_ends() -> None:
 def test_expired_messages_are_counted_once_without_a_member() -> None:
     world = World()
     for _ in range(2):
-        world.group.expire([world.head(A, 50)])
-    assert (world.group.counts.expired, world.group.finished(A)) == (50, [])
+        world.group.reports.expire([world.head(A, 50)])
+    assert (world.group.counts.expired, world.group.merging.finished(A)) == (50, [])
     assert world.join(1).drain().gaps == [Gap(A, 1, 50, "expired")]
 
 
@@ -621,9 +626,9 @@ def test_a_partners_loss_is_repeated_until_a_member_confirms_it() -> None:
 def merge(world: World, ranges: list[tuple[int, int]], *contents: StoredMessage) -> None:
     named = [FinishedMessage(A, each.seq, each.header.content_id) for each in contents]
     slots = {x.seq: [y.header.content_id] for x in named if (y := world.slots[A].get(x.seq))}
-    world.group.hear(A, ranges, NOW_MS)
+    world.group.merging.hear(A, ranges, NOW_MS)
     stored = StoredSlots(slots, Checkpoint(max(slots, default=0)), world.head(A))
-    world.group.merge(named, stored, world.now)
+    world.group.merging.merge(named, stored, world.now)
 
 
 def test_a_peer_finishes_only_the_contents_that_it_names() -> None:
@@ -631,7 +636,7 @@ def test_a_peer_finishes_only_the_contents_that_it_names() -> None:
     world.put(A, 1, 2, 4, 6)
     world.put(A, 3, blob=b"the peer has not seen this")
     merge(world, [(1, 1), (3, 5)], *(message(A, seq) for seq in (1, 3, 4, 5)))
-    assert world.group.wanted(A, [(1, 1), (3, 5)]) == [(3, 3), (5, 5)]
+    assert world.group.merging.wanted(A, [(1, 1), (3, 5)]) == [(3, 3), (5, 5)]
     world.restart(world.group.saved())
     merge(world, [(5, 5)], message(A, 5))
     world.put(A, 5)
@@ -642,7 +647,7 @@ def test_what_a_peer_has_finished_and_deleted_is_no_loss_here() -> None:
     world = World()
     world.put(A, 5)
     merge(world, [(1, 3)])
-    world.group.expire([world.head(A, 4)])
+    world.group.reports.expire([world.head(A, 4)])
     assert world.group.counts.expired == 1
 
 
@@ -658,7 +663,7 @@ def test_a_restart_repeats_neither_content_of_a_contested_slot() -> None:
     assert world.group.saved()[A].only == {1: [rival]}
     world.report(member, ack=[rival])
     world.restart(world.group.saved())
-    world.group.compared([LaneChange(world.head(A), arrived=[Arrival(1, rival)])])
+    world.group.arrivals.compared([LaneChange(world.head(A), arrived=[Arrival(1, rival)])])
     assert got(world.join(1)) == []
 
 
@@ -666,9 +671,9 @@ def test_a_nak_counts_that_comes_before_a_new_coordinator_has_read_its_job() -> 
     world = World()
     world.put(A, 1)
     world.group.join(member := MemberRecord("w"), ids(1), world.now)
-    world.group.found([world.head(A)])
+    world.group.reader.found([world.head(A)])
     world.report(member, nak=dict.fromkeys(ids(1), 5000), window=1)
-    assert ([x.attempts for x in world.group.take_failures()], got(member)) == ([1], [])
+    assert ([x.attempts for x in world.group.merging.take_failures()], got(member)) == ([1], [])
     world.run(5.0)
     assert attempts(member) == [(1, 2)]
 
@@ -679,7 +684,7 @@ def test_a_member_that_has_followed_the_group_to_another_relay_has_not_failed() 
     world.leave(world.join(1, name="w"))
     world.group.dispatcher.coordinates = False
     world.run(60.0)
-    assert (world.group.take_failures(), attempts(world.join(1))) == ([], [(1, 1)])
+    assert (world.group.merging.take_failures(), attempts(world.join(1))) == ([], [(1, 1)])
 
 
 def test_a_rejected_job_is_not_delivered_again_after_a_restart(tmp_path: Path) -> None:

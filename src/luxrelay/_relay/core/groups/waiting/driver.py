@@ -14,10 +14,11 @@ import trio
 
 from luxrelay._relay.core.groups import reading
 from luxrelay._relay.core.groups.census import JobCensus
+from luxrelay._relay.core.groups.lane_reader import READ_MAX
 from luxrelay._relay.core.groups.lane_table import gone_up_to
 from luxrelay._relay.core.groups.open_packs import records_in
 from luxrelay._relay.core.groups.records import GroupJob
-from luxrelay._relay.core.groups.state import READ_MAX, GroupMachine
+from luxrelay._relay.core.groups.state import GroupMachine
 from luxrelay._relay.core.groups.values import (
     GroupPage,
     GroupRead,
@@ -121,7 +122,7 @@ class WaitingDriver:
             return self._move_out
         due_ms = self.table.next_due_ms
         is_due = due_ms is not None and due_ms <= self._parts.clock_ms()
-        return self._bring_back if is_due and self._state.wants_rows(due_ms or 0) else None
+        return self._bring_back if is_due and self._state.reader.wants_rows(due_ms or 0) else None
 
     def wake_at(self) -> float | None:
         """Return when `next_step` may change by time alone, in monotonic seconds."""
@@ -173,7 +174,7 @@ class WaitingDriver:
 
     async def _bring_back(self) -> Sequence[Gap]:
         state, now_ms = self._state, self._parts.clock_ms()
-        limit, pages = min(state.room, READ_MAX), dict[Slot, GroupPage]()
+        limit, pages = min(state.reader.room, READ_MAX), dict[Slot, GroupPage]()
         state.jobs.ids.forget_saved()
 
         def take() -> _Taken:
@@ -194,7 +195,7 @@ class WaitingDriver:
 
         if not (rows := self._account(await self._try(take))):
             return ()
-        return state.read_rows(rows, pages, trio.current_time(), self._parts.clock_ms())
+        return state.reader.read_rows(rows, pages, trio.current_time(), self._parts.clock_ms())
 
     def _take(self, slots: Sequence[Slot]) -> _Taken:
         return _Taken(*self.table.take(slots, self._version.number + 1)) if slots else _Taken()
@@ -281,7 +282,7 @@ class WaitingDriver:
             return taken
 
         taken = await self._try(take) if asked else _Taken()
-        self._state.reopen_rows(self._account(taken), shared)
+        self._state.reader.reopen_rows(self._account(taken), shared)
         return taken is not None
 
     async def rows_in(
@@ -345,7 +346,7 @@ class WaitingDriver:
             while len(gaps) < GAPS_MAX and (
                 rows := self._account(await self._try(partial(self._take_gone, heads)))
             ):
-                gaps += self._state.expire_rows(rows, heads)
+                gaps += self._state.reports.expire_rows(rows, heads)
         return gaps
 
     async def forget_finished(self, *, all_connected: bool) -> None:

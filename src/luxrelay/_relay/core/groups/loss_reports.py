@@ -1,0 +1,185 @@
+"""`LossReports`: ends the jobs that have left the store, and reports them to the members; no I/O.
+
+`losses` holds a report back while a peer may have the jobs, and `told` leaves out what a member
+has confirmed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from luxrelay._relay.core.groups.losses import GroupLosses
+from luxrelay._relay.core.groups.open_jobs import OpenJobs
+from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.schedule import ReadSchedule
+from luxrelay._relay.core.groups.told import ToldLosses
+from luxrelay._relay.core.groups.values import (
+    Counts,
+    LostJobs,
+    SavedPack,
+    WaitingRow,
+)
+from luxrelay._relay.core.groups.waiting.jobs import by_lane
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus._model.events import Missed
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.seq_ranges import minus, of_seqs, union, within
+from luxrelay.store import NamespaceHead
+
+HOLD_S: Final = 60.0
+"""How long ordered lanes wait for a peer that has their deleted jobs, and does not take over."""
+
+
+class LossReports:
+    """Of one group; `GroupMachine` explains the arguments."""
+
+    def __init__(
+        self,
+        topic: str,
+        jobs: OpenJobs,
+        schedule: ReadSchedule,
+        told: ToldLosses,
+        *,
+        counts: Counts,
+        has_peers: Callable[[], bool],
+    ) -> None:
+        self._topic = topic
+        self._jobs, self._lanes, self._dispatcher = jobs, jobs.lanes, jobs.dispatcher
+        self._schedule = schedule
+        self._told = told
+        self._counts = counts
+        self._has_peers = has_peers
+        self._holds_since: float | None = None
+        self.losses = GroupLosses(jobs.lanes)
+
+    def _note_sizes(self, name: NamespaceId, packs: Iterable[SavedPack]) -> None:
+        self.losses.sizes.note(name, {each.seq: each.unfinished.bit_count() for each in packs})
+
+    def tell(self, gaps: list[Gap]) -> list[Gap]:
+        """Report gaps to the members and return them, except losses that wait for the peers."""
+        if not gaps:
+            return gaps
+        losses = [self.losses.of(gap) for gap in gaps if gap.expired]
+        if losses and self._has_peers():
+            losses = [excess for each in losses for excess in self.losses.defer(each)]
+        others = [replace(gap, topic=self._topic) for gap in gaps if not gap.expired]
+        reported = self.report_losses(losses)
+        self._dispatcher.tell(others)
+        return [*reported, *others]
+
+    def _gaps_of(self, losses: Iterable[LostJobs]) -> list[Gap]:
+        parent = topic_namespace(self._topic)
+        return [
+            Gap(
+                name, first, last, "evicted" if evicted else "expired", self._topic, parent, time_ms
+            )
+            for name, first, last, time_ms, evicted in losses
+        ]
+
+    def restore_losses(self, reported: Sequence[LostJobs], unsent: int) -> None:
+        """Take the losses of an earlier run; the next member gets the last ``unsent`` of them."""
+        self.losses.reported += reported
+        self._dispatcher.tell(
+            self._told.news_in(self._gaps_of(reported[-unsent:] if unsent else ()))
+        )
+
+    def unsent_losses(self) -> int:
+        """Return how many of the latest losses include all that no member has confirmed."""
+        untold: dict[NamespaceId, list[tuple[int, int]]] = {}
+        for gap in self._dispatcher.untold_gaps():
+            if gap.expired:
+                untold.setdefault(gap.namespace_id, []).append((gap.first, gap.last))
+        for index, loss in enumerate(self.losses.reported if untold else ()):
+            if any(x <= loss.last and loss.first <= y for x, y in untold.get(loss.lane, ())):
+                return len(self.losses.reported) - index
+        return 0
+
+    def confirm(self, gaps: Sequence[Gap | Missed]) -> bool:
+        """Note that a member has got these gaps; return whether that is news for the peers."""
+        self._dispatcher.confirm(gaps)
+        return self._told.add(self.losses.of(x) for x in gaps if isinstance(x, Gap) and x.expired)
+
+    def hear_told(self, losses: Sequence[LostJobs]) -> bool:
+        """Learn that a peer's member has got these losses; return whether that was news."""
+        if is_news := self._told.add(losses):
+            self._dispatcher.replace_untold(self._told.news_in(self._dispatcher.untold_gaps()))
+        return is_news
+
+    def report_losses(self, losses: Sequence[LostJobs]) -> list[Gap]:
+        """Count losses, report them to the members, and return them as gaps."""
+        gaps = self._gaps_of(losses)
+        self._counts.expired += sum(map(self.losses.sizes.take, losses))
+        self.losses.reported += losses
+        self.losses.unsaved += losses
+        self._dispatcher.tell(self._told.news_in(gaps) if gaps else gaps)
+        return gaps
+
+    def check_held(self, now: float, *, delivers: bool) -> None:
+        """Resume the ordered lanes whose losses are settled, or after `HOLD_S` all, with a gap."""
+        if not (delivers and self.losses.lanes):
+            self._holds_since = None
+        elif self._holds_since is None:
+            self._holds_since = now if self._jobs.held else None
+        elif now - self._holds_since >= HOLD_S:
+            parent = topic_namespace(self._topic)
+            for name in self._jobs.held.keys() & self.losses.lanes:
+                ranges = union((lane := self._lanes[name]).awaited(MAX_U64))
+                self._dispatcher.tell(
+                    [Gap(name, *x, "missing", self._topic, parent) for x in ranges]
+                )
+                lane.given_up_to = ranges[-1][1] if ranges else lane.given_up_to
+        self._jobs.resume_held(now)
+
+    def expirable(self) -> list[GroupJob]:
+        """Return the jobs that may wait for ever."""
+        waiting = (job for job in self._jobs.values() if not _is_held(job))
+        unattended = not self._dispatcher.members
+        return [
+            job
+            for job in waiting
+            if unattended or job.message.blob is None or any(x.attempts or x.due for x in job.parts)
+        ]
+
+    def expire(self, heads: Iterable[NamespaceHead]) -> list[Gap]:
+        """Report and return what has left the store unread, up to the floors of some lanes."""
+        gaps = []
+        for head in heads:
+            self._note_sizes(head.namespace_id, self._lanes.adopt(head).packs.values())
+            gaps += self._lanes.expire(head)
+        for gap in gaps:
+            self._schedule.end_sleep(gap.namespace_id)
+        return self.tell(gaps)
+
+    def expire_jobs(self, gone: Iterable[tuple[GroupJob, NamespaceHead]], now: float) -> list[Gap]:
+        """Report and return the loss of jobs that have left the store, unless a member has them."""
+        gaps, lost = list[Gap](), list[ContentId]()
+        for job, head in gone:
+            if job.content_id in self._jobs and not _is_held(job):
+                gaps += self._lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
+                lost.append(job.content_id)
+                if job.pack is not None:
+                    self.losses.sizes.note(head.namespace_id, {job.seq: job.size})
+        told = self.tell(gaps)  # first, since a loss may hold its lane
+        for content_id in lost:
+            self._jobs.close(content_id, now)
+            del self._jobs.finished[content_id]  # another relay may bring it again
+        return told
+
+    def expire_rows(
+        self, rows: Iterable[WaitingRow], heads: Mapping[NamespaceId, NamespaceHead]
+    ) -> list[Gap]:
+        """Report and return the loss of rows that were taken since they have left the store."""
+        gaps = []
+        for name, own in by_lane(rows).items():
+            progress = self._lanes[name].progress
+            self._note_sizes(name, (row.pack for row in own if row.pack))
+            gone = within(of_seqs(row.slot[1] for row in own), 1, progress.position)
+            gaps += progress.lose(minus(gone, progress.unread), heads[name])
+        return self.tell(gaps)
+
+
+def _is_held(job: GroupJob) -> bool:
+    return any(each.holder is not None for each in job.parts)
