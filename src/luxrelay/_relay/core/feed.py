@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from luxrelay._relay.core.commit.batch import Batch, Commit, Origin
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus._envelope import MARKER
 from luxrelay.bus._pack import PACK_BYTES_MAX, stated_count
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.sync.report import ClaimedTail
@@ -306,7 +307,9 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
             timestamp=header.timestamp,
             blob=blob,
             size_bytes=len(payload or b""),
-            records=stated_count(payload, header.blob_len) if payload else 1,
+            records=stated_count(payload, header.blob_len)
+            if payload and payload.startswith(MARKER)
+            else 1,
         )
         for header, parent, payload in zip(batch.headers, batch.parents, batch.blobs, strict=True)
     ]

@@ -15,6 +15,7 @@ from typing import Final
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus._envelope import MARKER
 from luxrelay.bus._pack import record_count
 from luxrelay.store import layout
 from luxrelay.store._room import crowds_bytes
@@ -90,9 +91,8 @@ class Append:
         state.size_bytes += charge
         part.count(header.seq, charge, expires_at, header.sender_pub_key)
         part.blob_bytes += len(blob)
-        records = record_count(blob[: header.blob_len])
-        if records > 1 and where.is_counted(encoded[_SLOT] + header.content_id):
-            part.further_records += records - 1
+        if blob.startswith(MARKER) and where.is_counted(encoded[_SLOT] + header.content_id):
+            part.further_records += record_count(blob[: header.blob_len]) - 1
         self._size_bytes += charge
         self._first_ms, self._due_ms = min(self._first_ms, timestamp), min(self._due_ms, expires_at)
         self._add_rows(message, encoded, expires_at)
