@@ -82,10 +82,11 @@ class EraseGroup(ReleaseGroup):
             state = self._state(header.namespace_id, message.parent)
             slot = layout.slot_key(header.namespace_id, header.seq)
             rows = self._touched.read(state, slot, header.seq)
-            if rows and header.content_id not in rows:
-                self._runs.add_doubt(header, state.parent)
-            elif not state.holds(header.seq):
+            is_new = not state.holds(header.seq)
+            if is_new and (message.blob or message.excerpt or not header.blob_len):
                 self._record(state, message, rival=False)
+            elif is_new or (rows and header.content_id not in rows):
+                self._runs.add_doubt(header, state.parent)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
         empty: dict[NamespaceId, list[ReleasedRun]] = {}

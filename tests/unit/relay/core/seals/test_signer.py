@@ -275,12 +275,12 @@ def test_a_message_that_is_erased_on_arrival_is_listed_for_those_who_keep_it(new
     assert state_of(relay, held[::2]) == "failed"
 
 
-def test_a_message_that_is_erased_before_its_payload_comes_leaves_its_time_unknown(
-    new_relay, clock
-):
-    relay = new_relay()
-    relay.offer([message := sent(1, 1, clock.now_ms)], whole=False)
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_header_that_is_erased_alone_leaves_its_time_unknown(new_relay, clock, is_stored):
+    relay, message = new_relay(), sent(1, 1, clock.now_ms)
+    relay.offer([message] * is_stored, whole=False)
     erase(relay, message)
+    relay.offer([message], whole=False)
     relay.offer([message])
     clock.now_ms += DAY_MS + 60_000
 
