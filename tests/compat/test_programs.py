@@ -114,6 +114,8 @@ def test_example(name, relay, new_node, tmp_path, monkeypatch):
             node = new_node("embedded")
             node.write_config()
             arguments = [node.config, "room", TOPIC, "alice"]
+        case "whole_network.py":  # the changelog's step for an open network's first relay
+            path.write_text(path.read_text().replace("[gossip]\n", "[gossip]\nopen = true\n"))
         case "verify_period.py":
             Path("period.proof").write_bytes(RELEASED["examples/period.proof"])
             signers = re.findall(r"12D3KooW\w+", RELEASED["examples/period.proof"].decode())

@@ -44,8 +44,8 @@ def test_more_senders_than_a_frame_names_are_read_once(relay, topic, tmp_path, m
     monkeypatch.setattr("luxrelay.client._core.reader.handled.RECENT_MIN", 1)
     crowd(relay, topic, range(4200))
     runs = [
-        {"topic": topic, "position": tmp_path / "all"},
-        {"topic": topic, "position": tmp_path / "latest", "start": "latest"},
+        {"topics": topic, "position": tmp_path / "all"},
+        {"topics": topic, "position": tmp_path / "latest", "start": "latest"},
         {"pattern": topic, "position": tmp_path / "last", "start": Last(1)},
     ]
     assert [len(until_live(relay, **each)[0]) for each in runs] == [4200, 0, 1]

@@ -89,7 +89,7 @@ def test_a_publisher_without_a_socket_leaves_a_cut_off_relay(cluster, eventually
     with start(cluster, silence_max_ms=3000) as balancer:
         cut_off(cluster, 0)
         balancer.send_to(first)
-        with Client(connect(f"127.0.0.1:{balancer.port}", cluster.token)) as sender:
+        with Client(connect(f"127.0.0.1:{balancer.port}", cluster.token), replicas=1) as sender:
             sender.publish(TOPIC, "at the first relay")
             balancer.send_to(second)
             eventually(
