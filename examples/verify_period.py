@@ -382,13 +382,15 @@ def check_listed(
     if not certain or any(message in x.listed for x in witness):
         return
     require(message.blob is None or message.blob.startswith(RETRY), "every message is listed")
-    partners = [x for x in others if message in x.listed]
+    time = message.time
+    doubting = [x for x in counted if x.covers(time) and not x.covers(time, *DOUBTS)]
+    partners = [x for x in others if message in x.listed or x in doubting]
     for seal in certain:
         members = [x for x in seal.sources - {NONE_OMITTED} if not re.fullmatch(PEER, x)]
         require(seal.is_for_partner or members, "a firm without partners lists every retry")
         partners = [x for x in partners if not x.signers & (seal.signers | seal.sources)]
     require(partners, "another firm lists a retry")
-    if not any(x in counted for x in partners):
+    if not any(x in counted and message in x.listed for x in partners):
         yield "partial"
 
 

@@ -262,6 +262,9 @@ def _retries() -> Iterator[Case]:
         "no seal that counts lists a retry", 6, day([listed, THEIRS], every), signers=BOTH[1:]
     )
     yield case("no seal lists a retry", 1, day([THEIRS], every), signers=BOTH[1:])
+    forgotten = day([doubting(SHIPPER, "unknown", since=11), THEIRS], every)
+    yield case("a retry whose firm has lost its records", 5, forgotten, signers=BOTH)
+    yield case("a retry and an ignored seal with a doubt", 1, forgotten, signers=BOTH[1:])
     whole = seal(CARRIER, *RUNS, sources=("shipper",))
     yield case("a retry of the other firm", 0, day([listed, whole], every), signers=BOTH)
     for name, sources in ("without partners", ()), ("of its cluster", ("north", peer(SHIPPER))):

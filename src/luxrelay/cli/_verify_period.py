@@ -185,7 +185,7 @@ def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     for signer, period in verdict.withheld:
         yield "withheld", f"{signer} may have stored retries of its own firm in {_times(*period)}"
     if verdict.unvouched:
-        yield "unvouched", f"{_messages(verdict.unvouched)}, which only an ignored seal lists"
+        yield "unvouched", f"{_messages(verdict.unvouched)}, which no required signer lists"
     if verdict.retries:
         yield "retries", f"{_messages(verdict.retries)}, which only their own firm's seals list"
 

@@ -98,6 +98,11 @@ class DaySeals:
         """Whether senders have signed whole headers."""
         return any(each.first.is_bound for each in self.counted)
 
+    def doubting(self, time_ms: int) -> list[WholeSeal]:
+        """Return the seals that count, and have a doubt at a time."""
+        covering = (x for x in self.counted if x.first.period.meets(time_ms, time_ms))
+        return [x for x in covering if not seq_ranges.inside(x.certain, time_ms)]
+
     def add(self, reader: ExportReader, *, is_kept: bool) -> int:
         """Take the seals of a file that overlap the period; return how many of them count."""
         before = len(self.counted)

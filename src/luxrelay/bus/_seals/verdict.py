@@ -75,7 +75,7 @@ class ExportVerdict:
     retries: int = 0
     """Messages that a partner's seal need not list."""
     unvouched: int = 0
-    """Those of them that only a seal lists which does not count."""
+    """Those of them that no seal lists which counts."""
     _doubted: set[str] = field(default_factory=set)
 
     @property

@@ -213,6 +213,9 @@ class _Day:
                 is_excused = True
                 is_unvouched |= not any(each in self._seals.counted for each in partners)
                 continue
+            if may_be_retry and _partners(certain, self._seals.doubting(header.timestamp)):
+                is_excused = is_unvouched = True  # its own firm may have lost its records
+                continue
             cause = "in the kept seal" * certain[0].is_kept
             if may_be_retry and blob and not listing:
                 cause = "it is a retry, which only the relays of its own firm seal"
