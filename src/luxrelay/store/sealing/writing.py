@@ -32,7 +32,8 @@ from luxrelay.store.sealing.table import (
 _HOUR_MS: Final = 3_600_000
 _TAILS_MAX: Final = 32_768
 """Lanes whose latest run is in memory; any other costs a read."""
-_RETRY, _RIVAL = int(RunKind.RETRY), int(RunKind.RIVAL)
+_BURST_MS: Final = 1000
+_RETRY, _RIVAL, _DOUBT = int(RunKind.RETRY), int(RunKind.RIVAL), int(RunKind.DOUBT)
 
 
 class SealedWrite:
@@ -84,13 +85,19 @@ class SealedWrite:
                 return
         self._begin(header, series, tail)
 
-    def add_doubt(self, header: MsgHeader, topic: bytes) -> None:
-        """Record a message as `RunKind.DOUBT`."""
-        is_foreign = header.namespace_id in self._foreign
-        if header.timestamp >= self._table.floors_ms[is_foreign]:
-            day = is_foreign, header.timestamp // DAY_MS
-            series = day, topic, header.namespace_id, int(RunKind.DOUBT)
-            self._begin(header, series, self._tails.get(series) or self._table.tail(series))
+    def add_doubt(self, header: MsgHeader, topic: bytes, arrived_ms: int) -> None:
+        """Record a message as `RunKind.DOUBT`. One row stands for all of a burst."""
+        timestamp, is_foreign = header.timestamp, header.namespace_id in self._foreign
+        if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
+            return
+        series = (is_foreign, timestamp // DAY_MS), topic, header.namespace_id, _DOUBT
+        if tail := self._tails.get(series) or self._table.tail(series):
+            key, sender, first, last, oldest_ms, newest_ms, digest = tail
+            if oldest_ms - _BURST_MS <= timestamp <= newest_ms + _BURST_MS:
+                times = min(oldest_ms, timestamp), max(newest_ms, timestamp)
+                self._tails[series] = key, sender, first, last, *times, digest
+                return
+        self._begin(header, series, tail)
 
     def _may_span(self, series: RunSeries, before_ms: int, timestamp: int) -> bool:
         """Return whether a run goes on over a pause; on a day with many runs it always does.

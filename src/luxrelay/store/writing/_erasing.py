@@ -36,7 +36,7 @@ class EraseGroup(ReleaseGroup):
                 state, row = self._known(lane), layout.decode_row(rows[content])
                 is_bare = not (row.blob_len or row.excerpt)
                 if is_bare and (header := MsgHeader.decode(row.header)).blob_len:
-                    self._runs.add_doubt(header, state.parent)
+                    self._runs.add_doubt(header, state.parent, row.received_at)
                 timestamp = self._erase(state, slot, rows, content)
                 self.changed.add(lane)
                 if not rows:
@@ -86,7 +86,7 @@ class EraseGroup(ReleaseGroup):
             if is_new and (message.blob or message.excerpt or not header.blob_len):
                 self._record(state, message, rival=False)
             elif is_new or (rows and header.content_id not in rows):
-                self._runs.add_doubt(header, state.parent)
+                self._runs.add_doubt(header, state.parent, message.received_at)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
         empty: dict[NamespaceId, list[ReleasedRun]] = {}

@@ -287,6 +287,20 @@ def test_a_header_that_is_erased_alone_leaves_its_time_unknown(new_relay, clock,
     assert state_of(relay, [message]) == "unknown"
 
 
+def test_a_burst_of_erased_headers_is_one_doubt(new_relay, clock):
+    relay = new_relay()
+    headers = [sent(1, seq, clock.now_ms + seq + 9000 * (seq > 3)) for seq in range(1, 6)]
+    relay.offer(headers, whole=False)
+    for each in headers:
+        erase(relay, each)
+    clock.now_ms += DAY_MS + 60_000
+
+    doubts = read_seal(*relay.seal(DAY))[1].doubts
+
+    times = [(x.since_ms - MIDNIGHT_MS, x.until_ms - MIDNIGHT_MS) for x in doubts]
+    assert times == [(1, 4), (9004, 9006)]
+
+
 def test_a_rival_that_is_erased_on_arrival_leaves_its_time_unknown(new_relay, clock):
     relay = new_relay()
     held = steady(relay, clock)
