@@ -42,7 +42,7 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.testing import signing_key
 
-from .output import ROOT, ShownOutput
+from .output import ROOT, ShownOutput, assert_shown
 
 pytestmark = pytest.mark.slow
 LUXRELAY = f"{shlex.quote(sys.executable)} -m luxrelay"
@@ -747,11 +747,16 @@ def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> N
     terminal.ports["9641"] = eventually(lambda: Contexts.read().chosen(None)).sync.split(":")[1]
     for line in (doctor, publish):
         terminal.type(line)
-    with ShownOutput(page) as shown:
-        for line in (read, sql, by_time, audit):
-            shown.check(terminal.type(line))
+    ingested, by_day, listed, audited = blocks(page, "text")
+    seqs = 1, 2, 3
+    if "forced_packs" in os.environ["PYTHONPATH"]:  # one signed message has the three records
+        ingested = re.sub(r"(?m)^(rows|messages) +3$", r"\1 1", ingested)
+        listed, audited = (re.sub(r" [23]\b", " 1", x) for x in (listed, audited))
+        seqs = 1, 1, 1
+    for line, block in ((read, ingested), (sql, by_day), (by_time, listed), (audit, audited)):
+        assert_shown(terminal.type(line), block)
     messages = json.loads(terminal.type(proven))["messages"]
-    assert [(row["seq"], bool(row["proof"])) for row in messages] == [(n, True) for n in (1, 2, 3)]
+    assert [(row["seq"], bool(row["proof"])) for row in messages] == [(n, True) for n in seqs]
 
 
 @pytest.mark.spark
