@@ -4,12 +4,17 @@ Ids, times and ports differ from run to run, and with them the widths of a table
 A page leaves out part of a line with `…`, and any number of lines with a line of only `…`.
 """
 
+import os
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 PEER_ID = r"12D3KooW\w{44}"
+FORCES_PACKS = "forced_packs" in os.environ.get("PYTHONPATH", "")
+"""Records then share their sequence numbers, which is all that may differ from the pages."""
+_SEQS = {r"(lane \w+ is at) \d+": r"\1 <seq>", r"(?m)^\| +\d+\|": "|<seq>|"}
 WILDCARDS = {
+    **(_SEQS if FORCES_PACKS else {}),
     PEER_ID: "<peer id>",
     r"\d{4}-\d\d-\d\d": "<date>",
     r"\d\d:\d\d:\d\d(\.\d+)?": "<time>",

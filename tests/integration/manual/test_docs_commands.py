@@ -42,7 +42,7 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.testing import signing_key
 
-from .output import ROOT, ShownOutput, assert_shown
+from .output import FORCES_PACKS, ROOT, ShownOutput, assert_shown
 
 pytestmark = pytest.mark.slow
 LUXRELAY = f"{shlex.quote(sys.executable)} -m luxrelay"
@@ -749,7 +749,7 @@ def test_how_to_archive(terminal: Terminal, eventually: Callable[..., Any]) -> N
         terminal.type(line)
     ingested, by_day, listed, audited = blocks(page, "text")
     seqs = 1, 2, 3
-    if "forced_packs" in os.environ["PYTHONPATH"]:  # one signed message has the three records
+    if FORCES_PACKS:  # one signed message has the three records
         ingested = re.sub(r"(?m)^(rows|messages) +3$", r"\1 1", ingested)
         listed, audited = (re.sub(r" [23]\b", " 1", x) for x in (listed, audited))
         seqs = 1, 1, 1
