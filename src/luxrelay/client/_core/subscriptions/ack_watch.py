@@ -13,7 +13,7 @@ from typing import Final
 from luxrelay.client._core.activity import LOG
 from luxrelay.client._core.ports import Runtime
 from luxrelay.client._core.subscriptions.acks import PendingAcks
-from luxrelay.client._core.subscriptions.delivery import Delivery
+from luxrelay.client._core.subscriptions.delivery import SubscriberDelivery
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import Began
 from luxrelay.client.values import Message
@@ -27,7 +27,7 @@ _OVERTAKEN_S: Final = 60.0
 class AckWatch:
     """Of one subscription with explicit acknowledgements."""
 
-    def __init__(self, runtime: Runtime, topics: Topics, delivery: Delivery) -> None:
+    def __init__(self, runtime: Runtime, topics: Topics, delivery: SubscriberDelivery) -> None:
         self._runtime = runtime
         self._topics = topics
         self._delivery = delivery

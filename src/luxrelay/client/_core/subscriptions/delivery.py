@@ -1,4 +1,4 @@
-"""`Delivery`: gives the application the queue's messages, and knows when each is handled.
+"""`SubscriberDelivery`: gives the application its messages, and knows when each is handled.
 
 A message counts as handled when the next one is asked for, at `ack`, or when its receiver leaves
 the block without an error. Its record is then appended to the `PositionLog`, so a killed process
@@ -30,7 +30,7 @@ from luxrelay.client._core.reader.actions import Passed
 from luxrelay.client._core.reader.handled import short_id
 from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.subscriptions.acks import PendingAcks, UnackedMessage
-from luxrelay.client._core.subscriptions.event_queue import EventQueue
+from luxrelay.client._core.subscriptions.event_queue import SubscriberQueue
 from luxrelay.client._core.subscriptions.feed import Queued, Reached
 from luxrelay.client._core.subscriptions.handled_records import HandledRecords
 from luxrelay.client._core.subscriptions.handover import Opened, ThreadHandover
@@ -45,7 +45,7 @@ def _in_order(event: Queued) -> TypeGuard[Message]:
     return isinstance(event, Message) and not (event.late or event.excerpt)
 
 
-class Delivery:
+class SubscriberDelivery:
     """Only `take_here` and `open_pack` are for other threads than the loop's.
 
     Args:
@@ -61,7 +61,7 @@ class Delivery:
         self,
         core: ClientCore[ReadRelay],
         topics: Topics,
-        queue: EventQueue,
+        queue: SubscriberQueue,
         recorder: PositionRecorder,
         *,
         acks: PendingAcks | None,

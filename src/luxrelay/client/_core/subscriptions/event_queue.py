@@ -1,4 +1,4 @@
-"""`EventQueue`: what a subscription's feeds have decided, and its application has yet to take."""
+"""`SubscriberQueue`: what the feeds have decided, and the application has yet to take."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _size_bytes(event: Queued) -> int:
     return len(message.blob or message.excerpt) if isinstance(message, Message) else 0
 
 
-class EventQueue(deque[Queued]):
+class SubscriberQueue(deque[Queued]):
     """Read it as a deque; only its own methods keep the count of bytes.
 
     It includes what is handed over to threads, until that is taken back.

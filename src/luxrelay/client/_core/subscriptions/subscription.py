@@ -2,9 +2,10 @@
 
 Theory of operation
 -------------------
-Each `StreamFeed` reads a stream into one `EventQueue`, and its `Reader` decides what goes there.
-What is *saved* follows the application and not those tasks: `Delivery` gives it the messages, and
-passes the handled ones to the `PositionRecorder`. This class owns the tasks and does all waiting.
+Each `StreamFeed` reads a stream into one `SubscriberQueue`, and its `Reader` decides what goes
+there. What is *saved* follows the application and not those tasks: `SubscriberDelivery` gives it
+the messages, and passes the handled ones to the `PositionRecorder`. This class owns the tasks and
+does all waiting.
 *Several topics* share a stream, as many as a relay takes in one, and all share the file, since
 positions are by lane. The file keeps those of a topic that a run leaves out.
 
@@ -34,8 +35,8 @@ from luxrelay.client._core.reader.saved import HandledLane
 from luxrelay.client._core.senders import KnownSenders
 from luxrelay.client._core.subscriptions.ack_watch import AckWatch
 from luxrelay.client._core.subscriptions.acks import PendingAcks
-from luxrelay.client._core.subscriptions.delivery import Delivery
-from luxrelay.client._core.subscriptions.event_queue import EventQueue
+from luxrelay.client._core.subscriptions.delivery import SubscriberDelivery
+from luxrelay.client._core.subscriptions.event_queue import SubscriberQueue
 from luxrelay.client._core.subscriptions.feed import Reached, StreamFeed
 from luxrelay.client._core.subscriptions.opening import FeedOpening, lanes_max, split_into_streams
 from luxrelay.client._core.subscriptions.position_formats import load_position
@@ -95,9 +96,9 @@ class ClientSubscription(Activity):
         self._log = log(self._snapshot)
         self._recorder = PositionRecorder(self._log, topics, config.lanes_max, self._forget_names)
         self.position = self._recorder.position
-        self._queue = EventQueue(config, self._changes.notify)
+        self._queue = SubscriberQueue(config, self._changes.notify)
         self.acks = PendingAcks(self.flush) if explicit else None
-        self.delivery = Delivery(
+        self.delivery = SubscriberDelivery(
             core, topics, self._queue, self._recorder, acks=self.acks, on_event=self._report
         )
         self._ack_watch = AckWatch(core.runtime, topics, self.delivery)
