@@ -7,9 +7,10 @@ and what retention will remove in the coming days: mostly from the derived table
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,9 +38,11 @@ TOP: Final = 15
 POINTS_MAX: Final = 600
 """Points of a line; longer histories are summed into steps."""
 FORECAST_DAYS: Final = (1, 7, 30, 90)
-_OF_PACKS: Final = ("date", "namespace_id", "sender_pub_key", "received_at", "retention", "records")
+_OF_PACKS: Final = ("date", "namespace_id", "sender_pub_key", "received_at", "records")
 _STATE: Final = ("held", "by_sender", "records_by_sender", "peaks")
 """Large columns that only the next run needs."""
+
+_Packs = Callable[[], pa.Table]
 
 
 def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = None) -> RunReport:
@@ -56,7 +59,7 @@ def overview(out: Root, audit: AuditReport | None = None, now_ms: int | None = N
     """
     folder = open_folder(out)
     now = int(time.time() * 1000) if now_ms is None else now_ms
-    packs = _packs(folder)
+    packs = cache(partial(_packs, folder))  # seldom needed, and it may read payloads
     minutes = _read(folder, MINUTES, packs).sort_by("minute")
     namespaces = _read(folder, NAMESPACES, packs)
     messages = _sum(namespaces, "messages")
@@ -116,7 +119,7 @@ def _missing(folder: ArchiveFolder, audit: AuditReport | None) -> Tile:
 
 
 def _tables(
-    folder: ArchiveFolder, namespaces: pa.Table, minutes: pa.Table, packs: pa.Table, now_ms: int
+    folder: ArchiveFolder, namespaces: pa.Table, minutes: pa.Table, packs: _Packs, now_ms: int
 ) -> Iterable[ReportTable]:
     if minutes.num_rows:
         yield _latencies(minutes)
@@ -141,7 +144,7 @@ def _tables(
             note = f"{busiest.note} Names are the operator's labels, and are not verified.".strip()
             busiest = replace(busiest, labels=labels, note=note)
         yield busiest
-        yield _forecast(folder, packs, now_ms)
+        yield _forecast(folder, namespaces, now_ms)
 
 
 def _latencies(minutes: pa.Table) -> ReportTable:
@@ -200,25 +203,23 @@ def _top(
     )
 
 
-def _forecast(folder: ArchiveFolder, packs: pa.Table, now_ms: int) -> ReportTable:
+def _forecast(folder: ArchiveFolder, namespaces: pa.Table, now_ms: int) -> ReportTable:
     """Return what will be past its class in some days, when nothing new comes."""
-    columns = ["date", "retention", "blob_len"]
-    held = pa.TableGroupBy(table_rows(folder, MESSAGES, columns), ["date", "retention"]).aggregate(
-        [("blob_len", "sum"), ("blob_len", "count")]
-    )
-    further = packs.group_by(["date", "retention"]).aggregate([("records", "sum")]).to_pylist()
+    key = [*NAMESPACES.key]
+    classes = table_rows(folder, MESSAGES, [*key, "retention"])
+    longest = classes.group_by(key).aggregate([("retention", "max")])
+    summaries = namespaces.join(longest.rename_columns({"retention_max": "retention"}), key)
+    sums = [("records", "sum"), ("blob_bytes", "sum")]
+    held = summaries.group_by(["date", "retention"]).aggregate(sums).to_pylist()
     today = datetime.fromtimestamp(now_ms / 1000, UTC).date()
     rows = []
     for days in FORECAST_DAYS:
-        day = today + timedelta(days=days)
-        gone = [row for row in held.to_pylist() if _past(row, day)]
-        records = sum(row["blob_len_count"] for row in gone)
-        records += sum(row["records_sum"] for row in further if _past(row, day))
+        gone = [row for row in held if _past(row, today + timedelta(days=days))]
         rows.append(
             (
                 "1 day" if days == 1 else f"{days} days",
-                f"{records:,}",
-                size_text(sum(row["blob_len_sum"] for row in gone)),
+                f"{sum(row['records_sum'] for row in gone):,}",
+                size_text(sum(row["blob_bytes_sum"] for row in gone)),
             )
         )
     return ReportTable(
@@ -226,7 +227,7 @@ def _forecast(folder: ArchiveFolder, packs: pa.Table, now_ms: int) -> ReportTabl
         head=("Within", "Records past their retention class", "Payload"),
         rows=tuple(rows),
         note="By the default periods: Standard 30 days, Archive 365, Permanent for ever. "
-        "Only `archive retain` deletes.",
+        "A lane's day counts by its longest class. Only `archive retain` deletes.",
     )
 
 
@@ -257,7 +258,7 @@ def _lines(minutes: pa.Table) -> tuple[Series, ...]:
     return (Series(name="archived", points=points),)
 
 
-def _read(folder: ArchiveFolder, table: Table, packs: pa.Table) -> pa.Table:
+def _read(folder: ArchiveFolder, table: Table, packs: _Packs) -> pa.Table:
     """Return a derived table; if no run has counted its records yet, they are counted here."""
     stored = {field.name for field in open_table(folder, table).schema().fields}
     rows = table_rows(folder, table, [x for x in table.names if x in stored and x not in _STATE])
@@ -266,7 +267,7 @@ def _read(folder: ArchiveFolder, table: Table, packs: pa.Table) -> pa.Table:
             return rows
         rows = rows.drop_columns("records")
     key = ["minute"] if table is MINUTES else [*table.key]  # a minute's day is not its messages'
-    further = packs.group_by(key).aggregate([("records", "sum")])
+    further = packs().group_by(key).aggregate([("records", "sum")])
     rows = rows.join(further, key, use_threads=False)
     return rows.append_column("records", pc.add(rows["messages"], rows["records_sum"].fill_null(0)))
 

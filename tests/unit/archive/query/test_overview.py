@@ -138,6 +138,15 @@ def test_packs_are_counted_by_their_records(archive_of, forge, tmp_path, uncount
     assert page.throughput[0].points[0] == (0, 12 / 60)
 
 
+def test_no_payload_is_read_once_a_run_has_counted(archive_of, forge, tmp_path, monkeypatch):
+    path = archive_of(tmp_path / "archive", [forge(A, 1)])
+    ones = {x.name: 1 for x in NAMESPACES.columns if x.kind.ddl == "BIGINT"}
+    _write(path, NAMESPACES, ones | {"date": date(2024, 1, 1), "namespace_id": A})
+    monkeypatch.delattr("luxrelay.archive.query.overview.packs_of")
+
+    assert overview(path, now_ms=T0).tables[-1].rows[-1] == ("90 days", "1", "1B")
+
+
 def test_tables_and_forecast(archive: Path) -> None:
     """Largest namespaces and senders first, and what retention takes within some days."""
     tables = {part.title: part for part in overview(archive, now_ms=T0 + 45 * DAY).tables}
