@@ -235,8 +235,10 @@ def test_peers_and_doctor_know_the_roles(new_node, eventually, capsys, monkeypat
 def test_light_nodes_behind_a_relay_that_is_cut_off_do_not_confirm_each_other(new_node, eventually):
     seed = Node(new_node, "seed").start()
     relay = Node(new_node, "relay", seed=seed).start()
-    first = Node(new_node, "first", "light", relay, store={"ttl_ms": 8_000}).start()
-    second = Node(new_node, "second", "light", relay, store={"ttl_ms": 8_000})
+    # Otherwise a light node keeps only one outbound peer of a network, and the second needs two.
+    light = {"store": {"ttl_ms": 8_000}, "gossip": {"exempt_loopback": True}}
+    first = Node(new_node, "first", "light", relay, **light).start()
+    second = Node(new_node, "second", "light", relay, **light)
     second.process.sections["gossip"]["bootstrap"].append(first.at.gossip[0])
     second.start()
     seed.process.kill()
