@@ -160,7 +160,9 @@ def test_an_expired_message_that_the_marks_have_passed_is_no_refusal(firms, new_
     shipper.call(carrier.address, mark(["shipper"], now_ms()))
     late = signed(ORDERS, b"late", timestamp=now_ms() - 2_000)
     with carrier.application() as client:
-        wait_for(lambda: client.resolved(ORDERS, 0).resolved_ms, "the mark")
+        # There is a resolved time before any mark, and a mark counts only once it is saved.
+        passed_ms = passed.header.timestamp
+        wait_for(lambda: client.resolved(ORDERS, 0).resolved_ms > passed_ms, "the mark")
     for message in (passed, late):
         assert not said(carrier, "declined")
         assert shipper.call(carrier.address, encode(Kind.OFFER, [message.entry.encode()])) != b"\1"
