@@ -97,12 +97,15 @@ def false_loss(topic: str, lane_id: bytes, last: int) -> bytes:
     return wire.encode(Kind.LOSSES, [wire.loss_field(loss)])
 
 
-def mark(sources: Sequence[str], time_ms: int, lost: Sequence[str] = (), **fields) -> bytes:
+def mark(
+    sources: Sequence[str], time_ms: int, lost: Sequence[str] = (), *, unknown=False, **fields
+) -> bytes:
     """Return a mark for members or relays; ``lost`` has topics that lack all up to now."""
     named = [MarkSource(each, is_member=not each.startswith("12D3")) for each in sources]
     topics = (ANY if each == "**" else TopicCover.named(each) for each in lost)
     spans = tuple(LostSpan(each, LossReason.DELETED, 0, now_ms()) for each in topics)
-    rows, losses = dict.fromkeys(named, SourceRow(time_ms)), dict.fromkeys(named, spans)
+    rows = dict.fromkeys(named, SourceRow(time_ms, unknown=unknown))
+    losses = dict.fromkeys(named, spans)
     said = Mark(MarkCursor(time_ms, time_ms), rows, losses, **fields)
     return wire.encode(Kind.MARK, [encode_mark(said)])
 

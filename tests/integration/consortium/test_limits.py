@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from clusters import vouch_for
 from mock_partner import MockPartner
-from partner_lies import frame, now_ms, send_every_way, signed
+from partner_lies import frame, mark, now_ms, send_every_way, signed
 from partner_questions import Target, ask_everything
 from tests.history.firms import SHARED
 from tests.history.relays import wait_for
@@ -109,8 +109,20 @@ def test_marks_losses_refusals_and_settings_keep_to_a_limit(firms, new_partner):
     with shipper.application() as client:
         period = now_ms(), now_ms() + 10**6
         asked = (alone, None), (ORDERS, ["north"]), (NEWS, ["south"])
-        found = [client.resolved(x, *period, members=y, timeout_s=0) for x, y in asked]
-    # A mock answers marks and sends none, as a firm does in the middle of a change.
+
+        def answers():
+            return [client.resolved(x, *period, members=y, timeout_s=0) for x, y in asked]
+
+        # A member that has sent no mark yet is only behind.
+        found = answers()
+        assert [(each.state, each.reason) for each in found] == [("open", "")] * 3
+        holders = [{x.source for x in each.holders} - {each.relay} for each in found]
+        assert holders == [set(), {"north"}, {"south"}]
+        # These are the marks of a firm in the middle of a change.
+        for name, mock in (("north", north), ("south", south)):
+            mock.call(shipper.address, mark([name], 0, unknown=True))
+        wait_for(lambda: all(each.reason for each in answers()[1:]), "the marks")
+        found = answers()
     assert [each.state for each in found] == ["open"] * 3
     assert [each.reason.partition(":")[0] for each in found] == [
         "",
