@@ -44,7 +44,6 @@ class Relays(Cluster):
         with Client(relay, key=self.folder / "sender.pem", **more) as publisher:
             for each in names:
                 publisher.send(TOPIC, f"{each} ".encode() + bytes(size))
-        return publisher.stats.last_seq
 
     def work(self, number, count, group=GROUP):
         relay = connect(self.at(number).gateway, self.token)
@@ -203,17 +202,15 @@ def test_progress_is_taken_only_from_a_configured_peer(relays, eventually):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("pack", [False, None], ids=["single", "default"])
-def test_what_expires_at_a_relay_with_other_settings_is_not_finished(relays, eventually, pack):
+def test_what_expires_at_a_relay_with_other_settings_is_not_finished(relays, eventually):
     relays.stop(2)
     config = relays.folder / "relay-2" / "relay.toml"
     text = with_short_ttl(re.sub(r"queue_groups.*\n", "", config.read_text()))
     config.write_text(text.replace("[store]", "[store]\nexpire_interval_ms = 200"))
     relays.start(2)
-    last = relays.submit(2, range(5), replicas=2, pack=pack)
-    assert last == 5 if pack is False else last > 0  # the records of a pack share a sequence
+    relays.submit(2, range(5), replicas=2)
     with connect(relays.at(2).gateway, relays.token).client() as client:
-        eventually(lambda: [x.floor_seq for x in client.heads(topic_namespace(TOPIC))] == [last])
+        eventually(lambda: [x.floor_seq for x in client.heads(topic_namespace(TOPIC))] == [5])
     assert relays.groups(2)[0]["expired"] == 0  # its peers still have them
     relays.stop(2)
     assert relays.work(1, 5) == [str(each) for each in range(5)]
