@@ -52,7 +52,7 @@ from luxrelay.store.maintenance import _ttl, audit
 from luxrelay.store.maintenance._beside_writer import open_beside_writer
 from luxrelay.store.maintenance._room import make_room
 from luxrelay.store.maintenance._scrub import Scrub
-from luxrelay.store.maintenance.pack_rows import STEPS_AT_OPENING, begin_counting, count_some
+from luxrelay.store.maintenance.pack_rows import STEPS_AT_OPENING, count_some
 from luxrelay.store.maintenance.topic_index import complete_topic_index
 from luxrelay.store.maintenance.upgrade import open_for_reading, open_for_writing
 from luxrelay.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
@@ -104,7 +104,6 @@ class RelayStore(StoreReading):
         found = trees.kept(folder.path, database)
         if not read_only:
             trees.forget(folder.path)
-            begin_counting(database)
         self.queues = QueueReleases()
         self._attach(found)
         self.loss = marks.compare(mark, sequence, self._ledger)

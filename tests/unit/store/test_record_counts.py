@@ -7,7 +7,7 @@ import pytest
 from luxrelay.bus._pack import pack
 from luxrelay.store import layout
 from luxrelay.store.maintenance import pack_rows
-from luxrelay.store.rocks import RocksTable
+from luxrelay.store.rocks import Database, RocksTable
 
 from .test_erased_records import order_for, packed  # noqa: F401  a fixture
 from .test_erasure import ROOMY
@@ -94,3 +94,27 @@ def test_a_store_without_counts_is_counted_while_it_changes(
     while store._count_records():
         pass
     assert count(store) == 603
+
+
+@pytest.mark.parametrize("failing", ["write", "sync", "create"])
+def test_a_store_without_counts_opens_on_a_full_disk_and_is_counted_later(
+    open_store, message, count, now, failing
+):
+    def fail(database, *_):
+        raise database._write_failed(OSError("IO error: No space left on device"))
+
+    store = open_store(**ROOMY)
+    store.put_many([message(1, 3)], now)
+    store.close()
+    store = open_store(**ROOMY)  # it builds the index that erasures need
+    store._database.drop(layout.COUNTED)
+    store.close()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Database, failing, fail)
+        store = open_store(**ROOMY)
+        assert store.head(message(1, 3).header.namespace_id).messages == 1
+
+    store.put_many([message(2, 5)], now)
+    while store._count_records():
+        pass
+    assert (count(store), layout.COUNTED in store._database.names) == (8, True)

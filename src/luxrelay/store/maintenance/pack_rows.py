@@ -16,7 +16,7 @@ from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store._record_counts import further_records
 from luxrelay.store.rocks import MIB, Database
-from luxrelay.store.slices import Slice, Slices, slice_tables
+from luxrelay.store.slices import Slice, Slices
 
 ROWS_MAX: Final = 2_000
 BYTES_MAX: Final = 4 * MIB
@@ -25,33 +25,36 @@ STEPS_AT_OPENING: Final = 64
 """Enough for a slice each, so that a small store is counted before it is served."""
 
 
-def begin_counting(database: Database) -> None:
-    """Mark all slices as not counted, unless their rows are right; raises `StoreError`."""
-    if layout.COUNTED in database.names:
-        return
-    for table in slice_tables(database):
-        batch = database.batch()
-        stale = table.keys(b"", b"", layout.PACKS)
-        batch.delete_rows(table, [layout.PACKS + key for key in stale])
-        batch.put_rows(table, [(layout.PACKS, b"")])
-        database.write(batch)
-    database.sync()
-    database.create(layout.COUNTED)
-
-
 def count_some(slices: Slices) -> bool:
     """Count the next messages, under the writer's lock; return False if all were counted.
 
     Raises:
-        StoreError: ``store.corrupt`` or ``store.io``; nothing has changed.
+        StoreError: ``store.corrupt`` or ``store.io``; a later call repeats the step.
 
     """
+    if layout.COUNTED not in slices.database.names:
+        _begin(slices)
     # The youngest first, since the oldest may expire before its turn.
     for where in reversed(slices.live):
         if where.counted_to is not None:
             _count_from(slices.database, where, where.counted_to)
             return True
     return False
+
+
+def _begin(slices: Slices) -> None:
+    """Mark all slices as not counted."""
+    database = slices.database
+    for where in slices.live:
+        batch = database.batch()
+        stale = where.table.keys(b"", b"", layout.PACKS)
+        batch.delete_rows(where.table, [layout.PACKS + key for key in stale])
+        batch.put_rows(where.table, [(layout.PACKS, b"")])
+        database.write(batch)
+        where.further_records = {}
+        where.counted_to = b""
+    database.sync()
+    database.create(layout.COUNTED)
 
 
 def _count_from(database: Database, where: Slice, start: bytes) -> None:
