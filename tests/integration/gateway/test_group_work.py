@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 import psutil
 import pytest
 
+from luxrelay import Client
 from luxrelay.client import connect
 
 from ..client.test_failover import Link  # noqa: TID252  the tests are no package
@@ -110,3 +111,32 @@ def test_a_frozen_workers_program_ends_at_its_time_limit(working, eventually):
     worker, programs = working(f"read job; {SLEEPS}", "--job-timeout-s", "2")
     worker.send_signal(signal.SIGSTOP)
     eventually(lambda: all(map(has_ended, programs)), 60)
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_returned_job_delays_a_close_only_until_the_relay_has_it(
+    relay, eventually, monkeypatch, reconnects
+):
+    waits = []
+
+    async def flush(_, wait_s):
+        waits.append(wait_s)
+
+    relay.publish(b"job")
+    with (
+        closing(Link(connect(relay.stand.address))) as link,
+        Client(connect(link.url, relay.token)) as client,
+        client.subscribe(TOPIC, group="billing", ack="explicit") as jobs,
+    ):
+        job = jobs.receive(WAIT_S)
+        if reconnects:
+            link.cut()
+            eventually(lambda: job._member._link is None)
+        job._release()
+        link.state = "open"
+        jobs.receive(WAIT_S).ack()
+        eventually(lambda: not job._member._reports.unconfirmed_acks)
+        link.cut()
+        eventually(lambda: job._member._link is None)
+        monkeypatch.setattr(type(job._member), "_flush", flush)
+    assert waits == []

@@ -132,7 +132,6 @@ class GroupMember(Activity):
         self.state = MemberState(core.runtime.monotonic)
         self._prefetch = Prefetch(core.runtime.monotonic)
         self._reports = Reports()
-        self._has_returned = False
         self.ack_wait_s = WAIT_S
         """The group's, once it is joined."""
         self._due = Signal(core.runtime)
@@ -297,7 +296,6 @@ class GroupMember(Activity):
         """Give a message back without an attempt."""
         if not held.settled and self._settle(held):
             self._reports.returned.append(held.content_id)
-            self._has_returned = True
             self._wake_from_thread()
 
     def progress(self, held: Held) -> None:
@@ -352,11 +350,12 @@ class GroupMember(Activity):
             elif self._held.pop(held.content_id, None):
                 self._reports.releases[held.content_id] = 0
         # Only on a connection does the relay learn that a returned job has not failed.
-        wait_s = _RESERVED_S if self._has_returned else _CLOSE_S
+        reports = self._reports
+        wait_s = _RESERVED_S if reports.has_unconfirmed_returns else _CLOSE_S
         wait_s = _INTERRUPTED_CLOSE_S if interrupted(error) else wait_s
         with self._runtime.timeout(wait_s, shield=True), suppress(Exception):
             # Again for deliveries that were under way, which would count as failed attempts.
-            while self._link is not None or self._reports.unconfirmed_acks or self._has_returned:
+            while self._link or reports.unconfirmed_acks or reports.has_unconfirmed_returns:
                 self._pause()
                 await self._flush(wait_s)
                 if not self._queue or self.closed:

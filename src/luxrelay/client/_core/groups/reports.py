@@ -49,6 +49,8 @@ class Reports:
         """Unconfirmed, with the ids of their reports."""
         self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WINDOW_MAX)
         self._last_id = self._saved_id = 0
+        self._returned_id = 0
+        """Of the last report with returned messages."""
         self._sync = False
         """The next report asks the relay to save at once."""
         self._asks_for_records = False
@@ -57,6 +59,11 @@ class Reports:
     def unconfirmed_acks(self) -> int:
         """How many acknowledgements the relay has not saved, whether they were sent or not."""
         return len(self.acks) + len(self._sent_acks)
+
+    @property
+    def has_unconfirmed_returns(self) -> bool:
+        """Whether the relay may not know yet that the application has returned a message."""
+        return bool(self.returned) or not self.is_saved(self._returned_id)
 
     @property
     def is_urgent(self) -> bool:
@@ -82,7 +89,6 @@ class Reports:
     def stream_began(self, *, records: bool) -> None:
         """Prepare the first report of a stream; with ``records`` it asks for them as jobs."""
         self._asks_for_records = records
-        self.returned.clear()
         self.releases.clear()  # the relay itself releases what the join has not named
         self.acks.extendleft(reversed([content_id for _, content_id in drain(self._sent_acks)]))
         self._sync = True
@@ -96,12 +102,15 @@ class Reports:
         acks, report_id = list(islice(drain(self.acks), REPORTED_MAX)), None
         failures = list(islice(drain(self.failures), REPORTED_MAX))
         rejections = [each for each in failures if each.delay_ms is None]
-        if acks or rejections or self._sync:
+        returned = list(drain(self.returned))
+        if acks or rejections or returned or self._sync:
             report_id = self._last_id = self._last_id + 1
             self._sent_acks.extend((self._last_id, each) for each in acks)
             self._sent_rejections.extend((self._last_id, each) for each in rejections)
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
-        self.releases |= dict.fromkeys(drain(self.returned), 0)
+        if returned:
+            self._returned_id = self._last_id
+            self.releases |= dict.fromkeys(returned, 0)
         report = MemberReport(
             ack=acks,
             release=self.releases,
