@@ -306,6 +306,23 @@ def test_a_confirmation_does_not_cover_sequences_that_are_used_again(works):
     assert [(x.first, x.last) for x in relay.gaps] == [(1, 1), (1, 1)]
 
 
+@pytest.mark.parametrize("lost", [2, 3, 4])
+def test_a_peers_old_confirmation_hides_no_second_loss_of_the_same_sequences(works, lost):
+    relay, away, one = works("relay"), works("away"), sender()
+    copy(away, relay.send(LaneSigner(one._key, PARENT), *[b"lost"] * 3))
+    relay.pass_time(TTL_MS + 1000)
+    relay.send(sender(), b"next")
+    relay.work(1)
+    pass_on_confirmations(relay, away)
+
+    relay.send(LaneSigner(one._key, PARENT), *[b"lost again"] * lost)
+    relay.pass_time(TTL_MS + 1000)
+    pass_on_confirmations(away, relay)
+    relay.send(sender(), b"next")
+    relay.work(1)
+    assert [(x.first, x.last) for x in relay.gaps] == [(1, 3), (1, lost)]
+
+
 def test_a_loss_is_found_behind_a_later_lane_that_came_through_a_third_relay(works):
     away, peer = works("away"), works("peer")
     absence = cut_off(away)

@@ -6,7 +6,8 @@ from contextlib import closing
 import pytest
 
 from luxrelay import DeadLetter, Group
-from luxrelay._relay.core.groups import census, failure_outbox
+from luxrelay._relay.core.groups import census, failure_outbox, pack_sizes
+from luxrelay._relay.core.groups.file import read_group
 from luxrelay._relay.core.groups.waiting import jobs as waiting
 from luxrelay.bus import MsgHeader, _excerpt
 from luxrelay.bus._envelope import MessageEnvelope, wrap
@@ -199,6 +200,30 @@ def test_packs_that_expire_while_the_relay_is_down_count_as_their_records(works,
     relay.stand.store.expire(now_ms())
     relay.checked()
     assert (relay.status().lag, relay.status().expired) == (0, 12)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_backlog_of_packs_is_counted_from_a_table_of_limited_size(works, monkeypatch, restarts):
+    monkeypatch.setattr(pack_sizes, "SIZES_MAX", 4, raising=False)
+    monkeypatch.setattr(pack_sizes, "SUMS_MAX", 3, raising=False)
+    relay, signer, counts = works(), sender(), range(2, 22)
+    for count in counts:
+        send_pack(relay, signer, count)
+        relay.send(signer, b"plain")
+    assert relay.status().lag == (jobs := sum(counts) + len(counts))
+    relay.checked()
+    (path,) = (relay.folder / "groups").glob("*.group")
+    saved = read_group(path)
+    assert [len(x) for x in saved.pack_sizes.values()] == [4]
+    assert [len(x) for x in saved.pack_sums.values()] == [3]
+    if restarts:
+        relay.stand.stop()
+        relay.start()
+    relay.pass_time(TTL_MS - len(counts) - 1)
+    assert 0 < relay.status().expired < jobs
+    relay.pass_time(TTL_MS)
+    assert (relay.status().lag, relay.status().expired) == (0, jobs)
+    assert not relay.group._state.losses.sizes.to_save(whole=True)[1]
 
 
 def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):

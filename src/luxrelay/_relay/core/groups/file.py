@@ -34,6 +34,7 @@ from luxrelay._relay.core.groups.values import (
     LaneExtent,
     LostJobs,
     OnDisk,
+    PackSum,
     RetriedRun,
     SavedLane,
     TableVersion,
@@ -82,6 +83,8 @@ class SavedGroup:
     """The losses that members have confirmed; None if they are as in the line before."""
     pack_sizes: Mapping[NamespaceId, Mapping[int, int]] = field(default_factory=dict)
     """The records of unfinished packs, by sequence; in a line, only the new ones."""
+    pack_sums: Mapping[NamespaceId, Sequence[PackSum]] = field(default_factory=dict)
+    """The same for ranges of further packs; in a line, only of the lanes where they changed."""
 
 
 class GroupFile:
@@ -175,6 +178,7 @@ def read_group(path: Path) -> SavedGroup:
             or (),
             told=_told(states),
             pack_sizes=_pack_sizes(states),
+            pack_sums=_pack_sums(states),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
@@ -191,6 +195,11 @@ def _pack_sizes(states: Sequence[dict[str, Any]]) -> dict[NamespaceId, dict[int,
         for name, sizes in state.get("pack_sizes", {}).items():
             found.setdefault(_name(name), {}).update((int(x), int(y)) for x, y in sizes)
     return found
+
+
+def _pack_sums(states: Sequence[dict[str, Any]]) -> dict[NamespaceId, list[PackSum]]:
+    latest = {name: rows for each in states for name, rows in each.get("pack_sums", {}).items()}
+    return {_name(x): [PackSum(*map(int, row)) for row in rows] for x, rows in latest.items()}
 
 
 def write_deleted(folder: Path, deleted: Mapping[GroupKey, Generation]) -> None:
@@ -279,6 +288,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "unsent_losses": saved.unsent_losses,
         "counted_elsewhere": any(elsewhere) and elsewhere,
         "pack_sizes": {name.hex(): [*sizes.items()] for name, sizes in saved.pack_sizes.items()},
+        "pack_sums": {name.hex(): sums for name, sums in saved.pack_sums.items()},
     }
     if saved.told is not None:
         value["told"] = [[lane.hex(), *rest] for lane, *rest in saved.told]

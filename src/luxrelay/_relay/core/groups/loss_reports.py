@@ -56,7 +56,8 @@ class LossReports:
         self.losses = GroupLosses(jobs.lanes)
 
     def _note_sizes(self, name: NamespaceId, packs: Iterable[SavedPack]) -> None:
-        self.losses.sizes.note(name, {each.seq: each.unfinished.bit_count() for each in packs})
+        sizes = {each.seq: each.unfinished.bit_count() for each in packs}
+        self.losses.sizes.note_lost(name, sizes)
 
     def tell(self, gaps: list[Gap]) -> list[Gap]:
         """Report gaps to the members and return them, except losses that wait for the peers."""
@@ -161,7 +162,7 @@ class LossReports:
                 gaps += self._lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
                 lost.append(job.content_id)
                 if job.pack is not None:
-                    self.losses.sizes.note(head.namespace_id, {job.seq: job.size})
+                    self.losses.sizes.note_lost(head.namespace_id, {job.seq: job.size})
         told = self.tell(gaps)  # first, since a loss may hold its lane
         for content_id in lost:
             self._jobs.close(content_id, now)

@@ -75,6 +75,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         unacknowledged_max=config.group_unacknowledged_max,
         gap_wait_ms=config.gap_wait_ms,
         id_window_ms=config.group_id_window_ms,
+        ttl_ms=parts.store.config.ttl_ms_of(topic_namespace(record.topic), record.topic),
     )
     lanes = GroupLaneTable(saved.lanes, saved.forgotten, now)
     epoch_ms = parts.clock_ms() - round(1000 * now)
@@ -88,8 +89,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         has_peers=lambda: peers.connected()[0] > 0,
     )
     machine.told.add(saved.told or ())
-    for name, sizes in saved.pack_sizes.items():
-        machine.losses.sizes.note(name, sizes)
+    machine.losses.sizes.restore(saved.pack_sizes, saved.pack_sums)
     machine.reports.restore_losses(saved.reported, saved.unsent_losses)
     return machine
 
@@ -680,6 +680,7 @@ class GroupRunner:
             self._dropped = 0
         if not state.dispatcher.untold_missed():  # or a restart has to report them again
             self._losses_confirmed = self._losses_told
+        pack_sizes, pack_sums = state.losses.sizes.to_save(whole=whole)
         self._saving = SavedGroup(
             record=self.record,
             store_id=self._store_id,
@@ -693,7 +694,8 @@ class GroupRunner:
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
             unsent_losses=state.reports.unsent_losses(),
             told=state.told.to_save(whole=whole),
-            pack_sizes=state.losses.sizes.to_save(whole=whole),
+            pack_sizes=pack_sizes,
+            pack_sums=pack_sums,
         )
         state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms

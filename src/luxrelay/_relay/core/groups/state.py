@@ -85,7 +85,7 @@ class GroupMachine:
         self.expected = counts.members
         """How many members the first deliveries wait for."""
         self._rejoin_by: float | None = None
-        self.told = ToldLosses()
+        self.told = ToldLosses(limits.ttl_ms)
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -217,8 +217,7 @@ class GroupMachine:
             self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now), earlier.epoch_ms)
             self.jobs.finished.update(earlier.finished)
             self.losses.reported = losses.reported
-            for name, sizes in losses.sizes.to_save(whole=True).items():
-                self.losses.sizes.note(name, sizes)
+            self.losses.sizes.restore(*losses.sizes.to_save(whole=True))
             self.arrivals.doubted = doubted
             self.lanes.changed.update(self.lanes)
 

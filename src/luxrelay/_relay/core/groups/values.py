@@ -128,6 +128,8 @@ class GroupLimits:
     unacknowledged_max: int = 1024
     gap_wait_ms: int = 3000
     id_window_ms: int = 3_600_000
+    ttl_ms: int = 3_600_000
+    """The time to live of the topic."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -436,6 +438,15 @@ class LostJobs(NamedTuple):
     last: int
     newest_ms: int
     evicted: bool = False
+
+
+class PackSum(NamedTuple):
+    """The packs in a range of a lane's sequences."""
+
+    first: int
+    last: int
+    further: int
+    """Their records beyond one each."""
 
 
 class SavedLane(NamedTuple):
