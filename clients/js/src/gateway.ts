@@ -23,7 +23,7 @@ import {
   signersOf,
 } from "./replicas.js";
 import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
-import { millisecondsOf, peerIdOf } from "./shared-address.js";
+import { peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
@@ -50,8 +50,6 @@ export interface Limits {
   readonly defaultReplicas: number;
   /** It stores nothing behind a message that has lost its slot; 0.7.0 does. */
   readonly keepsOrder: boolean;
-  /** See `Outbox.milliseconds`. */
-  readonly milliseconds: readonly [number, number];
 }
 
 /** What a publisher needs of a topic's policies. */
@@ -230,7 +228,6 @@ export class Gateway {
         positionsMax: integer(value["positionsMax"]),
         defaultReplicas: defaultReplicas(value, others),
         keepsOrder: "defaultReplicas" in value,
-        milliseconds: millisecondsOf(value),
       };
     });
   }

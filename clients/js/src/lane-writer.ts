@@ -612,7 +612,6 @@ export class LaneWriter {
     this.#limits = limits;
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
-    outbox.milliseconds = limits.milliseconds;
     outbox.keepingOrder[limits.keepsOrder ? "add" : "delete"](gateway.http.url);
     this.#policy = await gateway.policy();
     let head = await gateway.head(this.lane);

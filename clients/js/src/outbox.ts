@@ -219,11 +219,6 @@ export class Outbox {
   largestStored = -1;
   /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
   packBytesMax = PACK_BYTES_MAX;
-  /**
-   * The remainder and the modulus of the timestamps. The relays of a cluster take turns with the milliseconds, since
-   * two of them would each acknowledge the equal messages of two publishers, which are then one.
-   */
-  milliseconds: readonly [number, number] = [0, 1];
   /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
   #resumeSeq = 0;
   /** Of the last message that is stored. */
@@ -575,8 +570,6 @@ export class Outbox {
     // Timestamps never decrease in a lane, unless they came from a clock that no relay accepted.
     const nowMs = Math.floor(this.ownClock()) + this.#offsetMs + leadMs;
     this.#timestamp = this.#timestamp > nowMs + TOLERANCE_MS ? nowMs : Math.max(this.#timestamp, nowMs);
-    const [remainder, modulus] = this.milliseconds;
-    if (this.shared !== false) this.#timestamp += (remainder + modulus - (this.#timestamp % modulus)) % modulus;
     this.#unsign(entry);
     Object.assign(entry, this.sign(entry.payload, seq, this.#timestamp));
   }
