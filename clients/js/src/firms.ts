@@ -9,7 +9,8 @@
  * goes on asking the earlier relays.
  *
  * The absence of a limit proves nothing, since any statement may be older than the topic. A payload therefore leaves
- * the first relay's firm only if that firm has called its topic shared while the client was publishing to it.
+ * the first relay's firm only if that firm has called its topic shared while the client was publishing to it, and
+ * still does in the newest statement of any of its relays.
  */
 
 import { orNothing, RefusedError } from "./errors.js";
@@ -57,16 +58,20 @@ function excludes(http: Http, firm: unknown, topic: string): boolean {
   });
 }
 
-/** Returns what a relay last said of a topic while the client published to it, which it does now. */
-function callsShared(http: Http, topic: string, now: number): boolean {
-  const { sharedTopics } = http.state;
-  if (now - askedAt(http) < FRESH_MS) {
-    sharedTopics.delete(topic);
-    if (sharedTopics.size >= TOPICS_MAX) sharedTopics.clear();
-    const isCovered = listed(said(http)?.["sharedTopics"]).some((each) => covers(String(each), topic));
-    if (isCovered && !topic.endsWith("/dead-letters")) sharedTopics.add(topic);
+function shares(http: Http, topic: string): boolean {
+  const isCovered = listed(said(http)?.["sharedTopics"]).some((each) => covers(String(each), topic));
+  return isCovered && !topic.endsWith("/dead-letters");
+}
+
+/** Returns whether a firm's newest statement shares a topic, and a fresh one has while the client published to it. */
+function callsShared(newest: Http, used: Set<string>, topic: string, now: number): boolean {
+  if (!shares(newest, topic)) return false;
+  if (now - askedAt(newest) < FRESH_MS) {
+    used.delete(topic); // a set keeps the order of insertion, so the least recently used goes first
+    const [oldest = ""] = used.add(topic);
+    if (used.size > TOPICS_MAX) used.delete(oldest);
   }
-  return sharedTopics.has(topic);
+  return used.has(topic);
 }
 
 /** By the state of the partner's relay: the earlier relay that was asked last, and when the next is due. */
@@ -96,7 +101,8 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
   const began = performance.now();
   if (began - askedAt(http) >= FRESH_MS) await probeRelay(http, true);
   const trusted = all.slice(0, connection.urls.indexOf(http.url) + 1);
-  const isOwn = (each: Http): boolean => areOfOneFirm(all[0] ?? http, each, all);
+  const [first = http] = all;
+  const isOwn = (each: Http): boolean => areOfOneFirm(first, each, all);
   const isPartner = trusted.some((each) => said(each)?.["firm"]) && !isOwn(http);
   if (isPartner) {
     await askAnEarlierRelay(http, trusted.slice(0, -1));
@@ -104,10 +110,15 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
     while (publishes && askedAt(http) < began) await probeRelay(http, true);
   }
   const firm = firmOf(http, all);
-  const barred = topics.find((topic) => {
-    const isUnshared = publishes && !trusted.filter((each) => isOwn(each) && callsShared(each, topic, began))[0];
-    return (isUnshared && isPartner) || trusted.some((each) => excludes(each, firm, topic));
-  });
+  const newest = all.reduce((x, y) => (askedAt(y) > askedAt(x) && isOwn(y) ? y : x));
+  const isShared = (topic: string): boolean =>
+    callsShared(newest, first.state.sharedTopics, topic, began) &&
+    !excludes(newest, firm, topic) &&
+    // A partner that does not share it would acknowledge messages that never reach the first firm. 0.7.0 does not say.
+    (!said(http)?.["sharedTopics"] || shares(http, topic));
+  const barred = topics.find(
+    (topic) => (publishes && !isShared(topic) && isPartner) || trusted.some((each) => excludes(each, firm, topic)),
+  );
   if (barred === undefined) return;
   const unheard = all.filter((each) => !said(each) && !each.state.silent);
   await Promise.all(unheard.map((each) => orNothing(probeRelay(each, true))));

@@ -71,7 +71,7 @@ export class RelayState {
   readonly probe = new ProbeState();
   readonly uplink = new Uplink();
   readonly address = new SharedAddress();
-  /** The topics that it has called shared while the client published to them. */
+  /** Of the first relay: the topics that its firm has called shared while the client published to them. */
   readonly sharedTopics = new Set<string>();
   /** Whether the application has been warned that its clock differs from this relay's. */
   warnedOfClock = false;

@@ -102,6 +102,41 @@ test("a limited topic fails among other firms, and works within one firm", async
   await between(t, topic, ["south", "south"]).client.publish(topic, "stays in the firm");
 });
 
+for (const [kind, listing, change, isAllowed] of [
+  ["that both firms share", "own own partner", {}, true],
+  ["at a partner of 0.7.0", "own own partner", { 2: { sharedTopics: undefined } }, true],
+  ["that the partner does not share", "own own partner", { 2: { sharedTopics: [] } }, false],
+  ["that only an older statement shares", "own own partner", { 0: { sharedTopics: [] } }, false],
+  ["that a later relay of the firm limits", "own partner own", { 2: { limitedTopics: [{ pattern: "/x" }] } }, false],
+]) {
+  test(`a topic ${kind} ${isAllowed ? "goes" : "does not go"} to the partner`, async (t) => {
+    const firms = listing.split(" ");
+    const urls = firms.map((_, index) => `http://127.0.0.1:${index + 1}`);
+    let changed = {};
+    let now = 0;
+    t.mock.method(performance, "now", () => now);
+    const connection = connect(Object.fromEntries(urls.map((url, index) => [url, `token${index}`])), "", {
+      async fetch(url) {
+        const index = urls.indexOf(new URL(url).origin);
+        const stated = { bodyBytesMax: 1, firm: firms[index], sharedTopics: ["/x"], ...changed[index] };
+        return Response.json(stated, { headers: { "luxrelay-time": Date.now() } });
+      },
+    });
+    const publishAt = (index) => {
+      now += 6000;
+      return requireWithinLimits(new Http(urls[index], connection, "", new AbortController().signal), ["/x"], true);
+    };
+    await publishAt(0);
+    await publishAt(firms.lastIndexOf("own"));
+    changed = change;
+    await publishAt(firms[2] === "own" ? 2 : 0);
+
+    const atPartner = publishAt(firms.indexOf("partner"));
+
+    await (isAllowed ? atPartner : assert.rejects(atPartner, /known to share/));
+  });
+}
+
 test("lanes that become ready as an answer arrives share the next question", async () => {
   let asked = 0;
   let answer;

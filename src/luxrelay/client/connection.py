@@ -38,6 +38,7 @@ from luxrelay.client._io.failover import (
 )
 from luxrelay.client._io.waiting import StallLimit
 from luxrelay.client._state.known_relays import KnownRelays
+from luxrelay.client._state.used_topics import UsedTopics
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
 
@@ -136,8 +137,8 @@ class Connection:
         places = [each.endpoint.place + each.endpoint.prefix for each in clients]
         tokens = [self.tokens.get(url, self.token) for url in self.urls]
         fetch = partial(described_limits, clients)
-        memory, topics = KnownRelays("firm"), KnownRelays("topic")
-        firms = ListedFirms(places, tokens, fetch, time.monotonic, memory, topic_memory=topics)
+        memory, topics = KnownRelays("firm"), UsedTopics(places[0])
+        firms = ListedFirms(places, tokens, fetch, time.monotonic, memory, used=topics)
         for index, (client, probe, place) in enumerate(zip(clients, probes, places, strict=True)):
             client._stall = probe._stall = stalls[index]  # noqa: SLF001
             client._listed = probe._listed = firms, index  # noqa: SLF001

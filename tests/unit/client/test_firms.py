@@ -8,7 +8,9 @@ from luxrelay._relay.core.membership import Firm, PeerMembership
 from luxrelay._relay.core.reports import firm_report
 from luxrelay.client._core.firms import FRESH_S, ListedFirms
 from luxrelay.client._io.no_loop import result_of
+from luxrelay.client._state import known_relays, used_topics
 from luxrelay.client._state.known_relays import KnownRelays
+from luxrelay.client._state.used_topics import UsedTopics
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 ORDERS = "/freight/north/orders"
@@ -32,7 +34,7 @@ class Listed:
         self.documents, self.now, self.asked = [*documents], 0.0, 0
         count, self.timeout_s = len(documents), 0
         given = "xyz"[:count], tokens[:count], self.fetch, lambda: self.now
-        self.firms = ListedFirms(*given, KnownRelays("firm"), topic_memory=KnownRelays("topic"))
+        self.firms = ListedFirms(*given, KnownRelays("firm"), used=UsedTopics("x"))
         for index, document in enumerate(documents):
             if document:
                 self.firms.note(index, document)
@@ -149,6 +151,67 @@ def test_a_partner_gets_only_topics_that_the_own_firm_has_called_shared_in_use(t
     assert at_partner(Listed(DOWN, OLD_SOUTH, tokens=tokens)) == []
 
 
+@pytest.mark.regression
+@pytest.mark.parametrize("change", [{"sharedTopics": []}, {"limitedTopics": [LIMIT]}])
+@pytest.mark.parametrize("partner", [1, 2])
+@pytest.mark.parametrize("is_first_changed", [True, False])
+def test_the_newest_statement_of_any_own_relay_replaces_the_others(
+    change, partner, is_first_changed
+):
+    documents = [OLD_SHIPPER, relay("shipper", "second", limits=())]
+    documents.insert(partner, OLD_SOUTH)
+    running, own = Listed(*documents), [0, 3 - partner]
+    assert all(map(running.publishes_at, [*own, partner]))
+    changed = own[not is_first_changed]
+    running.documents[changed] = documents[changed] | change
+    assert running.publishes_at(changed, FRESH_S)
+    running.documents = [each if each is OLD_SOUTH else DOWN for each in documents]
+    assert not running.publishes_at(partner)
+    assert not Listed(*running.documents).publishes_at(partner)
+
+
+@pytest.mark.regression
+def test_a_partner_gets_no_topic_that_it_says_it_does_not_share():
+    listed = Listed(OLD_SHIPPER, OLD_SOUTH | {"sharedTopics": []})
+    assert [listed.publishes_at(0), listed.publishes_at(1)] == [True, False]
+    del listed.documents[1]["sharedTopics"]  # as 0.7.0
+    assert listed.publishes_at(1)
+
+
+@pytest.mark.parametrize(("topic", "is_kept"), [("/customs/forms", True), (ORDERS, False)])
+def test_a_token_withdraws_only_the_shared_patterns_that_it_can_see(topic, is_kept):
+    assert Listed(OLD_SHIPPER, OLD_SOUTH).publishes_at(0)
+    narrow = OLD_SHIPPER | {"topics": [topic], "sharedTopics": []}
+    assert Listed(narrow, OLD_SOUTH).publishes_at(0, topic=topic)
+    assert Listed(DOWN, OLD_SOUTH).publishes_at(1) == is_kept
+
+
+@pytest.mark.regression
+def test_new_topics_cost_no_sync_and_evict_none_that_is_in_use(monkeypatch, tmp_path):
+    monkeypatch.setattr(used_topics, "TOPICS_MAX", 8)
+    listed = Listed(OLD_SHIPPER, OLD_SOUTH)
+    assert listed.publishes_at(0)
+    monkeypatch.delattr(known_relays, "write_whole")
+    topics = [f"/freight/{number}" for number in range(50)]
+    for topic in topics:
+        assert listed.publishes_at(0, 1, topic)
+        assert listed.publishes_at(0)
+    listed.documents[0] = DOWN
+    for client in listed, Listed(DOWN, OLD_SOUTH):
+        found = [client.publishes_at(1, FRESH_S, x) for x in (ORDERS, topics[-1], topics[0])]
+        assert found == [True, True, False]
+    assert sum(len(each.read_bytes().split()) for each in tmp_path.rglob("*topics")) <= 16
+
+
+def test_a_client_without_a_state_folder_remembers_within_its_run(tmp_path):
+    (tmp_path / "luxrelay").touch()
+    listed = Listed(OLD_SHIPPER, OLD_SOUTH)
+    assert listed.publishes_at(0)
+    listed.documents[0] = DOWN
+    assert listed.publishes_at(1, FRESH_S)
+    assert not Listed(DOWN, OLD_SOUTH).publishes_at(1)
+
+
 @pytest.mark.parametrize("topic", ["/payroll", "/freight/news/dead-letters"])
 def test_a_private_topic_goes_to_the_own_firms_relays_only(topic):
     listed = Listed(SOUTH_1, SHIPPER, SOUTH_2)
@@ -199,6 +262,11 @@ def test_a_relay_states_a_limit_while_it_drains_the_topics():
     limits = {LIMIT["pattern"]: frozenset(LIMIT["members"])}
     membership.draining = membership, membership.preview(members, ["/freight/**"], limits)
     assert firm_report(membership, SimpleNamespace(topics=None))["limitedTopics"] == [LIMIT]
+
+
+def test_a_relay_that_shares_nothing_says_so():
+    report = firm_report(PeerMembership(b"own", (), []), SimpleNamespace(topics=None))
+    assert report["sharedTopics"] == []
 
 
 @pytest.mark.parametrize(

@@ -80,8 +80,9 @@ def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
         if concerns(TopicPattern.parse(pattern))
     ]
     shared = [each for each in versions[0].crossing if concerns(TopicPattern.parse(each))]
-    patterns: dict[str, Any] = {"sharedTopics": shared, "limitedTopics": listed}
-    return {"firm": membership.own_firm} | {name: x for name, x in patterns.items() if x}
+    # Also when it is empty, since a client takes a relay without the key for one of 0.7.0.
+    report: dict[str, Any] = {"firm": membership.own_firm, "sharedTopics": shared}
+    return report | ({"limitedTopics": listed} if listed else {})
 
 
 def peers_report(net: NetStats, explain: Explain) -> dict[str, Any]:

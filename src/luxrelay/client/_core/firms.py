@@ -15,7 +15,8 @@ may be old, so the client also goes on asking the earlier relays, and remembers 
 
 The absence of a limit proves nothing, since any statement may be older than the topic. A payload
 therefore leaves the first relay's firm only if that firm has called its topic shared while the
-client was publishing to it, in this run or an earlier one.
+client was publishing to it, in this run or an earlier one, and still does in its newest statement.
+That is kept once for the firm, so the word of any of its relays replaces that of the others.
 """
 
 from __future__ import annotations
@@ -38,8 +39,6 @@ FRESH_S: Final = 5.0
 """So long, a relay's statement serves all calls but those that publish at a partner's relay."""
 _PAUSE_FACTOR: Final = 12
 """An earlier relay that is frozen holds up a call, so the next question waits this much longer."""
-_TOPICS_MAX: Final = 4096
-"""Topics whose record is kept in memory too."""
 _OWN: Final = "if all are your own, give them one token"
 _Refresh = Callable[[], Awaitable[None]]
 
@@ -54,6 +53,16 @@ class RelayMemory(Protocol):
         """Save what it says now."""
 
 
+class TopicMemory(Protocol):
+    """A set of topics that outlasts the run, and may forget those that are not added again."""
+
+    def __contains__(self, topic: str) -> bool:
+        """Return whether it has a topic."""
+
+    def add(self, topic: str) -> None:
+        """Note a topic; it is called for each batch."""
+
+
 class _FirmStatement(NamedTuple):
     """What ``/v1/limits`` says of a relay's firm."""
 
@@ -62,7 +71,8 @@ class _FirmStatement(NamedTuple):
     peer_id: str
     cluster: frozenset[str]
     limits: PatternIndex[tuple[TopicPattern, frozenset[str]]]
-    shared: tuple[TopicPattern, ...]
+    shared: tuple[TopicPattern, ...] | None
+    """None if the relay does not say, as 0.7.0."""
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> _FirmStatement:
@@ -75,11 +85,13 @@ class _FirmStatement(NamedTuple):
         firm, cluster = document.get("firm"), map(str, _listed(document.get("replicaRelays")))
         named = firm if isinstance(firm, str) else None
         shared = tuple(pattern_of(str(each)) for each in _listed(document.get("sharedTopics")))
-        return cls(named, str(document.get("peerId")), frozenset(cluster), limits, shared)
+        stated = shared if "sharedTopics" in document else None
+        return cls(named, str(document.get("peerId")), frozenset(cluster), limits, stated)
 
     def shares(self, topic: str) -> bool:
         """Return whether a topic may leave the firm, unless a limit says otherwise."""
-        return not topic.endswith(DEAD_LETTERS) and any(x.matches(topic) for x in self.shared)
+        is_covered = any(each.matches(topic) for each in self.shared or ())
+        return is_covered and not topic.endswith(DEAD_LETTERS)
 
     def excludes(self, firm: str | None, topic: str) -> bool:
         """Return whether a limit keeps a topic, or all of a pattern, from a firm."""
@@ -91,23 +103,21 @@ def _listed(value: object) -> list[object]:
     return value if isinstance(value, list) else []
 
 
-def _record(document: Mapping[str, Any], before: Mapping[str, Any]) -> str:
-    """Return what a later run needs of a statement; an empty text for a relay without a roster."""
-    limits = _listed(document.get("limitedTopics"))
-    if "topics" in document:  # the token sees only some limits, and other programs need the others
-        limits = [
-            *limits,
-            *(x for x in _listed(before.get("limitedTopics")) if _hides(document, x)),
-        ]
-    record = {"firm": document.get("firm"), "limitedTopics": limits}
+def _record(document: Mapping[str, Any], before: Mapping[str, Any], keys: Sequence[str]) -> str:
+    """Return a statement's firm and some of its lists; an empty text without a roster."""
+    record = {"firm": document.get("firm")}
+    for key in keys:
+        stated = _listed(document.get(key))
+        kept = [x for x in _listed(before.get(key)) if _hides(document, x) and x not in stated]
+        record[key] = stated + kept
     return json.dumps(record) if any(record.values()) else ""
 
 
-def _hides(document: Mapping[str, Any], limit: object) -> bool:
-    """Return whether a limit concerns none of the topics of a statement's token."""
-    if not isinstance(limit, dict) or limit in _listed(document.get("limitedTopics")):
+def _hides(document: Mapping[str, Any], entry: object) -> bool:
+    """Return whether a statement's token cannot see a limit or a pattern, which others may need."""
+    if "topics" not in document:
         return False
-    pattern = pattern_of(str(limit.get("pattern")))
+    pattern = pattern_of(str(entry.get("pattern") if isinstance(entry, dict) else entry))
     names, prefixes = (
         [str(each) for key in keys for each in _listed(document.get(key))]
         for keys in (("topics", "readTopics"), ("topicPrefixes", "readTopicPrefixes"))
@@ -125,7 +135,7 @@ class ListedFirms:
         fetch: Returns a relay's ``/v1/limits``.
         clock: Monotonic seconds.
         memory: Stands in for a relay that has been down since the client's start.
-        topic_memory: Likewise, for the topics that it has called shared.
+        used: The topics that the first firm has called shared while the client published to them.
     """
 
     def __init__(
@@ -136,12 +146,14 @@ class ListedFirms:
         clock: Callable[[], float],
         memory: RelayMemory,
         *,
-        topic_memory: RelayMemory,
+        used: TopicMemory,
     ) -> None:
         self._memory = memory
-        self._topic_memory = topic_memory
-        self._shared: dict[tuple[int, str], bool] = {}
-        """What a relay last said of a topic while the client published to it."""
+        self._used = used
+        self._own: _FirmStatement | None = None
+        """The newest statement of any relay of the first firm."""
+        self._own_asked_at = -math.inf
+        self._own_address = f"the firm of {places[0]}"
         self._recalled: dict[int, _FirmStatement | None] = {}
         self._remembered: dict[int, object] = {}
         self._tried: set[int] = set()
@@ -166,11 +178,20 @@ class ListedFirms:
         stated = document.get("firm"), document.get("limitedTopics")
         if self.may_differ and self._remembered.get(index) != stated:
             self._remembered[index] = stated
-            self._memory.remember(self._places[index], _record(document, self._saved(index)))
+            self._save(self._places[index], document, ["limitedTopics"])
 
-    def _saved(self, index: int) -> Mapping[str, Any]:
+    def _take_own(self, document: Mapping[str, Any], asked_at: float) -> None:
+        if asked_at >= self._own_asked_at:
+            self._own = _FirmStatement.of(document)
+            self._own_asked_at = asked_at
+            self._save(self._own_address, document, ["limitedTopics", "sharedTopics"])
+
+    def _save(self, address: str, document: Mapping[str, Any], keys: Sequence[str]) -> None:
+        self._memory.remember(address, _record(document, self._saved(address), keys))
+
+    def _saved(self, address: str) -> Mapping[str, Any]:
         try:
-            record = parse_json(self._memory.recall(self._places[index]))
+            record = parse_json(self._memory.recall(address))
         except ValueError:
             return {}
         return record if isinstance(record, dict) else {}
@@ -178,7 +199,8 @@ class ListedFirms:
     def _statement(self, index: int) -> _FirmStatement | None:
         """Return a relay's last word, which is that of an earlier run until it has answered."""
         if self.may_differ and self._said[index] is None and index not in self._recalled:
-            self._recalled[index] = _FirmStatement.of(x) if (x := self._saved(index)) else None
+            saved = self._saved(self._places[index])
+            self._recalled[index] = _FirmStatement.of(saved) if saved else None
         return self._said[index] or self._recalled.get(index)
 
     async def require_within_limits(
@@ -205,7 +227,7 @@ class ListedFirms:
             if publishes:
                 await in_turn(partial(self._refresh, index, since=began))
         if publishes and has_roster:
-            self._note_shared(index, topics)
+            self._note_shared(topics)
         await self._require_no_limit(index, topics)
         if publishes and is_partner:
             await self._require_shared(index, topics)
@@ -221,39 +243,32 @@ class ListedFirms:
             what = f"{whose}, and the roster limits {clean(barred, 200)} to other members"
             raise self._refusal(index, what, f"list only relays of the limit's members; {_OWN}")
 
-    def _note_shared(self, index: int, topics: Sequence[str]) -> None:
-        """Record what the fresh statements of the first firm's relays say of some topics."""
-        for own in self._of_first_firm(index):
-            if (said := self._said[own]) is None or self._is_due(own):
-                continue
-            for topic in topics:
-                if self._shared.get((own, topic)) != (is_shared := said.shares(topic)):
-                    if len(self._shared) >= _TOPICS_MAX:
-                        self._shared.clear()
-                    self._shared[own, topic] = is_shared
-                    address = f"{self._places[own]} {topic}"
-                    self._topic_memory.remember(address, "shared" if is_shared else "")
+    def _note_shared(self, topics: Sequence[str]) -> None:
+        """Record the topics that a fresh statement of the first firm calls shared."""
+        if self._own and self._clock() - self._own_asked_at < FRESH_S:
+            for topic in filter(self._own.shares, topics):
+                self._used.add(topic)
 
-    def _was_shared(self, own: int, topic: str) -> bool:
-        if (is_shared := self._shared.get((own, topic))) is not None:
-            return is_shared
-        # Only together with the limits of that relay, which may leave some firms out.
-        is_known = self._statement(own) is not None
-        return is_known and bool(self._topic_memory.recall(f"{self._places[own]} {topic}"))
-
-    def _of_first_firm(self, index: int) -> list[int]:
-        return [each for each in range(index + 1) if self._are_of_one_firm(0, each)]
+    def _is_shared_with(self, index: int, topic: str) -> bool:
+        """Return whether the first firm and a partner's relay both share a topic."""
+        partner = self._said[index]
+        if partner and partner.shared is not None and not partner.shares(topic):
+            return False  # it would acknowledge messages that never reach the first firm
+        if self._own is None:
+            self._own = _FirmStatement.of(self._saved(self._own_address))
+        is_offered = self._own.shares(topic) and not self._own.excludes(self._firm(index), topic)
+        return is_offered and topic in self._used
 
     async def _require_shared(self, index: int, topics: Sequence[str]) -> None:
-        """Raise unless the first firm has called the topics shared, or the relay is its own."""
+        """Raise unless the first firm shares the topics with a relay, or the relay is its own."""
         for topic in topics:
-            if any(self._was_shared(own, topic) for own in self._of_first_firm(index)):
+            if self._is_shared_with(index, topic):
                 continue
             await self._learn([0])
             if not self._are_of_one_firm(0, index):
                 what = (
-                    "the relay may be of another firm than the first one, which has not called "
-                    f"{clean(topic, 200)} shared"
+                    "the relay may be of another firm than the first one, and the two are not "
+                    f"known to share {clean(topic, 200)}"
                 )
                 raise self._refusal(index, what, f"list your own relays first; {_OWN}")
 
@@ -288,6 +303,8 @@ class ListedFirms:
             if began >= self._asked_at[index]:  # a later question may have been answered first
                 self._take(index, document)
                 self._asked_at[index] = began
+                if "firm" in document and self._are_of_one_firm(0, index):
+                    self._take_own(document, began)
 
     async def _ask_an_earlier_relay(self, index: int) -> None:
         """Ask them in turns, but not at once after the move: they have just failed."""

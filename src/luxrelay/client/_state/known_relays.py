@@ -21,16 +21,24 @@ _FIRM_BYTES_MAX: Final = 256 * 1024
 """A firm's record has the limits of its roster."""
 
 
+def path_of(subfolder: str, address: str, suffix: str) -> Path:
+    """Return the file for one fact about an address; raise `OSError` if there can be none."""
+    if (folder := state_folder()) is None:
+        raise FileNotFoundError("this user has no home folder")
+    digest = hashlib.sha256(address.encode(errors="replace")).hexdigest()
+    return folder / subfolder / f"{digest}.{suffix}"
+
+
 class KnownRelays:
     """One fact about each relay, by the address at which the user lists it.
 
-    The address of a ``group`` is followed by its topic and name, that of a ``topic`` by its name.
+    The address of a ``group`` is followed by its topic and name.
     """
 
-    def __init__(self, fact: Literal["peer-id", "firm", "group", "topic"]) -> None:
+    def __init__(self, fact: Literal["peer-id", "firm", "group"]) -> None:
         self._fact = fact
-        # These have folders of their own, so that many of them evict no relay's record.
-        self._folder = {"group": "groups", "topic": "shared-topics"}.get(fact, "relays")
+        # Groups have a folder of their own, so that many of them evict no relay's record.
+        self._folder = "groups" if fact == "group" else "relays"
 
     def recall(self, address: str) -> str:
         """Return what the relay has said last, or an empty text."""
@@ -54,7 +62,4 @@ class KnownRelays:
                 old.unlink()
 
     def _path_of(self, address: str) -> Path:
-        if (folder := state_folder()) is None:
-            raise FileNotFoundError("this user has no home folder")
-        digest = hashlib.sha256(address.encode(errors="replace")).hexdigest()
-        return folder / self._folder / f"{digest}.{self._fact}"
+        return path_of(self._folder, address, self._fact)
