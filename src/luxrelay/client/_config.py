@@ -16,6 +16,13 @@ RETRY_DELAYS_S: Final = (1.0, 5.0, 30.0, 120.0)
 """Seconds before a failed job's further attempts, by default."""
 
 
+class DefaultLimit(int):
+    """A limit that the application has not chosen, and that may therefore grow."""
+
+
+QUEUE_MAX: Final[int] = DefaultLimit(4096)
+
+
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
@@ -24,11 +31,11 @@ def _wall_ms() -> int:
 class PublisherConfig:
     """Limits of a publisher."""
 
-    queue_max: int | None = None
+    queue_max: int = QUEUE_MAX
     """Most messages without a final receipt; `send` and `publish` wait while the queue is full.
 
-    Each record of a pack counts, except with ``pack=True``. None means 4,096, and 16,384 once
-    `send` has begun to pack unasked.
+    Each record of a pack counts, except with ``pack=True``. The default grows to 16,384 while
+    `send` packs unasked.
     """
     queue_bytes_max: int = 32 * 1024 * 1024
     """Most payload bytes in the queue; a single message always fits."""
@@ -49,8 +56,7 @@ class PublisherConfig:
 
     def __post_init__(self) -> None:
         """Refuse bounds that hold nothing."""
-        sizes: tuple[int, ...] = self.queue_bytes_max, self.batch_bytes_max
-        sizes += () if self.queue_max is None else (self.queue_max,)
+        sizes: tuple[int, ...] = self.queue_max, self.queue_bytes_max, self.batch_bytes_max
         if not min(self.wait_s, *sizes) > 0:
             raise ClientArgumentError("limits must be above zero", where="PublisherConfig")
 

@@ -131,6 +131,19 @@ async def test_the_default_queue_is_longer_only_for_packs(allows, queue_max):
     assert queue_max - 100 <= longest <= queue_max
 
 
+@pytest.mark.regression
+@pytest.mark.parametrize(("limits", "longest"), [({}, 16_384), ({"queue_max": 4096}, 4096)])
+@virtual
+async def test_only_the_default_queue_grows_and_only_until_the_packs_have_left(limits, longest):
+    lanes, seen = await unasked(PackingRelay(), **limits), set()
+    assert lanes.sender.config.queue_max == 4096
+    for _ in range(60):
+        await send_all(lanes, LINES[:100])
+        seen.add(lanes.sender.queue_max)
+    await lanes.flush()
+    assert (max(seen), lanes.sender.queue_max) == (longest, 4096)
+
+
 @virtual
 async def test_a_plain_record_has_the_bytes_of_a_published_one():
     lanes, wrapper = await unasked(relay := PackingRelay()), PayloadWrapper(pack=True)

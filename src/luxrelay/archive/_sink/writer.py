@@ -64,7 +64,7 @@ class _Writer:
         outage_ms = options.outage_ms or (OUTAGE_MS if query_id else None)
         config = PublisherConfig(
             wait_s=outage_ms / 1000 if outage_ms else WAIT_S,
-            queue_max=_QUEUE_RECORDS if options.pack is None else None,
+            queue_max=_QUEUE_RECORDS if options.pack is None else PublisherConfig().queue_max,
             queue_bytes_max=CHUNK_BYTES,
             remember=bool(writer_id) or not options.derive_keys,  # else the lane is used once
         )

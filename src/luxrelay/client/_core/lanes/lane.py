@@ -102,7 +102,7 @@ class PublishLane(Activity):
         self.id: NamespaceId = self._backlog.signer.namespace_id
         self._arrivals = Signal(core.runtime)
         self._counts: Counter[str] = Counter()
-        self._counted = 0, 0
+        self._counted = 0, 0, 0
         """Messages and bytes of this lane in the sender's totals."""
         self._unreported: QueuedMessage | None = None
         """The first failed message of `send`; the application's next call raises for it."""
@@ -382,12 +382,14 @@ class PublishLane(Activity):
         self._numbered += len(rows)
 
     def _count(self) -> None:
-        count, size = self._counted
-        queued = self._backlog.records if self._sender.packs_unasked else len(self._backlog)
-        self._counted = queued, self._backlog.size_bytes
-        self._sender.queued += self._counted[0] - count
-        self._sender.queued_bytes += self._counted[1] - size
-        self._sender.has_packed |= self._sender.packs_unasked and self._backlog.packing.is_on
+        sender, backlog = self._sender, self._backlog
+        count, size, to_pack = self._counted
+        queued = backlog.records if sender.packs_unasked else len(backlog)
+        is_packing = sender.packs_unasked and backlog.packing.is_on
+        self._counted = queued, backlog.size_bytes, queued if is_packing else 0
+        sender.queued += queued - count
+        sender.queued_bytes += self._counted[1] - size
+        sender.queued_to_pack += self._counted[2] - to_pack
 
     async def _queue(
         self,
@@ -638,7 +640,9 @@ class PublishLane(Activity):
                 self._unreported = self._unreported or message
         if self._backlog.failed:
             config = self._sender.config
-            self._backlog.limit_failed(2 * self._sender.queue_max, 2 * config.queue_bytes_max)
+            # Not `queue_max`, which falls when a queue of packs has failed as a whole.
+            count_max = 2 * self._sender.packed_queue_max
+            self._backlog.limit_failed(count_max, 2 * config.queue_bytes_max)
         if self._backlog.parked and not self._watching and self._courier.relays.several:
             self._watching = True
             self._spawn(self._watch_holders)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import FeePayer, MsgHeader, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.client._config import DefaultLimit, PublisherConfig
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.client._core.lanes.encryption import EncryptedTopics
 from luxrelay.client._core.lanes.intake import Intake
@@ -17,12 +18,10 @@ from luxrelay.client._core.ports import LaneRelay
 from luxrelay.errors import ClientRefusedError
 
 if TYPE_CHECKING:
-    from luxrelay.client._config import PublisherConfig
     from luxrelay.client._state.recorder import Recorder
 
 REPLICAS_WAIT_S: Final = 2.0
 """How long a relay first waits for replicas before it answers; it doubles with each shortfall."""
-_QUEUE_MAX: Final = 4096
 _PACKED_QUEUE_MAX: Final = 16_384
 """Half of it fills a request with small records; a longer queue saves no further requests."""
 _SIGNED_MAX: Final = 8192
@@ -75,8 +74,8 @@ class SenderContext:
     queued: int = 0
     """Messages in all its lanes, which share the limits of ``config``."""
     queued_bytes: int = 0
-    has_packed: bool = False
-    """A lane has begun to pack unasked."""
+    queued_to_pack: int = 0
+    """The part of ``queued`` in lanes that are packing unasked."""
     intake: Intake[Any] | None = None
     progress_at: float = float("-inf")
     """When any lane last settled a message."""
@@ -90,13 +89,15 @@ class SenderContext:
 
     @property
     def packed_queue_max(self) -> int:
-        """`queue_max` once it `has_packed`."""
-        return self.config.queue_max or _PACKED_QUEUE_MAX
+        """`queue_max` while a lane is packing unasked."""
+        limit = self.config.queue_max
+        may_grow = self.packs_unasked and isinstance(limit, DefaultLimit)
+        return _PACKED_QUEUE_MAX if may_grow else limit
 
     @property
     def queue_max(self) -> int:
         """The limit of ``queued``; the same for all lanes, or one that packs would starve them."""
-        return self.packed_queue_max if self.has_packed else self.config.queue_max or _QUEUE_MAX
+        return self.packed_queue_max if self.queued_to_pack else self.config.queue_max
 
     def note_progress(self, now: float) -> None:
         """Note that a lane has settled a message."""
