@@ -3,6 +3,7 @@
 import signal
 import time
 from contextlib import ExitStack, suppress
+from itertools import product
 
 import pytest
 from partner_lies import frame, mark, new_sender, now_ms, signed
@@ -97,6 +98,33 @@ def test_the_workers_at_each_relay_of_a_cluster_hear_of_it(firms, new_partner):
         for relay in relays:
             say(shipper, relay, lost=[ORDERS])
         wait_for(lambda: all(each.read().missed for each in workers), "the notices", 60)
+
+
+@pytest.mark.long
+def test_a_relay_that_takes_over_repeats_no_loss_that_a_worker_has_confirmed(firms, new_partner):
+    relays, shipper = firms.found("carrier", 2), new_partner("shipper")
+    firms.start(*relays)
+    with ExitStack() as stack:
+        worker = Reader(stack, relays[0], ORDERS, group="packers").read(3)
+        for lost in [], [ORDERS]:
+            said = mark(["shipper"], now_ms(), lost)
+            for relay, each in product(relays, (bytes([Kind.MARK]), said)):
+                assert shipper.call(relay.address, each)
+            worker.read(2)
+        wait_for(lambda: worker.read().missed, "the notice", 60)
+        worker.read(6)  # each relay has checked for losses
+        (group,) = relays[0].get("/v1/groups")["groups"]
+    (coordinator,) = (each for each in relays if each.peer_id == group["coordinator"])
+    (other,) = (each for each in relays if each is not coordinator)
+    with other.application() as client:
+        client.publish(ORDERS, b"next")
+    coordinator.end(signal.SIGTERM)
+    with ExitStack() as stack:
+        worker = Reader(stack, other, ORDERS, group="packers")
+        wait_for(lambda: worker.read().payloads, "the next job", 60)
+        assert worker.missed == []
+        say(shipper, other, lost=[ORDERS])
+        wait_for(lambda: worker.read().missed, "the notice of a later loss", 60)
 
 
 @pytest.mark.long

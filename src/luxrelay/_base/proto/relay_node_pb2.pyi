@@ -1287,6 +1287,7 @@ class GroupState(_message.Message):
     OLD_MEMBER_CHANGES_FIELD_NUMBER: _builtins.int
     PACKS_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
+    TOLD_PERIODS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1331,6 +1332,10 @@ class GroupState(_message.Message):
     def told(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLoss]:
         """losses that a member has confirmed, at whichever relay"""
 
+    @_builtins.property
+    def told_periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLostPeriod]:
+        """the same for the possible losses of partners"""
+
     def __init__(
         self,
         *,
@@ -1359,14 +1364,45 @@ class GroupState(_message.Message):
         old_member_changes: _builtins.int = ...,
         packs: _abc.Iterable[Global___GroupFailure] | None = ...,
         told: _abc.Iterable[Global___GroupLoss] | None = ...,
+        told_periods: _abc.Iterable[Global___GroupLostPeriod] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "redelivered", b"redelivered", "running", b"running", "told", b"told", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "redelivered", b"redelivered", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class GroupLostPeriod(_message.Message):
+    """A period in which a partner's jobs may be missing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    reason: _builtins.str
+    since_ms: _builtins.int
+    until_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "since_ms", b"since_ms", "source", b"source", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupLostPeriod: _TypeAlias = GroupLostPeriod  # noqa: Y015
 
 @_typing.final
 class GroupFailure(_message.Message):

@@ -24,6 +24,7 @@ from luxrelay._relay.core.groups.values import (
     JobFailure,
     JobId,
     LostJobs,
+    LostPeriod,
     RetriedRun,
     Totals,
 )
@@ -96,6 +97,8 @@ class GroupOffer(NamedTuple):
     some. It only rises, so the greater of two is the later."""
     told: Sequence[LostJobs] = ()
     """Losses that a member has confirmed."""
+    told_periods: Sequence[LostPeriod] = ()
+    """The same for the possible losses of partners."""
 
 
 class Frame(NamedTuple):
@@ -152,6 +155,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         running=offer.running,
         losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
         told=(pb.GroupLoss(**each._asdict()) for each in offer.told),
+        told_periods=(pb.GroupLostPeriod(**each._asdict()) for each in offer.told_periods),
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
@@ -247,6 +251,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         old_member_changes=state.old_member_changes,
         losses=list(map(_to_loss, state.losses)) or (),
         told=list(map(_to_loss, state.told)) or (),
+        told_periods=list(map(_to_period, state.told_periods)) or (),
     )
 
 
@@ -315,6 +320,12 @@ def _to_loss(sent: pb.GroupLoss) -> LostJobs:
     if len(sent.lane) != NAMESPACE_BYTES or not 0 < sent.first <= sent.last:
         raise _malformed()
     return LostJobs(NamespaceId(sent.lane), sent.first, sent.last, sent.newest_ms, sent.evicted)
+
+
+def _to_period(sent: pb.GroupLostPeriod) -> LostPeriod:
+    if max(len(sent.source), len(sent.reason)) > MAX_PATH_BYTES or sent.since_ms >= sent.until_ms:
+        raise _malformed()
+    return LostPeriod(sent.source, sent.reason, sent.since_ms, sent.until_ms)
 
 
 def _malformed() -> FrameError:

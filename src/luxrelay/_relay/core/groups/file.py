@@ -33,6 +33,7 @@ from luxrelay._relay.core.groups.values import (
     GroupSettings,
     LaneExtent,
     LostJobs,
+    LostPeriod,
     OnDisk,
     PackSum,
     RetriedRun,
@@ -75,6 +76,8 @@ class SavedGroup:
     """When it last had a member at any relay; 0 if the file does not say."""
     losses_told: Mapping[str, int] = field(default_factory=dict)
     """Up to when its workers have heard of each partner's losses."""
+    told_periods: Sequence[LostPeriod] = ()
+    """The partners' losses that workers have confirmed; in a line, only the new ones."""
     reported: Sequence[LostJobs] = ()
     """The losses that are remembered for a peer that was away; in a line, only the new ones."""
     unsent_losses: int = 0
@@ -177,6 +180,7 @@ def read_group(path: Path) -> SavedGroup:
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
             told=_told(states),
+            told_periods=_told_periods(states) or (),
             pack_sizes=_pack_sizes(states),
             pack_sums=_pack_sums(states),
         )
@@ -187,6 +191,11 @@ def read_group(path: Path) -> SavedGroup:
 def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
     rows = next((each["told"] for each in reversed(states) if "told" in each), None)
     return None if rows is None else [_loss(_name(lane), *rest) for lane, *rest in rows]
+
+
+def _told_periods(states: Sequence[dict[str, Any]]) -> list[LostPeriod]:
+    rows = (row for each in states for row in each.get("told_periods", ()))
+    return [LostPeriod(str(x), str(why), int(since), int(until)) for x, why, since, until in rows]
 
 
 def _pack_sizes(states: Sequence[dict[str, Any]]) -> dict[NamespaceId, dict[int, int]]:
@@ -283,6 +292,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "table": saved.table,
         "attended_ms": saved.attended_ms,
         "losses_told": saved.losses_told,
+        "told_periods": saved.told_periods,
         "old_member_changes": saved.old_member_changes,
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "unsent_losses": saved.unsent_losses,

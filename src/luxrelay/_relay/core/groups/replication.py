@@ -41,6 +41,7 @@ from luxrelay._relay.core.groups.values import (
     GroupRecord,
     JobFailure,
     LostJobs,
+    LostPeriod,
     RetriedRun,
 )
 from luxrelay._relay.core.log import field_log
@@ -124,6 +125,7 @@ class _ReplicationPeer:
     retried: frozenset[RetriedRun] = frozenset()
     """What it has got of them."""
     told: dict[GroupKey, frozenset[LostJobs]] = field(default_factory=dict)
+    told_periods: dict[GroupKey, frozenset[LostPeriod]] = field(default_factory=dict)
     """The confirmed losses that it has got."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
@@ -344,7 +346,7 @@ class Replication:
             link.everything, link.unsettled, offered = False, set(), self._asks
             changed = {*runners, *self._groups.deleted}
             link.failures.send_all()
-            link.retried, link.told = frozenset(), {}
+            link.retried, link.told, link.told_periods = frozenset(), {}, {}
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
@@ -402,10 +404,17 @@ class Replication:
     ) -> None:
         for key in keys:
             before = link.told.pop(key, frozenset())
-            if (runner := self._groups.runners.get(key)) is not None and (told := runner.told):
-                if told is not before and (new := sorted(told - before)):
-                    await self._call(link, stream, Frame([runner.offer()._replace(told=new)]))
-                link.told[key] = told
+            periods_before = link.told_periods.pop(key, frozenset())
+            if (runner := self._groups.runners.get(key)) is None:
+                continue
+            told, periods = runner.told, runner.partner_losses.confirmed
+            new = [] if told is before else sorted(told - before)
+            new_periods = [] if periods is periods_before else sorted(periods - periods_before)
+            if new or new_periods:
+                offer = runner.offer()._replace(told=new, told_periods=new_periods)
+                await self._call(link, stream, Frame([offer]))
+            if told or periods:
+                link.told[key], link.told_periods[key] = told, periods
 
     async def _offer_failures(
         self, link: _ReplicationPeer, stream: RelayStream, offer: GroupOffer

@@ -21,6 +21,7 @@ from luxrelay._relay.core.groups.file import TABLE_SUFFIX, GroupFile, SavedGroup
 from luxrelay._relay.core.groups.group_letters import GroupLetters
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
 from luxrelay._relay.core.groups.overview import GroupOverview
+from luxrelay._relay.core.groups.partner_losses import PartnerLosses
 from luxrelay._relay.core.groups.payloads import PayloadFetcher
 from luxrelay._relay.core.groups.peer_failures import PeerFailures
 from luxrelay._relay.core.groups.peer_progress import PeerProgress
@@ -173,7 +174,9 @@ class GroupRunner:
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
         self._attended_saved_ms = saved.attended_ms
-        self._losses_told = self._losses_confirmed = saved.losses_told
+        self.partner_losses = PartnerLosses(
+            self._state.dispatcher, saved.losses_told, saved.told_periods
+        )
         self._old_member_changes = saved.old_member_changes
         self._work_due, self._timer = trio.Event(), trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
@@ -291,7 +294,8 @@ class GroupRunner:
 
     def confirm(self, gaps: Sequence[Gap | Missed]) -> None:
         """Note that a member has got these gaps, so that no relay reports them again."""
-        if self._state.reports.confirm(gaps):
+        is_news = self._state.reports.confirm(gaps)
+        if self.partner_losses.confirm(gaps) or is_news:
             self._peers.changed(self.record, (), ())
         self.saver.request()
 
@@ -551,10 +555,8 @@ class GroupRunner:
         """Report them once, when the group has a worker; each relay of a cluster knows them."""
         notices = self._parts.losses
         if notices and (self._members or self.overview.members_elsewhere()):
-            events, told = notices.missed([self._topic], self._losses_told, self.record.created_ms)
+            events = self.partner_losses.tell(notices, self._topic, self.record.created_ms)
             if events:
-                self._losses_told = told
-                self._state.dispatcher.tell_missed(events)
                 self.warnings.warn("a partner's jobs may be lost", member=events[0].source)
                 self.saver.request()
 
@@ -599,11 +601,14 @@ class GroupRunner:
     # Peers.
 
     def hear(self, offer: GroupOffer) -> None:
-        """Learn a peer's totals, and when it last knew of a member."""
+        """Learn a peer's totals, when it last knew of a member, and what members have confirmed."""
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
         self._note_old_members(offer.old_member_changes)
         if self._state.counts.hear(offer.totals):
             self.saver.request()
+        if offer.told_periods and self.partner_losses.hear(offer.told_periods):
+            self.saver.request()
+            self._peers.changed(self.record, (), ())  # that peer may not reach every other
 
     async def hear_losses(self, losses: Sequence[LostJobs]) -> None:
         """Report a peer's losses of a time that this relay has missed."""
@@ -678,8 +683,6 @@ class GroupRunner:
         self._saved.update(changed)
         if whole:
             self._dropped = 0
-        if not state.dispatcher.untold_missed():  # or a restart has to report them again
-            self._losses_confirmed = self._losses_told
         pack_sizes, pack_sums = state.losses.sizes.to_save(whole=whole)
         self._saving = SavedGroup(
             record=self.record,
@@ -688,7 +691,8 @@ class GroupRunner:
             counts=replace(state.counts),
             lanes=self._saved.copy() if whole else changed,
             forgotten=lanes.forgotten,
-            losses_told=self._losses_confirmed,
+            losses_told=self.partner_losses.told_to_save(),
+            told_periods=self.partner_losses.confirmed_to_save(whole=whole),
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],

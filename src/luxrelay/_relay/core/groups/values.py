@@ -440,6 +440,15 @@ class LostJobs(NamedTuple):
     evicted: bool = False
 
 
+class LostPeriod(NamedTuple):
+    """A period in which a partner's jobs may be missing."""
+
+    source: str
+    reason: str
+    since_ms: int
+    until_ms: int
+
+
 class PackSum(NamedTuple):
     """The packs in a range of a lane's sequences."""
 

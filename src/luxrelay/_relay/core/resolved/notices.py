@@ -54,6 +54,11 @@ def _loss_id(member: str, spans: Iterable[LostSpan]) -> str:
     return sha3_256(json.dumps([member, sorted(stated)]).encode()).digest()[:HANDLED_BYTES].hex()
 
 
+def _news(spans: Iterable[LostSpan], member: str, told: Told, since_ms: int) -> list[LostSpan]:
+    after_ms = told.get(member, since_ms - 1)
+    return [each for each in spans if each.learned_ms > after_ms]
+
+
 class LossNotices:
     """Runs on the event loop."""
 
@@ -139,12 +144,16 @@ class LossNotices:
         """
         events, known = [], dict[str, int]()
         for member in self._members:
-            after_ms, spans = told.get(member, since_ms - 1), dict(self._of(member, followed))
-            if news := [each.since_ms for each in spans if each.learned_ms > after_ms]:
+            spans = dict(self._of(member, followed))
+            if news := [each.since_ms for each in _news(spans, member, told, since_ms)]:
                 events.append(Missed(min(news), member, _loss_id(member, spans)))
             if spans:
                 known[member] = max(each.learned_ms for each in spans)
         return events, known
+
+    def news_of(self, member: str, followed: Followed, told: Told, since_ms: int) -> list[LostSpan]:
+        """Return the losses that a member's event from `missed` stands for."""
+        return _news(dict(self._of(member, followed)), member, told, since_ms)
 
     def earlier(self, followed: Followed) -> list[EarlierLoss]:
         """Return the losses so far, from which a reader that resumes picks those of its absence."""
