@@ -29,11 +29,18 @@ class Read(NamedTuple):
     """What the first page says."""
 
 
-def command(*words: object) -> str:
-    """Return what a command prints."""
+def outcome(*words: object) -> tuple[int, str, str]:
+    """Return a command's exit code, its output and its errors."""
     with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as said:
-        assert main([str(word) for word in words]) == 0, said.getvalue()
-    return out.getvalue()
+        code = main([str(word) for word in words])
+    return code, out.getvalue(), said.getvalue()
+
+
+def command(*words: object) -> str:
+    """Return what a command prints, which must succeed."""
+    code, out, said = outcome(*words)
+    assert code == 0, said
+    return out
 
 
 def any_query(lane: Any, truth: Truth, rng: random.Random) -> Query:
@@ -157,7 +164,12 @@ def check_commands(relay: Relay, truth: Truth, lane: bytes) -> None:
     heads = json.loads(command("head", "--topic", TOPIC, *where))
     said = {bytes.fromhex(h["namespaceId"][2:]): tuple(h[name] for name in names) for h in heads}
     assert said == true_heads(truth), "heads of the command"
-    page = json.loads(command("query", "--namespace", lane.hex(), "--limit", 500, *where))
+    code, out, errors = outcome("query", "--namespace", lane.hex(), "--limit", 500, *where)
+    assert out, errors
+    page = json.loads(out)
+    gaps = members((each["first"], each["last"]) for each in page["gaps"])
+    assert gaps == read_by_grpc(relay.grpc, Query(namespace_id=lane, limit=500)).gaps, "its gaps"
+    assert code == bool(gaps), f"exit code {code} of a query with the gaps {gaps}"
     served = list(truth.served(lane, relay.now_ms))
     assert [each["header"]["seq"] for each in page["messages"]] == served, "messages of the command"
     assert page["complete"] == (len(served) == truth.latest[lane]), "complete of the command"

@@ -169,6 +169,7 @@ class World:
         relay.start()
         truth, parts = self.truths[relay], relay.parts
         truth.receipts.clear()
+        truth.waiters.clear()
         truth.started_ms, truth.gone = self.network.passed_ms, 0
         truth.caught_up = truth.jumped = False
         truth.believed_ms = relay.now_ms - self.network.now_ms()
@@ -194,6 +195,8 @@ class World:
         ]
         evicted, replaced = truth.tight and self._counted(relay) > truth.gone, []
         held = [truth.serves(each.header, now_ms) for each in found]
+        if door == "publish":
+            truth.note_turn(found[0], [verdict.code for verdict in commit.verdicts], now_ms)
         for each, verdict, was_held in zip(found, commit.verdicts, held, strict=True):
             self.seen[f"{door} {verdict.code.name.lower()}"] += 1
             if verdict.accepted and slot_of(each.header) in truth.rows:
@@ -201,10 +204,14 @@ class World:
             if door != "publish" and was_held and verdict.code is Code.DUPLICATE:
                 continue  # a batch is judged before it is written, and may bring the winner too
             rivals = sum(slot_of(other.header) == slot_of(each.header) for other in found)
-            if door == "publish" and rivals > 1 and verdict.code is Code.CONTENTION:
-                continue  # the first of a batch keeps the slot, also when it then finds no room
-            if door == "sync" or not self._regresses(each.header, verdict.code):
+            # The first of a batch keeps the slot, also when it then finds no room.
+            follows_rival = door == "publish" and rivals > 1 and verdict.code is Code.CONTENTION
+            regresses = door != "sync" and self._regresses(each.header, verdict.code)
+            if not (follows_rival or regresses):
                 truth.judged(door, each, verdict, now_ms, evicted=evicted)
+            if door == "publish":
+                truth.note_stop(each.header, verdict.code)
+        truth.stops.clear()
         if truth.tight:
             self._made_room(relay, replaced if evicted else [])
 

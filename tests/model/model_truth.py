@@ -26,6 +26,10 @@ from luxrelay.sync.following import (
 )
 
 TOLERANCE_MS = 30_000
+TURN_MS = 500
+"""A payload that has been refused for so long gets a turn."""
+ABSENT_MS = 1500
+"""After so long without a request its sender has given up."""
 Slot = tuple[bytes, int]
 
 
@@ -67,6 +71,10 @@ class Truth:
     """Kept beside the slots that they lost, by content id."""
     receipts: dict[bytes, Row] = field(default_factory=dict)
     """Acknowledged since its start, by digest."""
+    stops: dict[bytes, Code] = field(default_factory=dict)
+    """The refusal behind which a lane takes no more of a client's current request."""
+    waiters: dict[tuple[bytes, bytes], tuple[int, int]] = field(default_factory=dict)
+    """When a payload first and last began a request that lost, by lane and payload."""
     gone: int = 0
     """Rows expired or evicted since its start."""
     started_ms: int = 0
@@ -109,12 +117,19 @@ class Truth:
         ahead_ms = header.timestamp - now_ms
         untimely = door != "sync" and abs(ahead_ms) > TOLERANCE_MS
         expired = row.expires_at <= now_ms
+        stop = self.stops.get(lane)
+        # Behind a lost slot, a message whose own slot is taken still gets CONTENTION.
+        behind = stop is Code.TIMESTAMP_INVALID or (stop is not None and (old is None or evicted))
         allowed = {
-            Code.OK: not (expired or untimely) and (evicted or not (same or beaten)),
+            Code.OK: stop is None
+            and not (expired or untimely)
+            and (evicted or not (same or beaten)),
             Code.DUPLICATE: same,
-            Code.CONTENTION: beaten,
+            Code.CONTENTION: beaten and stop is not Code.TIMESTAMP_INVALID,
+            Code.SEQUENCE_GAP: behind and not (untimely or (same and lives)),
+            Code.RATE_LIMITED: door == "publish" and not (same and lives),  # see `note_turn`
             Code.EXPIRED: expired or (same and not lives),
-            Code.STORE_FULL: self.tight,
+            Code.STORE_FULL: self.tight and stop is None,
             Code.TIMESTAMP_INVALID: untimely or ahead_ms > TOLERANCE_MS,
         }
         assert allowed.get(verdict.code), f"{door} of {seq}: {verdict.code.name} {verdict.reason}"
@@ -132,6 +147,27 @@ class Truth:
             self.newest_ms[lane] = max(header.timestamp, self.newest_ms[lane])
             self.latest[lane] = max(seq, self.latest[lane])
             self.fresh.append(header)
+
+    def note_stop(self, header: MsgHeader, code: Code) -> None:
+        """Stop a lane at a client's message that must be signed again, so that order is kept."""
+        old = self.rows.get(slot_of(header))
+        is_stored = old is not None and old.header == header
+        if code is Code.CONTENTION or (code is Code.TIMESTAMP_INVALID and not is_stored):
+            self.stops[header.namespace_id] = code
+
+    def note_turn(self, first: Row, codes: list[Code], now_ms: int) -> None:
+        """Take a client's request in one lane; it waits only for another that keeps losing."""
+        lane = first.header.namespace_id
+        self.waiters = {k: v for k, v in self.waiters.items() if abs(now_ms - v[1]) < ABSENT_MS}
+        own = lane, first.blob
+        if waits := Code.RATE_LIMITED in codes:
+            assert Code.OK not in codes, "a message is stored during another's turn"
+            due = (k for k, (since, last) in self.waiters.items() if last - since >= TURN_MS)
+            assert any(k[0] == lane and k != own for k in due), "a wait for nobody's turn"
+        if waits or codes[0] is Code.CONTENTION:
+            self.waiters[own] = self.waiters.get(own, (now_ms,))[0], now_ms
+        elif codes[0] is Code.OK:
+            self.waiters.pop(own, None)
 
     def _begin_again(self, lane: bytes, seq: int) -> None:
         self.floor[lane] = seq - 1
@@ -177,6 +213,8 @@ class Subscriber:
     """By content id."""
     streamed: set[bytes] = field(default_factory=set)
     """Content ids that this stream has brought in order."""
+    brought: set[bytes] = field(default_factory=set)
+    """Content ids that this stream has brought, also late."""
     retracted: set[bytes] = field(default_factory=set)
     """Content ids that this stream has reported as displaced."""
     watched: set[Slot] = field(default_factory=set)
@@ -191,6 +229,7 @@ class Subscriber:
         self.relay = self.events = None
         self.watched.clear()
         self.streamed.clear()
+        self.brought.clear()
         self.retracted.clear()
 
     def replay(self, truth: Truth, seen: Counter[str]) -> None:
@@ -259,14 +298,18 @@ class Subscriber:
     def _message(self, event: Followed, truth: Truth, now_ms: int) -> None:
         header = MsgHeader.decode(event.message.header)
         lane, seq = slot_of(header)
+        may_repeat = False
         if truth.serves(header, now_ms):
             row = truth.rows[lane, seq]
         else:
             row = truth.losers.get(header.content_id) if event.late else None
             assert row is not None, f"{seq} is told and not held"
             assert row.expires_at > now_ms, f"the loser of {seq} has expired"
+            # Without `handled` the relay cannot know whether an earlier stream has brought it.
+            may_repeat = header.content_id in self.retracted - self.brought
         assert event.message.blob == row.blob, f"{seq} has another blob"
-        assert header.content_id not in self.told, f"{seq} is told twice"
+        assert may_repeat or header.content_id not in self.told, f"{seq} is told twice"
+        self.brought.add(header.content_id)
         if not event.late:
             assert seq == self.positions[lane] + 1, f"{seq} follows {self.positions[lane]}"
             self.positions[lane] = seq

@@ -117,6 +117,34 @@ def test_subscribers_hear_of_displaced_messages() -> None:
     assert seen["told drops"], "the winners exceed the queue of late messages"
 
 
+@pytest.mark.parametrize(
+    ("steps", "verdicts"),
+    [
+        pytest.param(
+            "publish_unheard 0 0 2, ask_head 1 0 0, publish 0 0 3",
+            {"ok": 2, "contention": 2, "sequence_gap": 1},
+            id="behind a lost slot",
+        ),
+        pytest.param(
+            "publish_unheard 1 0 1, wait 0 0 400, publish_unheard 1 0 1, publish_again 0 0 2",
+            {"ok": 2, "timestamp_invalid": 1, "sequence_gap": 1},
+            id="behind a refused timestamp",
+        ),
+        pytest.param(
+            "publish_unheard 0 0 1, ask_head 1 0 0, publish 0 0 1, wait 0 0 1, "
+            "publish_again 0 0 1, ask_head 0 0 0, publish 0 0 2",
+            {"ok": 1, "contention": 2, "rate_limited": 2},
+            id="in another's turn",
+        ),
+    ],
+)
+def test_what_keeps_the_order_of_a_shared_key(steps: str, verdicts: dict[str, int]) -> None:
+    """Random histories rarely reach these refusals."""
+    seen = run(_history("roomy roomy", steps))
+    published = {k.removeprefix("publish "): n for k, n in seen.items() if k.startswith("publish ")}
+    assert published == verdicts
+
+
 def test_histories_reach_what_the_model_is_for() -> None:
     """A model in which nothing is lost finds nothing."""
     seen = sum(map(_seen, (0, 1, 3, 5, 8, 244)), Counter[str]())
