@@ -161,6 +161,7 @@ class World:
                 doors.check_receipts(each, truth, self.rng, self.seen)
             truth.fresh.clear()
             truth.displaced.clear()
+            truth.rivals.clear()
 
     def start(self, relay: Relay) -> None:
         """Start a relay that is down, with the model looking on at its doors."""
@@ -294,6 +295,8 @@ class World:
             header = MsgHeader.decode(message.header)
             assert (receipt.code == Code.CATCHING_UP) == waits, "publishing and the first catch-up"
             held = truth.serves(header, relay.now_ms)
+            if receipt.code == Code.DUPLICATE and (loser := truth.losers.get(header.content_id)):
+                held |= loser.expires_at > relay.now_ms  # readers get it, so it is not signed again
             assert receipt.stored == held or header in truth.fresh, f"stored is not {held}"
             if receipt.stored:
                 truth.receipts.setdefault(header.digest, row_of(header, b"", relay.now_ms))

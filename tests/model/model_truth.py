@@ -67,6 +67,8 @@ class Truth:
     """Stored during this step."""
     displaced: list[MsgHeader] = field(default_factory=list)
     """Lost their slots during this step."""
+    rivals: set[bytes] = field(default_factory=set)
+    """Content ids that first came during this step, for a slot that another message had."""
     losers: dict[bytes, Row] = field(default_factory=dict)
     """Kept beside the slots that they lost, by content id."""
     receipts: dict[bytes, Row] = field(default_factory=dict)
@@ -133,6 +135,9 @@ class Truth:
             Code.TIMESTAMP_INVALID: untimely or ahead_ms > TOLERANCE_MS,
         }
         assert allowed.get(verdict.code), f"{door} of {seq}: {verdict.code.name} {verdict.reason}"
+        is_kept = verdict.accepted or (verdict.code is Code.CONTENTION and door != "publish")
+        if is_kept and lives and not same and header.content_id not in self.losers:
+            self.rivals.add(header.content_id)
         if verdict.code is Code.CONTENTION and door != "publish":
             self.losers[header.content_id] = row
         if verdict.accepted:
@@ -298,15 +303,15 @@ class Subscriber:
     def _message(self, event: Followed, truth: Truth, now_ms: int) -> None:
         header = MsgHeader.decode(event.message.header)
         lane, seq = slot_of(header)
-        may_repeat = False
         if truth.serves(header, now_ms):
             row = truth.rows[lane, seq]
         else:
             row = truth.losers.get(header.content_id) if event.late else None
             assert row is not None, f"{seq} is told and not held"
             assert row.expires_at > now_ms, f"the loser of {seq} has expired"
-            # Without `handled` the relay cannot know whether an earlier stream has brought it.
-            may_repeat = header.content_id in self.retracted - self.brought
+        # Without `handled` the relay cannot know what an earlier stream has brought of a contest.
+        is_news = header.content_id in (self.retracted | truth.rivals) - self.brought
+        may_repeat = event.late and is_news
         assert event.message.blob == row.blob, f"{seq} has another blob"
         assert may_repeat or header.content_id not in self.told, f"{seq} is told twice"
         self.brought.add(header.content_id)
