@@ -206,6 +206,7 @@ def test_how_to_upgrade_and_go_back(relay_of, eventually):
     node.source = None
     upgraded = node.start()
     eventually(lambda: succeeds(health.replace("127.0.0.1:9642", upgraded.http)), every_s=0.5)
+    assert succeeds("luxrelay node token new --config relay.toml --scope read app > app.token")
     eventually(lambda: succeeds(doctor), every_s=0.5)
     publish(upgraded, texts())
     eventually(lambda: messages(upgraded) == messages(other) == 3 * COUNT)
