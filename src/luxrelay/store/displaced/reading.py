@@ -56,7 +56,8 @@ class DisplacedMessages:
 
     def entry(self, content_id: ContentId, now_ms: int) -> Displacement | None:
         """Return the entry of a content, if it is kept."""
-        return _unexpired(self._index().message(content_id), now_ms)
+        with (index := self._index()).lock:  # so that one that has just left its slot is found
+            return _unexpired(index.message(content_id), now_ms)
 
     def entry_of_header(self, digest: bytes, now_ms: int) -> Displacement | None:
         """Return the entry of a header, if it is kept."""

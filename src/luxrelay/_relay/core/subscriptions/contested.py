@@ -154,11 +154,23 @@ class ContestedCursor:
             found.append(Contested(row.message, entry.parent, winner=False))
         drops_repeats = self._request.handled is not None
         if self._is_wanted(entry.winner) and (drops_repeats or not earlier):
-            winners: Sequence[StoredMessage] = store.get_contents([entry.winner], now_ms)[0]
+            winner = self._winner(entry, now_ms)
             # One that was here before its loser has been sent in its place in the lane.
-            if winners and (drops_repeats or winners[0].received_at >= entry.displaced_at):
-                found.append(Contested(winners[0], entry.parent, winner=True))
+            if winner and (drops_repeats or winner.message.received_at >= entry.displaced_at):
+                found.append(winner)
         return found
+
+    def _winner(self, entry: Displacement, now_ms: int) -> Contested | None:
+        """Return the content that has displaced another, also if it has lost the slot since.
+
+        Its own entry may not be collected yet, and it would then follow its sender's later ones.
+        """
+        store = self._store
+        if held := store.get_contents([entry.winner], now_ms)[0]:
+            return Contested(held[0], entry.parent, winner=True)
+        lost = store.losers.entry(entry.winner, now_ms)
+        row = store.losers.read(lost) if lost else None
+        return Contested(row.message, entry.parent, winner=False) if row else None
 
     def _is_wanted(self, content_id: ContentId) -> bool:
         return content_id[:HANDLED_BYTES] not in self._handled
