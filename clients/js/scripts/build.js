@@ -10,8 +10,11 @@ import { minify } from "terser";
 
 const GZIP_BYTES_MAX = 84_000;
 const BUNDLE = "dist/luxrelay.min.js";
-/** Members of the reader that no application, relay or store sees, so the page's bundle may shorten their names. */
-const INTERNAL = `isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs unreadTo foundMs relayHorizonMs
+/** Members that no application, relay or store sees, so the page's bundle may shorten their names. */
+const INTERNAL = `refusedBy refusedAtMs sendings vacancy unproven isAwaited packBytesMax largestStored keepingOrder
+  signersMin milliseconds headIsAtTolerance slotsToRead isUnanimous takeReconnect hasImpairedRelay noteImpaired
+  failedUpgrades hasStreamed keyIsShared keepsOrder
+  isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs unreadTo foundMs relayHorizonMs
   beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo expiredTo reachedSeq deferredAt
   behindSince expectsOldest precedesStart reportBeyond`.split(/\s+/);
 const common = { bundle: true, format: "esm", target: "es2022", metafile: true };

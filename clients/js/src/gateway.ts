@@ -23,7 +23,7 @@ import {
   signersOf,
 } from "./replicas.js";
 import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
-import { peerIdOf } from "./shared-address.js";
+import { type Milliseconds, millisecondsOf, peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
@@ -50,6 +50,8 @@ export interface Limits {
   readonly defaultReplicas: number;
   /** It stores nothing behind a message that has lost its slot; 0.7.0 does. */
   readonly keepsOrder: boolean;
+  /** See `Outbox.milliseconds`. */
+  readonly milliseconds: Milliseconds;
 }
 
 /** What a publisher needs of a topic's policies. */
@@ -228,6 +230,7 @@ export class Gateway {
         positionsMax: integer(value["positionsMax"]),
         defaultReplicas: defaultReplicas(value, others),
         keepsOrder: "defaultReplicas" in value,
+        milliseconds: millisecondsOf(value),
       };
     });
   }

@@ -36,6 +36,7 @@ import { rowsOf } from "./pack.js";
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
 import { encodeRecord } from "./records.js";
+import { keepSocket } from "./relay-socket.js";
 import { type ReplicaOptions, type Replication, replicationOf } from "./replicas.js";
 import { exceeded, isRevocation } from "./responses.js";
 import type { Spool } from "./spool.js";
@@ -454,7 +455,10 @@ export class LaneWriter {
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
     if (this.#policy.encryption && !this.#options.encrypts) return this.#refuseClearText().then(() => 0);
-    const { uplink } = gateway.http.state;
+    const { uplink, address } = gateway.http.state;
+    // A balancer gives each request to any relay, whose milliseconds are then unknown.
+    if (this.outbox.shared && address.isShared)
+      this.outbox.milliseconds = (await keepSocket(gateway.http)) ?? this.outbox.milliseconds;
     const { entries } = this.outbox;
     const signed = entries.filter(({ header }) => header);
     const [queue, { signal }, { congestion }] = [signed.length ? signed : entries, this.#relays, this];
@@ -612,6 +616,7 @@ export class LaneWriter {
     this.#limits = limits;
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
+    outbox.milliseconds = limits.milliseconds;
     outbox.keepingOrder[limits.keepsOrder ? "add" : "delete"](gateway.http.url);
     this.#policy = await gateway.policy();
     let head = await gateway.head(this.lane);

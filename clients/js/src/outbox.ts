@@ -18,6 +18,7 @@ import { array, integer, string } from "./json.js";
 import { fitting, PACK_BYTES_MAX, packOf, type Row, rowOf, rowsOf } from "./pack.js";
 import { hasDeleted, isExcused, mayRenumber, type Slot } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
+import type { Milliseconds } from "./shared-address.js";
 import { storedLane } from "./stored-formats.js";
 
 export const Code = {
@@ -219,6 +220,11 @@ export class Outbox {
   largestStored = -1;
   /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
   packBytesMax = PACK_BYTES_MAX;
+  /**
+   * The relays of a cluster take turns with the milliseconds, since two of them would each acknowledge the equal
+   * messages of two publishers, which are then one.
+   */
+  milliseconds: Milliseconds = [0, 1];
   /** The sequence of the first message that waits for a new header. It keeps that, as the head may be its old one. */
   #resumeSeq = 0;
   /** Of the last message that is stored. */
@@ -375,7 +381,8 @@ export class Outbox {
       }
       this.usedSeq = Math.max(this.usedSeq, entry.header.seq);
       // A duplicate that cannot have come from here is another publisher's: equal payload, same millisecond.
-      const ours = entry.holders.size || [...entry.refusedBy].some((each) => each !== relay);
+      // A relay that has refused it may have lied. Once a second publisher is proven, a twin is the likelier cause.
+      const ours = entry.holders.size || (!this.shared && [...entry.refusedBy].some((each) => each !== relay));
       if (verdict.accepted || ours || this.shared === false) this.#isStored(entry);
       else {
         entry.slot = "twin";
@@ -570,6 +577,8 @@ export class Outbox {
     // Timestamps never decrease in a lane, unless they came from a clock that no relay accepted.
     const nowMs = Math.floor(this.ownClock()) + this.#offsetMs + leadMs;
     this.#timestamp = this.#timestamp > nowMs + TOLERANCE_MS ? nowMs : Math.max(this.#timestamp, nowMs);
+    const [remainder, modulus] = this.milliseconds;
+    if (this.shared !== false) this.#timestamp += (remainder + modulus - (this.#timestamp % modulus)) % modulus;
     this.#unsign(entry);
     Object.assign(entry, this.sign(entry.payload, seq, this.#timestamp));
   }

@@ -1,6 +1,6 @@
 /**
- * One WebSocket to a relay. It carries all streams of a `connect`, and its small publishes while it has a stream.
- * A witness's socket carries only streams of heads.
+ * One WebSocket to a relay. It carries all streams of a `connect`, and its small publishes while it has a stream
+ * or a publisher keeps it. A witness's socket carries only streams of heads.
  *
  * A client's only address may be a load balancer's. So while its relay is impaired, further sockets look for another.
  * The old one is kept meanwhile: the last relay of a cluster calls itself cut off too, and is all that is left.
@@ -13,7 +13,7 @@ import { integer, type JsonObject, object } from "./json.js";
 import type { RelayState } from "./relay-state.js";
 import { renewBefore } from "./renewal.js";
 import { impairmentOf, parsing, refusal } from "./responses.js";
-import { clusterSize, peerIdOf } from "./shared-address.js";
+import { clusterSize, type Milliseconds, millisecondsOf, peerIdOf } from "./shared-address.js";
 import { type Carrier, type Frame, SocketStream } from "./socket-stream.js";
 import { abortable, after, afterTimeout, Condition, sleep } from "./wait.js";
 
@@ -33,6 +33,8 @@ const FURTHER_PAUSE_MS_MIN = 250;
 const FURTHER_PAUSE_MS_MAX = 8000;
 /** How long the socket of another relay waits for the streams of the old one. */
 const HANDOVER_MS = 3000;
+/** How long a socket without streams waits for the next publish; so long it keeps a Node process running. */
+const KEPT_MS = 1000;
 /** One failed upgrade may be a relay that stopped just after its answer; so many point to a proxy. */
 const FAILED_UPGRADES_TO_WARN = 3;
 const NO_UPGRADE =
@@ -63,9 +65,18 @@ export async function openStream(
   rest: readonly JsonObject[] = [],
 ): Promise<SocketStream> {
   const token = await http.token();
+  return joined(http, token).add(http, token, kind, request, rest);
+}
+
+/** Has the next publishes use the shared socket, and so reach one relay; returns the milliseconds of that. */
+export async function keepSocket(http: Http): Promise<Milliseconds | undefined> {
+  return joined(http, await http.token()).keep(http);
+}
+
+function joined(http: Http, token: string): RelaySocket {
   const carrier = shared.get(http.state) ?? new RelaySocket(http.openSocket(token), http, token);
   shared.set(http.state, carrier);
-  return carrier.add(http, token, kind, request, rest);
+  return carrier;
 }
 
 function anyImpairment(fitness: JsonObject): string {
@@ -86,6 +97,7 @@ export class RelaySocket implements Carrier {
   /** The stream that the frames belong to. */
   #receiver: SocketStream | undefined;
   #parts: Parts | undefined;
+  #milliseconds: Milliseconds | undefined;
   #peerId = "";
   /** Why the relay has last called a service of this socket impaired. */
   #impairment = "";
@@ -97,6 +109,7 @@ export class RelaySocket implements Carrier {
   #closed = false;
   #stopWatching: () => void;
   #stopRenewing: (() => void) | undefined;
+  #stopKeeping: (() => void) | undefined;
 
   constructor(
     private readonly socket: WebSocket,
@@ -155,6 +168,17 @@ export class RelaySocket implements Carrier {
     return stream;
   }
 
+  /** See `keepSocket`. */
+  async keep({ connectTimeoutMs, signal }: Http): Promise<Milliseconds | undefined> {
+    if (!this.#milliseconds) await this.#changed.wait(connectTimeoutMs, signal);
+    this.#stopKeeping?.();
+    this.#stopKeeping = after(KEPT_MS, () => {
+      this.#stopKeeping = undefined;
+      this.#closeIfUnused();
+    });
+    return this.#milliseconds;
+  }
+
   /** Returns the `result` or `error` frame; undefined if it has sent nothing, because HTTP suits better. */
   async publish(
     http: Http,
@@ -163,7 +187,8 @@ export class RelaySocket implements Carrier {
     body: Uint8Array,
     bytesMax: number,
   ): Promise<JsonObject | undefined> {
-    const usable = this.#hasOpened && this.#streams.size && token === this.token && !this.#refreshes;
+    const usable =
+      this.#hasOpened && (this.#streams.size > 0 || this.#stopKeeping) && token === this.token && !this.#refreshes;
     if (!usable || this.#unanswered.size >= UNANSWERED_MAX) return undefined;
     const id = ++this.#lastId;
     const proof = members["nonce"] ? true : undefined;
@@ -222,7 +247,7 @@ export class RelaySocket implements Carrier {
   }
 
   #closeIfUnused(): void {
-    if (!this.#streams.size && !this.#unanswered.size) this.#close();
+    if (!this.#streams.size && !this.#unanswered.size && !this.#stopKeeping) this.#close();
   }
 
   #opened(): void {
@@ -236,6 +261,7 @@ export class RelaySocket implements Carrier {
     const { state, connection } = this.http;
     const limits = object(hello["limits"]);
     this.#peerId = peerIdOf(limits);
+    this.#milliseconds = millisecondsOf(limits);
     this.#impairment = anyImpairment(hello);
     this.#changed.notify();
     const hasAlternative = connection.urls.length > 1 || clusterSize(limits) > 1;

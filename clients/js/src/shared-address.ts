@@ -28,6 +28,18 @@ export function peerIdOf({ peerId }: JsonObject): string {
   return typeof peerId === "string" && /^\w{1,64}$/.test(peerId) ? peerId : "";
 }
 
+/** Further relays share their milliseconds, so that no message is dated far ahead. */
+const MODULUS_MAX = 16;
+
+/** The remainder and the modulus of a relay's timestamps. */
+export type Milliseconds = readonly [number, number];
+
+/** Returns a relay's rank among the ids of its cluster, and their number. */
+export function millisecondsOf(limits: JsonObject): Milliseconds {
+  const before = [limits["replicaRelays"]].flat().filter((each) => String(each) < peerIdOf(limits));
+  return [before.length, Math.min(clusterSize(limits) || 1, MODULUS_MAX)];
+}
+
 /** It stays empty, and asks nothing, if several relays are listed. */
 export class SharedAddress {
   /** Whether two different relays have answered. */

@@ -91,3 +91,20 @@ test("what an impaired relay has taken or shown is repeated at a healthy one", a
   const page = await readHistory(address.relay, topicOf(t), {});
   assert.deepEqual([page.messages.length, page.incomplete], [1, undefined]);
 });
+
+test("a publisher that has met another with its key signs for the relay that its socket has reached", async (t) => {
+  const key = keyNumber(4);
+  const address = balancer([a, b]);
+  const publisher = await openPublisher(t, { relay: address.relay, key });
+  address.targets = [a];
+  await publisher.publish("alone");
+  assert.equal(address.sockets.length, 0);
+  await put(a, signed(t, key, 2, "of the other"));
+  await publisher.publish("met");
+
+  address.targets = [a, b];
+  const remainders = new Set();
+  for (const payload of "1234") remainders.add((await publisher.publish(payload)).header.timestamp % 2);
+  assert.deepEqual([remainders.size, (await storedIn(a, publisher.lane)).length], [1, 7]);
+  await eventually(() => address.sockets.every(({ real }) => real.readyState === real.CLOSED));
+});

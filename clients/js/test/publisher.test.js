@@ -349,3 +349,19 @@ test("bad arguments are refused before anything is sent", async (t) => {
   for (const payload of [{}, 7, new Uint8Array(2 ** 21 + 1)])
     await assert.rejects(publisher.send(payload), ArgumentError);
 });
+
+test("a key that others may have signs with the milliseconds of its relay", async (t) => {
+  const nowMs = Date.now();
+  const timestamps = [];
+  for (const peerId of ["a", "b", "c"]) {
+    const network = new Network();
+    const replicaRelays = ["c", "a", "b"];
+    network.onLimits = (limits) => Object.assign(limits, { peerId, replicaRelays });
+    const options = { relay: network.connect([a]), key: keyNumber(peerId.charCodeAt(0)), clock: () => nowMs };
+    const publisher = await openPublisher(t, options);
+    timestamps.push((await publisher.publish("equal")).header.timestamp);
+  }
+
+  assert.equal(timestamps.map((each) => each % 3).join(), "0,1,2");
+  assert.ok(timestamps.every((each) => each >= nowMs && each < nowMs + 3));
+});

@@ -70,6 +70,8 @@ class LaneSigner:
         self.next_seq = next_seq
         """Sequence of the next message."""
         self._clock = HybridClock(pack_stamp(after_ms, 0))
+        self._remainder = 0
+        self._modulus = 1
 
     def follow(self, latest_seq: int, latest_timestamp: int) -> None:
         """Continue after a lane's head, given the sequence and timestamp that a relay reports."""
@@ -109,6 +111,9 @@ class LaneSigner:
         signature.
         """
         timestamp = self._clock.for_message(now_ms)
+        if ahead_ms := (self._remainder - timestamp) % self._modulus:
+            timestamp += ahead_ms
+            self._clock.follow(pack_stamp(timestamp, 0))
         if seed and len(blob) + self._pack_overhead <= MAX_BLOB_BYTES:
             blob = sign_pack(
                 blob,
@@ -174,6 +179,11 @@ class LaneSigner:
         except QuotaError:
             return False
         return quota != FeeProof.decode(header.fee_proof).body
+
+    def _use_only(self, remainder: int, modulus: int) -> None:
+        """Round timestamps up to the next with this remainder."""
+        self._remainder = remainder
+        self._modulus = modulus
 
     def _restart_clock(self) -> None:
         """Forget the timestamps signed so far; `follow` sets a new floor."""

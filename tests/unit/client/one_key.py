@@ -66,7 +66,8 @@ class Plan:
         if kind < 0.1:
             return cls(2, 2, 16, skew_ms=15, pace_s=0.01)
         if kind < 0.16:
-            return cls(1, 2, 3, equal=True)
+            relays = rng.randint(1, 3)
+            return cls(relays, max(2, relays), 3, equal=True)
         plan = cls(
             rng.randint(1, 3), rng.choice([2, 2, 3]), rng.randint(3, 7), rng.choice([15, 200])
         )
@@ -256,7 +257,9 @@ class History:
             for n in range(plan.relays)
         ]
         async with trio.open_nursery() as nursery:
-            for relay in cluster:
+            ids = [f"relay{n}" for n in range(plan.relays)]
+            for relay, own in zip(cluster, ids, strict=True):
+                relay.document |= {"peerId": own, "replicaRelays": [own, *sorted({*ids} - {own})]}
                 lags = [4 / 3 * plan.pace_s] if plan.pace_s else [0.005, 0.04, 0.3]
                 relay.links = [Link(x, rng.choice(lags)) for x in cluster if x is not relay]
                 relay.nursery = nursery

@@ -16,7 +16,7 @@ from luxrelay.client._core.lanes import backlog
 from luxrelay.client._core.lanes.backlog import PublishBacklog
 from luxrelay.store import RelayStore
 
-from .one_key import PARENT, History, Link, Relay, item, open_stores, payloads_of, process
+from .one_key import PARENT, History, Link, Plan, Relay, item, open_stores, payloads_of, process
 from .virtual import in_virtual_time, true_ms
 
 
@@ -35,6 +35,21 @@ def stores(stack, tmp_path):
 def test_every_acknowledged_message_stays_once_and_in_order(stores, count):
     for seed in range(count):
         History(stores, seed).run().check()
+
+
+@pytest.mark.regression
+def test_equal_messages_of_one_millisecond_at_different_relays_stay_two(stores):
+    for seed in range(6):
+        history = History(stores, seed)
+        history.plan = Plan(2 + seed % 2, 2 + seed % 2, 3, equal=True)
+        history.run().check()
+
+
+@pytest.mark.regression
+def test_an_equal_message_is_not_taken_for_one_that_another_relay_has_refused(stores):
+    history = History(stores, 218)
+    history.plan = Plan(2, 3, 6, equal=True)
+    history.run().check()
 
 
 def put_each_by_itself(store, messages, now_ms, put=RelayStore.put_many):

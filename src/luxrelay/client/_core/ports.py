@@ -133,10 +133,15 @@ class Limits:
         return self.document.get("plaintextOnly") is True
 
     @property
-    def cluster_size(self) -> int:
-        """The relay and the peers that it lists; 0 if it does not say."""
+    def cluster(self) -> list[str]:
+        """The ids of the relay and of the peers that it lists; empty if it does not say."""
         named = self.document.get("replicaRelays")
-        return len(named) if isinstance(named, list) else 0
+        return list(map(str, named)) if isinstance(named, list) else []
+
+    @property
+    def cluster_size(self) -> int:
+        """The length of `cluster`."""
+        return len(self.cluster)
 
 
 def peer_id_of(answer: Mapping[str, Any]) -> str:

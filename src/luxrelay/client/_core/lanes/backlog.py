@@ -154,7 +154,9 @@ class PublishBacklog(SigningQueue):
 
     def _is_twin(self, message: QueuedMessage) -> bool:
         """Return whether a duplicate cannot have come from here, by way of any relay."""
-        ours = message.in_doubt or message.refused_by - message.holders
+        # A relay that has refused it may have lied. Once a second process is proven, its equal
+        # message is the likelier cause, and a repeat does less harm than a loss.
+        ours = message.in_doubt or (not self.shared and message.refused_by - message.holders)
         return not ours and self.shared is not False
 
     def _lacks_receipts(self, message: QueuedMessage) -> None:

@@ -528,6 +528,8 @@ class Courier:
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))
+        if not self._sender.key_is_new:
+            self.timestamps.sign_for(limits)
         self._pace.follow(limits, policy_rate)
         announced = self._core.announced_replicas(self._index)
         self.submitter.follow(limits, announced)

@@ -3,6 +3,10 @@
 It follows the relays' time where that differs from the machine's (`clock.py`). A message that takes
 long to upload is dated ahead, since relays judge its age when it has arrived. Timestamps never
 decrease within a lane, so both corrections have to be taken back when they no longer apply.
+
+Two processes with one key that sign one payload for one sequence in one millisecond make the same
+message. One relay tells the second of them, but two relays would each acknowledge it as new. So the
+relays of a cluster take turns with the milliseconds, and a lane signs with those of its relay.
 """
 
 from __future__ import annotations
@@ -12,9 +16,12 @@ from typing import Any, Final
 
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.lanes.backlog import PublishBacklog
+from luxrelay.client._core.ports import Limits
 
 _ADOPTED_TIME_S: Final = 30.0
 """Seconds after which a time that was taken from the relays is checked again."""
+_RELAYS_MAX: Final = 16
+"""Further relays share their milliseconds, so that no message is dated far ahead."""
 
 
 class Timestamps:
@@ -48,6 +55,12 @@ class Timestamps:
             # One relay's wrong time must not become the floor of the timestamps at another.
             self._backlog.signer._restart_clock()  # noqa: SLF001
         self.offset_ms, self._adopted_at = offset_ms, self._core.runtime.now()
+
+    def sign_for(self, relay: Limits) -> None:
+        """Use only the milliseconds of a relay."""
+        cluster = relay.cluster or [relay.peer_id]
+        rank = sum(each < relay.peer_id for each in cluster)
+        self._backlog.signer._use_only(rank, min(len(cluster), _RELAYS_MAX))  # noqa: SLF001
 
     def for_batch(self, lead_ms: int) -> int:
         """Return the timestamp of the next batch, dated ``lead_ms`` ahead."""
