@@ -125,7 +125,9 @@ class PeerFitness:
         if differing := [
             f"{peer_text(x)} {how}" for x, how in self._differences.copy().items() if how
         ]:
-            remedy = "give all relays the same times to live, quotas and patterns"
+            # The defaults differ between releases, and equal values would pin the older ones.
+            remedy = "unless an upgrade is under way, "
+            remedy += "give all relays the same times to live, quotas and patterns"
             yield Problem("peer-retention", "; ".join(sorted(differing)), remedy, failing=False)
         if peers := self._unreached:
             yield Problem(
