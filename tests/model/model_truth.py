@@ -309,9 +309,8 @@ class Subscriber:
             row = truth.losers.get(header.content_id) if event.late else None
             assert row is not None, f"{seq} is told and not held"
             assert row.expires_at > now_ms, f"the loser of {seq} has expired"
-        # Without `handled` the relay cannot know what an earlier stream has brought of a contest.
-        is_news = header.content_id in (self.retracted | truth.rivals) - self.brought
-        may_repeat = event.late and is_news
+        # Without `handled` the relay cannot know that another has brought what it has just got.
+        may_repeat = event.late and header.content_id in truth.rivals - self.brought
         assert event.message.blob == row.blob, f"{seq} has another blob"
         assert may_repeat or header.content_id not in self.told, f"{seq} is told twice"
         self.brought.add(header.content_id)

@@ -69,6 +69,13 @@ FOUND = {
             "publish_unheard 2 0 8, wait 0 0 800, reconcile 3 0 0, wait 2 0 400"
         ),
     ),
+    "a message is not repeated when it loses its slot after a resume": (
+        "roomy roomy",
+        (
+            "publish_unheard 0 0 8, ask_head 1 0 0, publish_unheard 1 0 8, subscribe 0 0 0, "
+            "subscribe 1 0 1, subscribe 0 0 0, subscribe 1 0 1"
+        ),
+    ),
 }
 """Stores, and steps with relay, lane and value."""
 

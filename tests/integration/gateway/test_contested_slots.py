@@ -217,6 +217,23 @@ def test_a_plain_stream_has_the_loser_before_live_and_not_on_resuming(stand_with
         assert len(until(events, is_live)) == 1
 
 
+@ORDERS
+@pytest.mark.parametrize("transport", [websocket, grpc])
+def test_a_resumed_plain_stream_gets_only_the_one_that_arrives(stand_with, transport, order):
+    stand = stand_with(grpc_listen="127.0.0.1:0")
+    slot = Slot(stand)
+    first, second = (getattr(slot, each) for each in order)
+    slot.bring(first)
+    with closing(transport(stand)) as events:
+        positions = dict(until(events, is_live)[-1].positions)
+    with closing(transport(stand, positions)) as events:
+        until(events, is_live)
+        slot.bring(second)
+        slot.bring(LaneSigner(slot.key, PARENT, next_seq=2).sign(b"next", now_ms()))
+        found = until(events, lambda event: payload(event) == b"next")
+    assert list(filter(None, map(payload, found))) == [second.blob, b"next"]
+
+
 def test_an_ordered_view_has_the_winner_alone(stand):
     slot = Slot(stand)
     slot.bring(slot.loser, slot.winner)

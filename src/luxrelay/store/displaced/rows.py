@@ -61,6 +61,11 @@ class Displacement(NamedTuple):
     """Neither is missing."""
 
     @property
+    def had_slot(self) -> bool:
+        """Whether its winner came second. One that lost on arrival is dated by that arrival."""
+        return self.received_at < self.displaced_at
+
+    @property
     def order_key(self) -> bytes:
         """Its place in its topic's history."""
         slot = self.namespace_id + self.seq.to_bytes(8)

@@ -32,7 +32,8 @@ class LoserGroup(PendingWrite):
         blob = message.blob if header.blob_len else b""
         stored = StoredMessage(header.encode(), blob, message.received_at, expires_at)
         stored.excerpt = message.excerpt
-        row = DisplacedRow(stored, message.sidecar, state.parent, min(own or slot), now_ms)
+        winner = min(own or slot)
+        row = DisplacedRow(stored, message.sidecar, state.parent, winner, message.received_at)
         if is_new := self._keep_loser(row):
             self._record(state, message, rival=True)
         return is_new

@@ -285,7 +285,8 @@ class PendingWrite:
             sidecar = self._payload(layout.sidecar_commitment_of(row.header))
         message = StoredMessage(row.header, blob, row.received_at, row.expires_at)
         message.excerpt = row.excerpt
-        self._keep_loser(DisplacedRow(message, sidecar, state.parent, winner, now_ms))
+        displaced_at = max(now_ms, row.received_at + 1)  # for `Displacement.had_slot`
+        self._keep_loser(DisplacedRow(message, sidecar, state.parent, winner, displaced_at))
 
     def _keep_loser(self, row: DisplacedRow) -> bool:
         """Keep a displaced message; False if nothing of it is new."""

@@ -7,7 +7,7 @@ the lane's higher sequences, because a process that shares its key has sent its 
 The relay cannot know which content a client had from an earlier subscription or another relay. A
 client that drops repeats says so with ``handled``, and gets every content that it has not named.
 Any other client gets what is new to this subscription: the losers of the slots that it reads, and
-what arrives while it is connected.
+what arrives while it is connected. Its positions stand for what was in the slots at its start.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class ContestedCursor:
         self,
         store: RelayStore,
         request: SubscribeRequest,
+        now_ms: int,
         selects: Callable[[NamespaceId], bool] | None = None,
     ) -> None:
         self._selects = selects
@@ -68,6 +69,7 @@ class ContestedCursor:
         self.starts: dict[NamespaceId, int] = {}
         """Where the relay has started lanes that the request has no position of."""
         self._started_mark = store.losers.mark
+        self._started_ms = now_ms
         from_now = request.after is None and not request.positions
         topics: Sequence[NamespaceId | None] = request.namespaces if selects is None else [None]
         first = self._started_mark if from_now else 0
@@ -148,17 +150,28 @@ class ContestedCursor:
         return request.after is not None and last > self.starts.get(lane, request.after)
 
     def _contents(self, entry: Displacement, now_ms: int, *, earlier: bool) -> list[Contested]:
-        store, found = self._store, []
-        row = store.losers.read(entry) if self._is_wanted(entry.content_id) else None
-        if row is not None:
+        if self._request.handled is None:
+            wants_loser = not self._was_passed(entry)
+            # A winner that was here before its loser has been sent in its place in the lane.
+            wants_winner = entry.had_slot and not earlier
+        else:
+            wants_loser, wants_winner = map(self._is_wanted, (entry.content_id, entry.winner))
+        found = []
+        if wants_loser and (row := self._store.losers.read(entry)):
             found.append(Contested(row.message, entry.parent, winner=False))
-        drops_repeats = self._request.handled is not None
-        if self._is_wanted(entry.winner) and (drops_repeats or not earlier):
-            winner = self._winner(entry, now_ms)
-            # One that was here before its loser has been sent in its place in the lane.
-            if winner and (drops_repeats or winner.message.received_at >= entry.displaced_at):
-                found.append(winner)
+        if wants_winner and (winner := self._winner(entry, now_ms)):
+            found.append(winner)
         return found
+
+    def _was_passed(self, entry: Displacement) -> bool:
+        """Return whether a loser had its slot at the start, and a named position covers it."""
+        request, lane = self._request, entry.namespace_id
+        return (
+            entry.had_slot
+            and entry.received_at <= self._started_ms
+            and entry.seq <= request.positions.get(lane, 0)
+            and entry.timestamp <= request.timestamps.get(lane, entry.timestamp)
+        )
 
     def _winner(self, entry: Displacement, now_ms: int) -> Contested | None:
         """Return the content that has displaced another, also if it has lost the slot since.
