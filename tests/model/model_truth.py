@@ -175,6 +175,8 @@ class Truth:
             self.waiters.pop(own, None)
 
     def _begin_again(self, lane: bytes, seq: int) -> None:
+        if self.latest[lane] <= self.floor[lane]:
+            self.latest[lane] = max([seq - 1, *(s for name, s in self.rows if name == lane)])
         self.floor[lane] = seq - 1
         if not any(name == lane for name, _ in self.rows):
             self.floor[lane] = self.latest[lane] = self.floor_ms[lane] = 0

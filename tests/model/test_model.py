@@ -94,7 +94,7 @@ def _seen(seed: int) -> Counter[str]:
         return run(history_of(seed, 100))
 
 
-@pytest.mark.parametrize("seed", [0, 244])
+@pytest.mark.parametrize("seed", [0, 9, 244])
 def test_history_in_which_peers_take_messages_from_the_future(seed: int) -> None:
     """As configured peers do (H14); the nightly histories are of this kind."""
     assert run(history_of(seed, 100))["publish ok"]

@@ -15,7 +15,7 @@ Does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from typing import Final
@@ -215,8 +215,10 @@ class NamespaceState:
         is_lane = self.namespace_id != self.parent
         return is_lane and self.finalized < seq <= self.floor and 0 < self.floor_ms < timestamp
 
-    def begin_again(self, seq: int, stored: Iterable[int]) -> None:
+    def begin_again(self, seq: int, stored: Sequence[int]) -> None:
         """Expect ``seq`` again; ``stored`` are the sequences from there up to the floor."""
+        if self.latest <= self.floor:  # a deleted end would be a hole that nothing fills
+            self.latest = max(stored, default=seq - 1)
         if self.contiguous > self.floor:
             self.runs.prepend(self.floor + 1, self.contiguous)
         for each in stored:

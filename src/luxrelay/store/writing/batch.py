@@ -355,8 +355,12 @@ class PendingWrite:
             return  # the marks of its thinned slots would outlast the new beginning
         self._forgotten.append(state.copy())
         start, stop = layout.slot_key(name, seq), layout.after(layout.slot_key(name, state.floor))
-        stored = self._touched.messages_between(start, stop)
-        state.begin_again(seq, [layout.split_slot(key)[1] for key, _ in stored])
+        stored = [layout.split_slot(x)[1] for x, _ in self._touched.messages_between(start, stop)]
+        state.begin_again(seq, stored)
+        if state.latest in stored:  # the end may have moved back to this slot
+            rows = self._touched.read(state, layout.slot_key(name, state.latest), state.latest)
+            header = MsgHeader.decode(layout.decode_row(rows[min(rows)]).header)
+            set_head_content(state, rows, header)
 
     def prefetch(self, keys: Iterable[bytes]) -> None:
         """Prefetch the slots of ``keys``, reading neighbours in one scan."""

@@ -275,6 +275,24 @@ def test_a_lane_begins_again_below_messages_that_are_still_stored(forge, open_st
     assert store.verify() == []
 
 
+@pytest.mark.parametrize("seq", [1, 3])
+def test_a_lane_that_begins_again_expects_no_deleted_end(forge, open_store, now, seq):
+    store, lane = open_store(), forge.lane(1)
+    put(store, forge, [1], now + 1000, seq=2)
+    store.put_many([forge.in_lane(5, 1)], now)
+    store.expire(now + TTL)
+
+    assert put(store, forge, [1], now + TTL, seq=seq) == [STORED]
+
+    for _ in range(2):
+        head, ends_ms = store.head(lane), now + (TTL if seq == 3 else 1000)
+        assert head.contiguous_seq == head.latest_seq == max(2, seq)
+        assert (head.latest_timestamp, store.expected(lane)) == (ends_ms, [])
+        assert store.verify() == []
+        store.close()
+        store = open_store()
+
+
 def test_an_evicted_message_that_comes_back_does_not_begin_its_lane_again(
     forge, open_store, parent, now
 ):
