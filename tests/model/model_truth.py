@@ -329,7 +329,7 @@ class Subscriber:
         if gap.last > self.positions[lane]:
             assert truth.served(lane, now_ms).keys().isdisjoint(seqs), f"{gap} is held"
             self.positions[lane] = gap.last
-        if gap.reason == "expired":
+        if gap.reason in {"expired", "evicted"}:
             assert gap.last <= truth.floor_due(lane, now_ms), f"{gap} is expected still"
         else:
             self.watched.update((lane, seq) for seq in seqs)
