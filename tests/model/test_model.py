@@ -76,6 +76,10 @@ FOUND = {
             "subscribe 1 0 1, subscribe 0 0 0, subscribe 1 0 1"
         ),
     ),
+    "a relay that has just started answers a query with gaps": (
+        "roomy roomy",
+        "publish_unheard 0 0 1, publish 0 0 1, stop 1 0 0, run_commands 1 0 0",
+    ),
 }
 """Stores, and steps with relay, lane and value."""
 

@@ -25,7 +25,7 @@ from luxrelay.cli.arguments import (
     whole_number,
 )
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.errors import HeaderError, SyncRemoteError
+from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import SyncStatus, WireMessage
 
@@ -193,7 +193,10 @@ def _query(arguments: argparse.Namespace) -> int:
 def _lacks_some(relay: RelaySyncClient, namespace: NamespaceId, status: SyncStatus) -> bool:
     """Return whether a page has gaps that no erasure explains."""
     gaps = [(each.first, each.last) for each in status.gaps]
-    return bool(gaps and minus(gaps, relay.get_head(namespace).erased))
+    try:
+        return bool(gaps and minus(gaps, relay.get_head(namespace).erased))
+    except SyncUnreachableError:  # a relay that has just started serves pages, but no head
+        return True
 
 
 def _limited(
