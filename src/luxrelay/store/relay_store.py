@@ -119,7 +119,9 @@ class RelayStore(StoreReading):
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )
-        self._recovery = Recovery(database, self._gate, release=self._release, attach=self._attach)
+        self._recovery = Recovery(
+            database, self._gate, release=self._release, attach=self._reattach
+        )
         self.reopened = self._recovery.reopened
         """Notified when the database was opened again after a failed write."""
 
@@ -140,7 +142,7 @@ class RelayStore(StoreReading):
 
     def _complete_tables(self) -> None:
         """Build what a store may lack beside its messages."""
-        self._writer.letters.complete()
+        self._index_letters()
         has_heads = bool(self._ledger.states or self._ledger.forgotten)
         has_gone_back = self.loss is not None or copies.is_copy(self._folder.path)
         with suppress(StoreError):  # the marks alone then say what was forgotten
@@ -150,6 +152,19 @@ class RelayStore(StoreReading):
         with suppress(StoreError):  # the node takes the remaining steps
             for _ in range(STEPS_AT_OPENING):
                 count_some(self._ledger.slices)
+
+    def _index_letters(self) -> None:
+        """Build the index for erasures, unless the disk refuses writes: reads do not need it."""
+        try:
+            self._writer.letters.complete()
+        except StoreError:
+            if not self._database.failed:
+                raise
+
+    def _reattach(self) -> None:
+        self._attach()
+        if not self._database.failed:
+            self._index_letters()
 
     def _count_records(self) -> bool:
         """Take a step of `count_some`; return False if none was left."""

@@ -235,6 +235,41 @@ def test_retries_and_their_dead_letters_go_with_the_original(
     assert files_with(tmp_path) == []
 
 
+@pytest.mark.parametrize("failing", ["create", "write"])
+@pytest.mark.parametrize("first", ["nothing", "purge", "a letter", "a message"])
+def test_a_store_without_its_index_opens_on_a_full_disk_and_erases_later(
+    open_store, message, letter_of, *, now, tmp_path, failing, first
+):
+    def fail(database, *_):
+        raise database._write_failed(OSError("IO error: No space left on device"))
+
+    job, other = message(1, SECRET), message(2)
+    with open_store() as store:
+        store.put_many([job, other, letter := letter_of(job)], now)
+        store._database.drop(layout.LETTERS)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Database, failing, fail)
+        store = open_store()
+        assert seqs(store, job.header.namespace_id, now) == [1, 2]
+        with pytest.raises(StoreError, match="No space"):
+            store.eraser.sweep([order_for(job)])
+        with pytest.raises(StoreError, match="No space"):
+            store.eraser.purge(b"mark")
+        assert store.eraser.mark() == b""
+
+    # Neither a mark nor a new letter may make the index look complete.
+    if first == "purge":
+        store.eraser.purge(b"mark")
+    elif first != "nothing":
+        store.put_many([letter_of(other, 2) if first == "a letter" else message(3)], now)
+    if first != "nothing":
+        assert len(list(store.eraser.find([order_for(job)]))) == 2
+
+    assert erase(store, order_for(job)) == 2
+    assert 1 not in seqs(store, letter.header.namespace_id, now)
+    assert files_with(tmp_path) == []
+
+
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
 def test_a_compaction_that_meets_a_full_disk_fails_the_purge_until_there_is_room(
     open_store, message, now, tmp_path, monkeypatch

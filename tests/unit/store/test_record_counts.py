@@ -105,8 +105,6 @@ def test_a_store_without_counts_opens_on_a_full_disk_and_is_counted_later(
 
     store = open_store(**ROOMY)
     store.put_many([message(1, 3)], now)
-    store.close()
-    store = open_store(**ROOMY)  # it builds the index that erasures need
     store._database.drop(layout.COUNTED)
     store.close()
     with pytest.MonkeyPatch.context() as patch:

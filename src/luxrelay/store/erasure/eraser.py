@@ -70,6 +70,8 @@ class StoreEraser:
     def sweep(self, orders: Iterable[Order]) -> int:
         """Durably delete the messages of enforced orders, check that, and return their number."""
         (ledger, writer), erasures = self._parts(), Erasures(orders)
+        with self._gate.passage(), self._require(writer).lock:
+            writer.letters.complete()
         search, count = ErasedSearch(ledger, self._gate, erasures), 0
         for page in filter(None, search.in_slots()):
             with self._gate.passage():

@@ -7,7 +7,8 @@ is written before the letter and deleted some time after it, so it may lead to n
 
 The rows are in the table `layout.LETTERS`, whose absence shows that the index must be built. It
 also has the store's *mark*, so a store without the table is checked for erased messages again. A
-new store gets the table on demand.
+new store gets the table on demand. A full disk can delay the building, so whatever relies on the
+index or changes it calls `LetterIndex.complete` first.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class LetterIndex:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger, self._slices, self._database = ledger, ledger.slices, ledger.slices.database
         self._cleaned_to = b""
+        self._may_lack = bool(ledger.states or ledger.displaced.size_bytes)
+        """The store has messages from before this object, and they may not be indexed."""
 
     def letters_of(self, target: bytes) -> list[bytes]:
         """Return the message keys of the letters whose originals an order's target names."""
@@ -71,6 +74,7 @@ class LetterIndex:
             for x in messages
             if x.blob and x.blob.startswith(COPY_MARKS)
         ]:
+            self.complete()
             if layout.LETTERS not in self._database.names:
                 self.set_mark(b"")
             self._add(letters)
@@ -82,26 +86,30 @@ class LetterIndex:
 
     def set_mark(self, mark: bytes) -> None:
         """Keep a value; not yet durable."""
+        self.complete()
         self._create()
-        batch = self._database.batch()
-        batch.put(layout.LETTERS, _MARK, mark)
-        self._database.write(batch)
+        self._write_mark(mark)
 
     def complete(self) -> None:
-        """Build the index of a store that has none; call it before anything else is written."""
-        ledger = self._ledger
-        if (ledger.states or ledger.displaced.size_bytes) and self.mark() is None:
+        """Build the index of a store that has none; raises `StoreError`, and may be repeated."""
+        if self._may_lack and self.mark() is None:
             self._create()
             stored = self._stored()
             while letters := list(islice(stored, _BATCH_LETTERS)):
                 self._add(letters)
-            self.set_mark(b"")
+            self._write_mark(b"")
+        self._may_lack = False
 
     def payload(self, row: MessageRow) -> bytes | None:
         """Return the payload of a stored message, if it is here."""
         if row.place is BlobLocation.APART:
             return blobs.read_blob(self._slices, row.commitment, 0)
         return None if row.excerpt else row.inline_blob
+
+    def _write_mark(self, mark: bytes) -> None:
+        batch = self._database.batch()
+        batch.put(layout.LETTERS, _MARK, mark)
+        self._database.write(batch)
 
     def _create(self) -> None:
         if layout.LETTERS not in self._database.names:
