@@ -172,6 +172,29 @@ def _expired_with_latest_heads(history):
     history.catch_up()
 
 
+def _retention_below_the_cycle(history, relays=1):
+    """Messages expire unread, and the margin passes too before the relay deletes them."""
+    history.ttl_ms = MINUTE_MS
+    setting = Setting(history.ttl_ms, gateway=True, cycle_ms=10 * MINUTE_MS)
+    history.send(history.set_up(*[setting] * relays), 1)
+    history.catch_up()
+    history.stop()
+    lane = history.new_lane()
+    history.hold_back(lane, 2)
+    history.send_late(history.hold_back(lane, 3))
+    history.wait(20_000)
+    if relays == 1:
+        history.send_late(history.hold_back(lane, 1))
+    history.wait(42_000)
+    for _ in range(12):
+        history.catch_up()
+
+
+def _retention_below_the_cycle_at_one_of_two(history):
+    """The same for a whole lane, which the other relay never had."""
+    _retention_below_the_cycle(history, relays=2)
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -185,5 +208,7 @@ SCRIPTS = {
         _expired_start_at_one_relay,
         _expired_start_above_one,
         _expired_with_latest_heads,
+        _retention_below_the_cycle,
+        _retention_below_the_cycle_at_one_of_two,
     )
 }

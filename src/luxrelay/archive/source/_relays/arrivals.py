@@ -317,7 +317,12 @@ class _Question:
         """Return up to where the relay says that it has deleted what it has not served."""
         if not answered:
             return deleted_upto(self.head)
-        return min(self.head.contiguous_seq, self.reached if self.stopped else MAX_I64)
+        found, last, earliest = self.arrivals, self.head.contiguous_seq, self.head.earliest_seq
+        # A token is not served what has expired, and its deletion will close the holes below it.
+        is_asked = found.span.first <= earliest <= found.span.last
+        if is_asked and earliest not in found.due and earliest not in self.known.whole:
+            last = max(last, earliest)
+        return min(last, self.reached if self.stopped else MAX_I64)
 
     def deleted(self) -> list[Span]:
         """Return what the relay has deleted, up to its first header above the span."""

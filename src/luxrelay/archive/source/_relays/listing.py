@@ -9,6 +9,7 @@ from typing import Final
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._client import SourceClient, warn_of_fault
 from luxrelay.archive.source._relays.kept_connection import KeptConnection
+from luxrelay.archive.source._relays.overdue import OverdueLanes
 from luxrelay.archive.source.aliases import Aliases
 from luxrelay.archive.source.offsets import (
     LEAP_MAX,
@@ -43,6 +44,7 @@ class Listing:
         )
         self._mirrored = -1
         self._aliases = Aliases(options.forks, relay)
+        self._overdue = OverdueLanes()
         self._connection = KeptConnection(relay, options)
         self.horizon: HorizonFields | None = None
         """The horizon at the time of `heads`; None from a server of the base protocol."""
@@ -109,11 +111,13 @@ class Listing:
                 denied = client.take_denied()
                 self.denied = self.denied if self._mirror.listings == listings else denied
         self.horizon = self._with_aliases(self._mirror.horizon)
-        if self._mirror.version == self._mirrored:
+        if self._mirror.version == self._mirrored and not self._overdue.has_new(self.horizon):
             return
         heads = [*self._mirror.heads.values()]
         if self._aliases:
             heads = [replace(x, namespace_id=self._aliases.swap(x.namespace_id)) for x in heads]
+        if self._options.token_file or self._options.token_variable:
+            heads = self._overdue.as_deleted(client, heads, self.horizon)
         for head in heads:
             if head.earliest_seq and head.contiguous_seq - head.earliest_seq > LEAP_MAX:
                 _verify_head(client, self._relay, head)
