@@ -10,6 +10,7 @@ from bare_relay import KEY, SIGNED_MS, bare_relay, lane_of
 from lane_packs import files_with, id_of, pack_of, served
 from lying_sync_port import LIES, LyingSyncPort
 from planned_stream import PlannedStream
+from pyspark.errors import PySparkException
 
 from luxrelay.archive import ArchiveReader, audit, create_views, erase, ingest
 from luxrelay.archive.rows.schema import NAMESPACES
@@ -19,6 +20,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._pack import pack
+from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 ROOM = "/chat/1/room"
@@ -53,6 +55,25 @@ def test_a_running_stream_needs_pass_erasures_and_a_new_one_does_not(tmp_path):
         with pytest.raises(ArchiveError, match="1 were erased, which passErasures accepts"):
             strict.run()
         assert passing.run() == [(2, "b"), (2, "c")]
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_exported_segments_give_the_other_records_once(spark, tmp_path):
+    with bare_relay(tmp_path / "relay") as relay:
+        first = send(relay, 1, b"a", b"secret", b"b")
+        obey(relay, order_for(first, 1))
+        send(relay, 2, b"c", b"d")
+    export = "store", "export", tmp_path / "relay", "--format", "arrow", "--out", tmp_path / "in"
+    assert main(list(map(str, export))) == 0
+    reader = spark.spark.read.format("luxrelay-segments").option("path", str(tmp_path / "in"))
+
+    with pytest.raises(PySparkException, match="give rows=records"):
+        reader.load().collect()
+    rows = reader.option("rows", "records").load().collect()
+    assert [row.payload for row in rows] == [b"a", b"b", b"c", b"d"]
+    assert rows[1].content_id == id_of(first, 2)
 
 
 @pytest.mark.spark

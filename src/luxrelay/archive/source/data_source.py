@@ -26,7 +26,6 @@ from pyspark.sql.datasource import (
     DataSourceStreamWriter,
     DataSourceWriter,
 )
-from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from luxrelay.archive.jvm_errors import carried
@@ -37,7 +36,7 @@ from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
     has_pyspark,
 )
-from luxrelay.archive.source._tasks.columns import UNWRAPPED, chosen_columns, offered_columns
+from luxrelay.archive.source._tasks.columns import chosen_columns, offered_schema
 from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
 
@@ -77,10 +76,7 @@ class LuxRelaySource(DataSource):
         """
         if self._checked.deliver == "tasks":
             return TASKS_DDL
-        options = SourceOptions.parse(self._given)
-        columns = from_arrow_schema(offered_columns(options))
-        if options.include_attributes:
-            columns["payload"].metadata = {UNWRAPPED: True}
+        columns = offered_schema(self._checked)
         if self._of_table:
             columns[0].metadata = {_KEPT: json.dumps(self._of_table, sort_keys=True)}
         return columns

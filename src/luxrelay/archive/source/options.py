@@ -146,6 +146,8 @@ class SourceOptions:
     """``packIdColumn``: records have the column ``pack_id``."""
     topic_column: bool = False
     """``topicColumn``: raw rows have the column ``topic``."""
+    excerpt_column: bool = False
+    """``excerptColumn``: raw rows have the column ``excerpt``."""
     handoff: bool = False
     """``handoff``: the reader sets holds and watermarks, as `ingest` may."""
     starting_position: Position = field(default_factory=Position)
@@ -610,6 +612,7 @@ _TABLE: Final = (
     ("comparePayloads", _Flag("compare_payloads")),
     ("handoff", _Flag("handoff")),
     ("topicColumn", _Flag("topic_column")),
+    ("excerptColumn", _Flag("excerpt_column")),
     ("includeAttributes", _Flag("include_attributes")),
     ("deliver", _ChoiceOption("deliver", DELIVERIES)),
 )

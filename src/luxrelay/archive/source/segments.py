@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator, Iterator, Mapping, MutableMapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -23,8 +23,7 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from luxrelay.archive.jvm_errors import carry
-from luxrelay.archive.rows.schema import RAW, Table
+from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._pyspark import (
     READ_LIMITS,
@@ -33,7 +32,11 @@ from luxrelay.archive.source._pyspark import (
     SupportsTriggerAvailableNow,
     has_pyspark,
 )
-from luxrelay.archive.source.options import DELIVERIES, Delivery
+from luxrelay.archive.source._tasks.columns import offered_columns, offered_schema
+from luxrelay.archive.source._tasks.erased_records import ErasedRecords
+from luxrelay.archive.source._tasks.messages import messages
+from luxrelay.archive.source._tasks.partitions import RelayPartition, spark_rows
+from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.segment_files import (
     SUFFIXES,
     read_segment,
@@ -50,7 +53,14 @@ FILES_PER_BATCH: Final = 16
 """Files of one micro-batch unless ``maxFilesPerTrigger`` says otherwise."""
 FILES_MAX: Final = 100_000
 """Files in one folder."""
-_OPTIONS: Final = "path", "maxFilesPerTrigger", "deliver", "sidecar", "failOnDataLoss"
+_OF_ROWS: Final = (
+    "rows", "sidecar", "excerptColumn", "includeAttributes", "packIdColumn", "boundNetwork",
+    "deliver", "failOnDataLoss",
+)  # fmt: skip
+"""The options that mean what they do for relays."""
+_OPTIONS: Final = "path", "maxFilesPerTrigger", *_OF_ROWS
+_DEFAULTS: Final = {"relays": "segments:1", "rows": "raw"}
+"""A file counts as one relay."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,18 +71,8 @@ class SegmentOptions:
     """``path``: the folder of the segments."""
     files_max: int = FILES_PER_BATCH
     """``maxFilesPerTrigger``: files of one micro-batch, 1 to 10,000."""
-    deliver: Delivery = "rows"
-    """``deliver``: ``rows``, or ``tasks`` as in `options.SourceOptions`."""
-    sidecar: bool = True
-    """``sidecar``: rows have the column ``sidecar``; without it they have the first nine."""
-    fail_on_data_loss: bool = True
-    """``failOnDataLoss``: refuse to repeat a micro-batch of which a file is gone."""
-
-    @property
-    def columns(self) -> Table:
-        """The shape of the rows."""
-        kept = tuple(each for each in RAW.columns if self.sidecar or each.name != "sidecar")
-        return replace(RAW, columns=kept)
+    source: SourceOptions = field(default_factory=lambda: SourceOptions.parse(_DEFAULTS))
+    """The other options. ``failOnDataLoss`` also refuses a micro-batch of which a file is gone."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> SegmentOptions:
@@ -97,20 +97,13 @@ class SegmentOptions:
                 where="source luxrelay-segments",
                 hint="give a number from 1 to 10000",
             )
-        delivered = given.get("deliver", "rows")
-        if delivered not in DELIVERIES:
-            raise ArchiveArgumentError(
-                f"deliver={delivered!r:.40} cannot be used",
-                where="source luxrelay-segments",
-                hint="give rows or tasks",
-            )
-        return cls(
-            path=require_local(given["path"]),
-            files_max=int(number),
-            deliver="tasks" if delivered == "tasks" else "rows",
-            sidecar=_flag(given, "sidecar", default=True),
-            fail_on_data_loss=_flag(given, "failOnDataLoss", default=True),
-        )
+        shared = {key: given[key] for key in map(str.lower, _OF_ROWS) if key in given}
+        try:
+            source = SourceOptions.parse(_DEFAULTS | shared)
+        except ArchiveArgumentError as error:
+            where = "source luxrelay-segments"
+            raise ArchiveArgumentError(error.what, where=where, hint=error.hint) from None
+        return cls(path=require_local(given["path"]), files_max=int(number), source=source)
 
     def names(self) -> list[str]:
         """Return the names of the segments there are, ascending.
@@ -126,15 +119,6 @@ class SegmentOptions:
         if len(names) > FILES_MAX:
             raise unreadable(self.path, f"it contains more than {FILES_MAX} files")
         return names
-
-
-def _flag(given: Mapping[str, str], name: str, *, default: bool) -> bool:
-    if (value := given.get(name.lower(), str(default)).lower()) not in {"true", "false"}:
-        what = f"{name}={value!r:.40} cannot be used"
-        raise ArchiveArgumentError(
-            what, where="source luxrelay-segments", hint="give true or false"
-        )
-    return value == "true"
 
 
 @dataclass
@@ -156,9 +140,10 @@ class SegmentSource(DataSource):
         """Return the format's name."""
         return "luxrelay-segments"
 
-    def schema(self) -> str:
+    def schema(self) -> str | StructType:
         """Return the columns of the rows, or of tasks."""
-        return TASKS_DDL if self._checked.deliver == "tasks" else self._checked.columns.plain_ddl()
+        source = self._checked.source
+        return TASKS_DDL if source.deliver == "tasks" else offered_schema(source)
 
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return a reader of every file there is now."""
@@ -225,7 +210,7 @@ class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return a task for each file of a micro-batch."""
         names = self._new(start, end["segment"])
         gone = int(end.get("files", 0)) - int(start.get("files", 0)) - len(names)
-        if gone > 0 and self._options.fail_on_data_loss:
+        if gone > 0 and self._options.source.fail_on_data_loss:
             what = f"{gone} file(s) up to {end['segment']} were removed before they were read"
             hint = "put them back, or go on with --allow-loss or failOnDataLoss=false"
             where = str(self._options.path)
@@ -268,6 +253,14 @@ def _read(options: SegmentOptions, partition: InputPartition) -> Iterator[pa.Rec
     if not isinstance(partition, SegmentPartition):
         return iter(())  # Spark plans one empty task when there are no partitions at all
     task = SegmentTask(options.path / partition.name)
-    if options.deliver == "tasks":
+    source = options.source
+    if source.deliver == "tasks":
         return deliver(task)
-    return (rows.select(options.columns.names) for rows in task.rows())
+    found = task.rows() if source.rows == "raw" else _messages_of(task, source)
+    return spark_rows(source, found, offered_columns(source), RelayPartition(()))
+
+
+def _messages_of(task: SegmentTask, source: SourceOptions) -> Iterator[pa.RecordBatch]:
+    erased = ErasedRecords(is_strict=False, since_ms={}, topics={})  # before the file was written
+    with carried():
+        yield from messages(source, task.rows(), lambda _spans, _relays: (), erased)

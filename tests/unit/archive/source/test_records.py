@@ -1,13 +1,19 @@
 """The source gives each record its own id, and reads what erasure has left of a pack."""
 
 from dataclasses import replace
+from functools import partial
 
+import pyarrow as pa
 import pytest
 from bare_relay import lane_of
 from lane_packs import id_of, pack_of, served, without
 
+from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.source.data_source import LuxRelaySource
+from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.source.segments import SegmentSource
 from luxrelay.bus import topic_namespace
+from luxrelay.errors import ArchiveError
 
 TOPIC = "/orders"
 LANE = lane_of(TOPIC)
@@ -28,7 +34,10 @@ def relays(memory_relays):
 
 
 def rows(**options):
-    source = LuxRelaySource(OPTIONS | options)
+    return rows_of(LuxRelaySource(OPTIONS | options))
+
+
+def rows_of(source):
     reader = source.reader(source.schema())
     return [x for part in reader.partitions() for got in reader.read(part) for x in got.to_pylist()]
 
@@ -71,3 +80,44 @@ def test_each_record_that_any_relay_has_comes_once(relays, mode, order, omitted)
     expected = {(): b"abcd", (2,): b"abcd", (1, 2): b"acd", "forged": b"cd"}[omitted]
 
     assert b"".join(sorted(x["payload"] for x in rows(readMode=mode) if x["seq"] == 2)) == expected
+
+
+@pytest.fixture(params=["relays", "segments"])
+def read_cut(request, relays, tmp_path):
+    """Reads three messages, of which the pack has lost a record, in one of the two formats."""
+    held = FIRST, without(packed(), 1), LAST
+    for relay in ("a:1", "b:1"):
+        relays.put(relay, *held[1:])
+    if request.param == "relays":
+        return partial(rows, readMode="any")
+    exported = [
+        {"relay": "export:0", "namespace": LANE, "seq": x.seq, "parent": topic_namespace(TOPIC)}
+        | {"header": x.header, "blob": x.blob or None, "excerpt": x.excerpt or None}
+        | {"received_at": x.received_at, "expires_at": x.expires_at}
+        for x in held
+    ]
+    schema = RAW.arrow().append(pa.field("excerpt", pa.binary()))
+    write_segments(tmp_path, [pa.RecordBatch.from_pylist(exported, schema)], prefix="1")
+    return lambda **options: rows_of(SegmentSource({"path": str(tmp_path)} | options))
+
+
+def test_both_formats_give_the_other_records_once(read_cut):
+    found = read_cut(rows="records", packIdColumn="true")
+
+    assert [x["payload"] for x in found] == [b"first", b"a", b"c", b"d", b"last"]
+    assert [(x["content_id"], x["pack_id"], x["index"]) for x in found[1:4]] == [
+        (id_of(packed(), x), id_of(packed()), x) for x in (0, 2, 3)
+    ]
+
+
+def test_raw_rows_do_not_drop_the_other_records_in_silence(read_cut, caplog):
+    with pytest.raises(ArchiveError, match=r"sequence 2 .* no column") as caught:
+        read_cut(rows="raw")
+    assert caught.value.code == "archive.data_loss"
+
+    found = read_cut(rows="raw", excerptColumn="true")
+    assert [x["excerpt"] for x in found] == [None, without(packed(), 1).excerpt, None]
+
+    assert "no column" not in caplog.text
+    assert [x["blob"] for x in read_cut(rows="raw", failOnDataLoss="false")][1] is None
+    assert "no column" in caplog.text

@@ -9,6 +9,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 from pyspark.sql.datasource import InputPartition
+from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxFiles
 
 from luxrelay.archive.rows.schema import RAW
@@ -92,7 +93,7 @@ def test_readers_pickle_and_the_batch_reader_reads_all(folder: Path) -> None:
 
     assert _seqs(reader, reader.partitions()) == [0, 1, 2, 3, 4]
     assert source.name() == "luxrelay-segments"
-    assert source.schema() == RAW.plain_ddl()
+    assert source.schema() == from_arrow_schema(RAW.arrow())
 
 
 def test_a_task_says_which_file_it_reads(folder: Path) -> None:

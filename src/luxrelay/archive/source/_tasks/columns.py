@@ -10,7 +10,7 @@ from pyspark.sql.types import StructField, StructType
 
 from luxrelay.archive.jvm_errors import carry
 from luxrelay.archive.rows.records import ENVELOPE_COLUMNS, INDEX, PACK_ID
-from luxrelay.archive.rows.schema import RAW
+from luxrelay.archive.rows.schema import EXCERPT, RAW
 from luxrelay.archive.source._relays.owners import REFUSED
 from luxrelay.archive.source._tasks.messages import MESSAGE_ROWS
 from luxrelay.archive.source.options import SourceOptions
@@ -32,12 +32,21 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
     )
     late = [pa.field("late", pa.bool_())] if options.late else []
     topic = [MESSAGE_ROWS.field("topic")] if options.topic_column else []
+    excerpt = [pa.field(EXCERPT, pa.binary())] if options.excerpt_column else []
     messages = [*MESSAGE_ROWS, *(ENVELOPE_COLUMNS if options.include_attributes else ())]
     messages += [INDEX] if options.rows == "records" else []
     # Only on request: a further column would fail every stream that writes all of them to Delta.
     messages += [PACK_ID] if options.pack_id else []
     messages += [REFUSED] if options.include_refused else []
-    return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic]), *late])
+    return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic, *excerpt]), *late])
+
+
+def offered_schema(options: SourceOptions) -> StructType:
+    """Return `offered_columns` for Spark."""
+    columns = from_arrow_schema(offered_columns(options))
+    if options.include_attributes:
+        columns["payload"].metadata = {UNWRAPPED: True}
+    return columns
 
 
 def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Schema:

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from luxrelay.archive.jvm_errors import carry
+from luxrelay.archive.rows.schema import EXCERPT
 from luxrelay.archive.source.offsets import lane_text
 from luxrelay.bus._pack import RECORDS_MAX
 from luxrelay.errors import ArchiveError
@@ -81,3 +83,25 @@ class ErasedRecords:
             logging.getLogger("luxrelay.archive").warning(
                 "source luxrelay: erased before they were read: %s of %s", what, where
             )
+
+
+def report_dropped_excerpts(raw: pa.RecordBatch, *, is_strict: bool) -> None:
+    """Warn that raw rows without the column ``excerpt`` lack records that were not erased.
+
+    Raises:
+        ArchiveError: ``archive.data_loss``: the read does not accept that.
+
+    """
+    if EXCERPT not in raw.schema.names or raw[EXCERPT].null_count == len(raw):
+        return
+    (row,) = raw.select(["namespace", "seq"]).filter(raw[EXCERPT].is_valid())[:1].to_pylist()
+    error = ArchiveError(
+        f"the pack of sequence {row['seq']} is partly erased, and the rows have no column for its"
+        " other records",
+        where=f"namespace {lane_text(row['namespace'] or b'', {})}",
+        hint="give rows=records or excerptColumn=true, or skip them: failOnDataLoss=false",
+        code="archive.data_loss",
+    )
+    if is_strict:
+        raise carry(error)
+    logging.getLogger("luxrelay.archive").warning("source luxrelay: %s", error)

@@ -14,7 +14,7 @@ from pyspark.sql.datasource import (
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.records import records
-from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
+from luxrelay.archive.rows.schema import EXCERPT, MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.source._checkpoint.position import Content, Position
 from luxrelay.archive.source._clock import Clock
 from luxrelay.archive.source._relays.contests import Offer, fetched
@@ -24,7 +24,7 @@ from luxrelay.archive.source._relays.owners import (
     RowScreen,
     await_policies,
 )
-from luxrelay.archive.source._tasks.erased_records import ErasedRecords
+from luxrelay.archive.source._tasks.erased_records import ErasedRecords, report_dropped_excerpts
 from luxrelay.archive.source._tasks.late_contents import (
     NewContests,
     without,
@@ -163,9 +163,22 @@ def read_partition(
     found = _messages_of(task) if options.rows != "raw" else task.rows()
     if partition.from_ms or options.ending_ms is not None:
         found = (_within(rows, partition.from_ms, options.ending_ms or MAX_I64) for rows in found)
-    if options.rows != "raw":
-        found = (each for rows in found for each in records(rows))
-    return (_shaped(rows, columns, partition) for rows in found)
+    return spark_rows(options, found, columns, partition)
+
+
+def spark_rows(
+    options: SourceOptions,
+    found: Iterable[pa.RecordBatch],
+    columns: pa.Schema,
+    partition: RelayPartition,
+) -> Iterator[pa.RecordBatch]:
+    """Yield raw rows, or the records of messages, with these columns."""
+    names = {name.lower() for name in columns.names}
+    for rows in found:
+        if "blob" in names and EXCERPT not in names:
+            report_dropped_excerpts(rows, is_strict=options.fail_on_data_loss)
+        for each in [rows] if options.rows == "raw" else records(rows):
+            yield _shaped(each, columns, partition)
 
 
 def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
@@ -216,6 +229,8 @@ def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition)
             parents = rows.column("parent").dictionary_encode()
             names = [partition.topics.get(each) for each in parents.dictionary.to_pylist()]
             array = pa.array(names, pa.string()).take(parents.indices)
+        elif name == EXCERPT and name not in rows.schema.names:
+            array = pa.nulls(rows.num_rows, column.type)
         else:
             array = rows.column(name)
         if pa.types.is_timestamp(column.type):
