@@ -323,9 +323,10 @@ def check_run(seal: Seal, found: Rebuilt, erased: list[tuple[bytes, range]]) -> 
     """Rule 2."""
     run, own, contestants = found
     missing = set(run.seqs) - {x.seq for x in own + contestants}
-    for seq in missing:
-        is_erased = any(lane == run.lane and seq in seqs for lane, seqs in erased)
-        require(is_erased, f"{run.lane.hex()} has the sequence {seq}")
+    gone = {x for lane, seqs in erased if lane == run.lane for x in overlap(seqs, run.seqs)}
+    require(missing <= gone, f"{run.lane.hex()} has the sequences {sorted(missing - gone)}")
+    if not (missing or contestants or found.holds()):  # has one taken an erased message's place?
+        missing = gone & {x.seq for x in own if len(own) == 1 or not seal.covers(x.time, *DOUBTS)}
     require(missing or contestants or found.holds(), "a run's digest")
     is_certain = any(seal.covers(x.time, *DOUBTS) for x in contestants)
     require(not (is_certain and found.holds()), "a rival is listed")

@@ -9,6 +9,7 @@ import time
 from collections.abc import Collection
 from typing import Final
 
+from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._patterns import is_name, looks_like_pattern
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportVerdict
@@ -27,7 +28,7 @@ _DAYS_MAX: Final = 32
 _WAIT_S: Final = 90
 """A period closes about 35 s after its end, and the runs that reach beyond it as much later."""
 _EXPIRED: Final = (
-    "expired: the relay has deleted messages that the period needs, for their age or for room, so "
+    "expired: relays have deleted messages that the period needs, for their age or for room, so "
     "this export is incomplete.\nExport the period from an archive, or raise store.ttl_ms for "
     "later ones:"
 )
@@ -73,13 +74,18 @@ def _run(arguments: argparse.Namespace) -> int:
         day_ms = period.day * DAY_MS  # a run that could not be cut begins before the period
         if not (
             _only_lacks(verdict, own=question.signers[0])
-            and records.resolved(period._replace(since_ms=day_ms)).expired
+            and _has_deleted(records.resolved(period._replace(since_ms=day_ms)))
         ):
             return report_export(arguments, question, verdict)
     print(_EXPIRED, file=sys.stderr)
     words = ["luxrelay", "archive", "prove", "--out", "ARCHIVE", *subject_words(question)]
     print(printable(f"  {shlex.join(words)}"), file=sys.stderr)
     return EXIT_CODES["failed"]
+
+
+def _has_deleted(found: Resolution) -> bool:
+    """Return whether messages were deleted at this relay, or before they could reach it."""
+    return found.expired or any(each.reason == "deleted" for each in found.losses)
 
 
 def _only_lacks(verdict: ExportVerdict, own: Collection[str]) -> bool:

@@ -12,11 +12,13 @@ from struct import Struct
 from typing import Final, TypeVar
 from urllib.parse import urlencode
 
-from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay._base.parsing.wire import from_hex
+from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges, topic_namespace
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
-from luxrelay.bus._seals.lines import order_of
+from luxrelay.bus._seals.lines import ErasedRange, order_of
 from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client import Checks, RelayClient, calls
@@ -57,6 +59,8 @@ class RelayRecords:
         self.signers: dict[str, str] = {}
         """The relays that are asked for their seals, with their members; see `survey`."""
         self._failed: set[str] = set()
+        self._erased: dict[bytes, list[tuple[int, int]]] = {}
+        """By lane, what the relay has erased on the day of the last `seals`."""
         self._until_ms = 0
         self._is_exact = is_exact
         client.name_topic(topic)
@@ -75,6 +79,7 @@ class RelayRecords:
 
     def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield the seal of each signer that gives one."""
+        self._erased = {}
         for signer in [each for each in self.signers if each not in self._failed]:
             try:
                 yield from self._seal(SealRequest(self._topic, period, signer))
@@ -90,7 +95,10 @@ class RelayRecords:
             answer, _, first = next(parts)
             is_open = any(each.kind == "open" for each in first.doubts)
             if not (is_open and self._has_waited(request.period)):
-                return [answer.note, *(each.note for each, _, _ in parts)]
+                answers = [answer, *(each for each, _, _ in parts)]
+                for x in (x for each in answers for x in each.erased):
+                    self._erased.setdefault(x.lane, []).append((x.first, x.last))
+                return [each.note for each in answers]
 
     def _has_waited(self, period: SealPeriod) -> bool:
         """Wait a moment for a period to close; False if it has not ended, or the time is up."""
@@ -137,8 +145,9 @@ class RelayRecords:
             raise ClientRemoteError("the relay's pages of history do not advance")
 
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
-        """Return what the heads of some lanes say was erased."""
-        return {lane: self._call(calls.head(NamespaceId(lane))).erased for lane in missing}
+        """Return what the relay has erased of some lanes; their heads add what it never had."""
+        heads = {lane: self._call(calls.head(NamespaceId(lane))) for lane in missing}
+        return {x: seq_ranges.union(heads[x].erased, self._erased.get(x, ())) for x in missing}
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
@@ -167,7 +176,12 @@ class RelayRecords:
 
 def _answer(response: GatewayResponse) -> SealAnswer:
     found = json.loads(response.body)
-    return SealAnswer(str(found["note"]), {k: str(v) for k, v in found["signers"].items()})
+    signers = {k: str(v) for k, v in found["signers"].items()}
+    erased = [
+        ErasedRange(from_hex(x["namespaceId"]), int(x["first"]), int(x["last"]))
+        for x in found.get("erased", ())  # a relay of 0.7.0 has only its heads
+    ]
+    return SealAnswer(str(found["note"]), signers, erased)
 
 
 def _packed(message: tuple[MsgHeader, bytes | None]) -> bytes:

@@ -122,7 +122,7 @@ class SealStreams:
             return _REFUSED
         member = self._membership.firm_of(peer)
         PAYER.set(payer if member else None)
-        note = await self._work.wait_and_run(partial(self._signer.sign, request, member))
+        note = (await self._work.wait_and_run(partial(self._signer.sign, request, member))).note
         self._meter.settle(payer, price_of_bytes(len(note)))
         return note.encode()
 

@@ -10,9 +10,10 @@ from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive.tables.delta import erasures, retired
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.missing_reasons import passed_spans
-from luxrelay.bus import seq_ranges
+from luxrelay.bus import NamespaceId, seq_ranges
 from luxrelay.bus._erasure import OrderScope
 from luxrelay.bus._seals.seal import SealedRun
+from luxrelay.bus.header import message_id
 from luxrelay.bus.seq_ranges import SeqRanges
 
 
@@ -20,7 +21,8 @@ class ErasedTopics:
     """The topics that are erased by their id, or by an order up to a time."""
 
     def __init__(self, folder: ArchiveFolder) -> None:
-        self._orders = orders = erasures(folder).until_ms
+        self._erasures = erasures(folder)
+        self._orders = orders = self._erasures.until_ms
         self.until_ms = {
             topic: max(
                 orders[scope].get(topic, -1) for scope in (OrderScope.TOPIC, OrderScope.LANE)
@@ -59,3 +61,14 @@ class DeletedSequences(ErasedTopics):
         near = passed[start : bisect_right(passed, run.last, key=itemgetter(0))]
         deleted = seq_ranges.union(near, [(0, self._floors.get(run.lane, 0))])
         return seq_ranges.within(deleted, run.first, run.last)
+
+    def named(self, lane: bytes, ranges: SeqRanges) -> SeqRanges:
+        """Return the sequences among some for which an order names a message.
+
+        One that relays have erased unread leaves no gap if another message has its sequence.
+        """
+        if not self._orders[OrderScope.MESSAGE]:
+            return []
+        seqs = (seq for first, last in ranges for seq in range(first, last + 1))
+        names_slot, name = self._erasures.names_slot, NamespaceId(lane)
+        return seq_ranges.of_seqs(seq for seq in seqs if names_slot(message_id(name, seq)))

@@ -142,7 +142,10 @@ class ArchivedTopic:
 
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> dict[bytes, SeqRanges]:
         """Return which of the day's sealed sequences the archive has deleted on purpose."""
-        return {x: seq_ranges.union(self._deleted[x]) for x in missing if x in self._deleted}
+        return {
+            lane: seq_ranges.union(self._deleted.get(lane, ()), self._deletions.named(lane, ranges))
+            for lane, ranges in missing.items()
+        }
 
 
 def _awaited(seals: Iterable[KeptSeal]) -> set[str]:

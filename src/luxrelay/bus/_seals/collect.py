@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from luxrelay.bus._seals.lines import ErasedRange
 from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 from luxrelay.errors import ProofError
 
@@ -44,6 +45,8 @@ class SealAnswer(NamedTuple):
     signers: Mapping[str, str]
     """The peer ids of the relays of the cluster and of the members that share the topic, each with
     its member's name; that is empty without a consortium."""
+    erased: Sequence[ErasedRange] = ()
+    """With the relay's own seal: what it has erased of that day. All parts together have it all."""
 
 
 def seal_parts(

@@ -85,8 +85,8 @@ def _messages(
 
 def _erased(records: TopicRecords, tallies: list[RunTally]) -> Iterator[bytes]:
     found: dict[bytes, list[tuple[int, int]]] = {}
-    for run, ranges, _ in (each for tally in tallies for each in tally.mismatches()):
-        found.setdefault(run.lane, []).extend(ranges)
+    for each in (x for tally in tallies for x in tally.mismatches()):
+        found.setdefault(each.run.lane, []).extend(each.missing or each.stand_ins)
     missing = {lane: seq_ranges.union(ranges) for lane, ranges in sorted(found.items()) if ranges}
     for lane, erased in (records.erased(missing) if missing else {}).items():
         wanted = missing.get(lane, [])

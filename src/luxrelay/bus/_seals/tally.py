@@ -11,6 +11,9 @@ Neither can excuse a change, since a run must still have its digest.
 A signer that has lost one of the two cannot name it. Finding the run's own messages would then take
 two digests for each such sequence, multiplied. So the run is *contested*: it is not compared, and
 the export is at best `partial`. A message of a time of which the seal is certain keeps its place.
+
+If the run's own message was erased, the other takes its place and the digest differs. So a mismatch
+also names the sequences that may have a *stand-in*, which the export can declare as erased.
 """
 
 from __future__ import annotations
@@ -48,6 +51,9 @@ class Mismatch(NamedTuple):
     """Its sequences that had no message; empty if all had one."""
     is_contested: bool = False
     """Whether it cannot be compared. If not, and nothing is missing, its digest differs."""
+    stand_ins: SeqRanges = ()
+    """If its digest differs: the sequences at which it may have taken a message that its signer
+    never had."""
 
 
 @dataclass(slots=True)
@@ -55,9 +61,9 @@ class _Progress:
     run: SealedRun
     taken: int = 0
     """A bit for each sequence that had a message, so that gaps take no further memory."""
+    certain: int = 0
+    """Likewise for the messages of whose times the seal is certain, in a run of several."""
     digest: bytes = EMPTY_DIGEST
-    settled: int = 0
-    """One more than the highest place of a message of whose time the seal is certain."""
     is_contested: bool = False
     has_certain_contestant: bool = False
 
@@ -72,13 +78,13 @@ class _Progress:
         self.taken |= 1 << place
         self.digest = chained(self.digest, header.content_id)
         if is_certain:
-            self.settled = place + 1
+            self.certain |= 1 << place
         return True
 
     def contest(self, seq: int, *, is_certain: bool) -> bool:
         """Accept a message that no run has taken, if the signer may lack those in its way."""
         place = seq - self.run.first
-        if self.run.first == self.run.last or place < self.settled:
+        if self.run.first == self.run.last or self.certain >> place:
             return False
         self.taken |= 1 << place
         self.is_contested = True
@@ -90,12 +96,16 @@ class _Progress:
         return self.digest == self.run.digest and is_whole
 
     def mismatch(self) -> Mismatch:
-        first, last = self.run.first, self.run.last
-        gaps = re.finditer("0+", f"{self.taken:0{last - first + 1}b}"[::-1])
-        missing = [(first + x.start(), first + x.end() - 1) for x in gaps]
+        missing = self._unset(self.taken)
         # A message that the signer must have had is neither in the run nor a rival.
         is_refuted = self.has_certain_contestant and self.has_digest()
-        return Mismatch(self.run, missing, self.is_contested and not is_refuted)
+        stand_ins = () if missing or self.is_contested else self._unset(self.certain)
+        return Mismatch(self.run, missing, self.is_contested and not is_refuted, stand_ins)
+
+    def _unset(self, bits: int) -> list[tuple[int, int]]:
+        first, last = self.run.first, self.run.last
+        gaps = re.finditer("0+", f"{bits:0{last - first + 1}b}"[::-1])
+        return [(first + x.start(), first + x.end() - 1) for x in gaps]
 
 
 class RunTally:

@@ -246,14 +246,18 @@ class _Day:
     def _check_seal(self, seal: WholeSeal, declared: Mapping[bytes, SeqRanges]) -> _Excused:
         erased = uncompared = contested = 0
         cause = "in the kept seal" * seal.is_kept
-        for run, missing, is_contested in seal.tally.mismatches():
-            lacking, size = _without(missing, declared.get(run.lane, [])), run.last - run.first + 1
+        for run, missing, is_contested, stand_ins in seal.tally.mismatches():
+            gone, size = declared.get(run.lane, []), run.last - run.first + 1
+            lacking = _without(missing, gone)
             for first, last in lacking:
                 fault = ExportFault("missing", seal.signer, run.sender, run.lane, cause)
                 self._verdict.add_fault(fault, first, last)
             if excused := _count(missing) - _count(lacking):
                 erased += excused
                 uncompared += size - _count(missing)
+            elif replaced := _count(stand_ins) - _count(_without(stand_ins, gone)):
+                erased += replaced
+                uncompared += size
             elif is_contested:
                 contested += size
             elif not missing:

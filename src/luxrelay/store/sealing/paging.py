@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import takewhile
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus._seals.lines import ErasedRange
 from luxrelay.bus._seals.seal import SealedRun, SealPeriod
 from luxrelay.store import layout
 from luxrelay.store.ledger import Ledger
@@ -18,6 +17,7 @@ from luxrelay.store.sealing.table import RunKind
 
 _PAGE_RUNS: Final = 512
 """About 100 kB in a seal, which cross a link of 64 kbit/s within `FETCH_S`."""
+_PAGE_ERASED: Final = 1024
 _PAGE_ROWS: Final = 65_536
 """A page ends early once it has read this many rows in order to cut runs."""
 
@@ -34,6 +34,7 @@ class RunQuery(NamedTuple):
     visible: Sequence[SealPeriod]
     """The times of which the reader may learn; they do not touch."""
     with_retries: bool
+    """Whether the reader is of the relay's own firm."""
     is_exact: bool
     """See `SealRequest.is_exact`."""
 
@@ -49,6 +50,8 @@ class RunPage:
     """The times of the runs that are left out, because only a part of them is visible."""
     doubted: list[SealPeriod] = field(default_factory=list)
     """The times of the messages that are recorded as `RunKind.DOUBT`."""
+    erased: list[ErasedRange] = field(default_factory=list)
+    """Of the whole day; only for the firm's own readers."""
     omits_retries: bool = False
     floor_ms: int = 0
     """Messages dated before this time may have no run."""
@@ -75,6 +78,11 @@ class RunPager:
         for position, kind, run in table.runs(query.topic, query.period.day, query.start):
             if RunKind.DOUBT in kind:
                 page.doubted.append(SealPeriod(run.oldest_ms, run.newest_ms + 1))
+            elif RunKind.ERASED in kind:
+                if len(page.erased) >= _PAGE_ERASED:
+                    page.stop = position
+                    break
+                page.erased += [ErasedRange(run.lane, run.first, run.last)] * query.with_retries
             elif RunKind.RETRY in kind and not query.with_retries:
                 is_due = _meets(self._windows, run)
                 page.omits_retries = page.omits_retries or (is_due and self._parts(run) != [])
@@ -134,13 +142,11 @@ class RunPager:
     def _is_contested(self, run: SealedRun) -> bool:
         """Return whether a rival, or another run of the same time, has one of its sequences."""
         query, sharing = self._query, 0
-        for is_foreign in b"\0", b"\1":
-            rows = self._ledger.runs.runs(query.topic, query.period.day, is_foreign + run.lane)
-            for _, _, other in takewhile(partial(_begins, is_foreign + run.lane), rows):
-                self._rows += 1
-                if other.first <= run.last and run.first <= other.last:
-                    period = SealPeriod(other.oldest_ms, other.newest_ms + 1)
-                    sharing += other.is_rival or _meets([period], run)
+        for other in self._ledger.runs.of_lane(query.topic, query.period.day, run.lane):
+            self._rows += 1
+            if other.first <= run.last and run.first <= other.last:
+                period = SealPeriod(other.oldest_ms, other.newest_ms + 1)
+                sharing += other.is_rival or _meets([period], run)
         return sharing > 1
 
     def _deleted_ms(self) -> int:
@@ -154,10 +160,6 @@ class RunPager:
         if not isinstance(key, str):
             return key == self._query.topic
         return not self._query.name or TopicPattern.parse(key).matches(self._query.name)
-
-
-def _begins(prefix: bytes, row: tuple[bytes, RunKind, SealedRun]) -> bool:
-    return row[0].startswith(prefix)
 
 
 def _meets(periods: Sequence[SealPeriod], run: SealedRun) -> bool:

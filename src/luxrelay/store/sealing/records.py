@@ -52,6 +52,11 @@ class SealRecords:
                 page.is_overflown = any((x, query.topic) in ledger.runs.overflown for x in days)
             return page
 
+    def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int) -> bool:
+        """Return `RunTable.covers`: whether seals lose nothing if the message never arrives."""
+        with self._gate.passage():
+            return self._parts()[0].runs.covers(topic, lane, seq, timestamp)
+
     def pressure(self, now_ms: int) -> RunPressure:
         """Return it for the health check; takes no lock, and reads no disk."""
         table, today, days = self._parts()[0].runs, now_ms // DAY_MS, []

@@ -25,7 +25,8 @@ from enum import IntFlag
 from struct import Struct
 from typing import Final
 
-from luxrelay.bus._seals.seal import DAY_MS, SealedRun
+from luxrelay.bus import MsgHeader
+from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, SealedRun, chained
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
@@ -41,6 +42,8 @@ _TIMES: Final = Struct(">QQ")
 _ROW_BYTES: Final = 128
 """On the disk, where neighbouring keys share their beginning."""
 _COUNT_BYTES: Final = 4
+_COVERING_MAX: Final = 4096
+"""Lanes for which `RunTable.covers` remembers a run; any other costs a scan."""
 
 RunDay = tuple[bool, int]
 """Whether partners have brought the messages, and their UTC day."""
@@ -57,12 +60,15 @@ class RunKind(IntFlag):
     """Partners get neither the messages nor their runs."""
     RIVAL = 2
     DOUBT = 4
-    """An erased message that a seal cannot list. Either its payload had not come, so it may be a
+    """A deleted message that a seal cannot list. Either its payload had not come, so it may be a
     retry; or it came to a slot with another content, so it may be in a run already."""
+    ERASED = 8
+    """Sequences of which a message was erased, for the relay's own exports. A lane's head lists
+    only empty slots, and only until the lane begins again. Only a single message has a digest."""
 
 
 class RunTable:
-    """Changed and read under the writer's lock, except for `runs`.
+    """Changed and read under the writer's lock, except for `runs` and the methods below it.
 
     Each pair of values has that for the firm's own runs first, and then that for partners'.
     """
@@ -81,6 +87,8 @@ class RunTable:
         """The topics that have begun too many runs on a day."""
         self.tails: dict[RunSeries, Tail] = {}
         """Of the lanes that were written last."""
+        self._covering: dict[bytes, tuple[RunKind, SealedRun]] = {}
+        """By lane, the run that `covers` has found last. A peer offers a run's messages in turn."""
 
     def load(self) -> None:
         """Read the counts of a store that records runs."""
@@ -185,6 +193,47 @@ class RunTable:
                     kind,
                     SealedRun(lane, *_fields(value), RunKind.RIVAL in kind),
                 )
+
+    def of_lane(self, topic: bytes, day: int, lane: bytes) -> Iterator[SealedRun]:
+        """Yield the runs and the rivals that seals list of a lane on a day."""
+        return (run for kind, run in self._of_lane(topic, day, lane) if kind < RunKind.DOUBT)
+
+    def _of_lane(self, topic: bytes, day: int, lane: bytes) -> Iterator[tuple[RunKind, SealedRun]]:
+        for start in b"\0" + lane, b"\1" + lane:
+            for position, kind, run in self.runs(topic, day, start):
+                if not position.startswith(start):
+                    break
+                yield kind, run
+
+    def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int) -> bool:
+        """Return whether seals list a message's sequence at its time, or doubt that time."""
+
+        def has(row: tuple[RunKind, SealedRun]) -> bool:
+            kind, run = row
+            is_listed = kind < RunKind.DOUBT and run.first <= seq <= run.last
+            return (
+                is_listed or kind == RunKind.DOUBT
+            ) and run.oldest_ms <= timestamp <= run.newest_ms
+
+        day = timestamp // DAY_MS
+        is_overflown = any(((x, day), topic) in self.overflown for x in (False, True))
+        if is_overflown or timestamp < self.floors_ms[0]:
+            return True
+        if (found := self._covering.get(lane)) and has(found):
+            return True
+        if found := next(filter(has, self._of_lane(topic, day, lane)), None):
+            if len(self._covering) >= _COVERING_MAX:
+                self._covering = {}
+            self._covering[lane] = found
+        return found is not None
+
+    def has_erased_only_others(self, topic: bytes, header: MsgHeader) -> bool:
+        """Return whether a message is known to be none of those that were erased in its slot."""
+        rows = self._of_lane(topic, header.timestamp // DAY_MS, header.namespace_id)
+        erased = (x for kind, x in rows if kind == RunKind.ERASED)
+        digests = {x.digest for x in erased if x.first <= header.seq <= x.last}
+        own = chained(EMPTY_DIGEST, header.content_id)
+        return bool(digests) and digests.isdisjoint((own, EMPTY_DIGEST))
 
 
 def next_key(series: RunSeries, tail: Tail | None) -> bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._envelope import RETRY_MARKS
@@ -34,6 +34,20 @@ _TAILS_MAX: Final = 32_768
 """Lanes whose latest run is in memory; any other costs a read."""
 _BURST_MS: Final = 1000
 _RETRY, _RIVAL, _DOUBT = int(RunKind.RETRY), int(RunKind.RIVAL), int(RunKind.DOUBT)
+_ERASED: Final = int(RunKind.ERASED)
+_First = tuple[bytes, int, int, bytes]
+"""Sender, sequence, timestamp and digest with which a run begins."""
+
+
+class Erased(NamedTuple):
+    """A message that is erased whole."""
+
+    topic: bytes
+    lane: bytes
+    seq: int
+    timestamp: int
+    content_id: bytes
+    arrived_ms: int
 
 
 class SealedWrite:
@@ -83,7 +97,8 @@ class SealedWrite:
                 digest = chained(digest, header.content_id)
                 self._tails[series] = key, sender, first, seq, oldest_ms, timestamp, digest
                 return
-        self._begin(header, series, tail)
+        digest = chained(EMPTY_DIGEST, header.content_id)
+        self._begin(series, tail, (header.sender_address, seq, timestamp, digest))
 
     def add_doubt(self, header: MsgHeader, topic: bytes, arrived_ms: int) -> None:
         """Record a message as `RunKind.DOUBT`. One row stands for all of a burst."""
@@ -97,22 +112,37 @@ class SealedWrite:
                 times = min(oldest_ms, timestamp), max(newest_ms, timestamp)
                 self._tails[series] = key, sender, first, last, *times, digest
                 return
-        self._begin(header, series, tail)
+        self._begin(series, tail, (b"", header.seq, timestamp, EMPTY_DIGEST))
+
+    def add_erased(self, erased: Erased, *, is_named: bool) -> None:
+        """Record a message as `RunKind.ERASED`; alone if an order names it, and else in a range."""
+        topic, lane, seq, timestamp, content_id, arrived_ms = erased
+        is_foreign = lane in self._foreign
+        if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
+            return
+        series = (is_foreign, timestamp // DAY_MS), topic, lane, _ERASED
+        if tail := self._tails.get(series) or self._table.tail(series):
+            key, sender, first, last, oldest_ms, newest_ms, digest = tail
+            if first - 1 <= seq <= last + 1 and digest == EMPTY_DIGEST and not is_named:
+                seqs = min(first, seq), max(last, seq)
+                self._tails[series] = key, sender, *seqs, oldest_ms, newest_ms, digest
+                return
+        digest = chained(EMPTY_DIGEST, content_id) if is_named else EMPTY_DIGEST
+        self._begin(series, tail, (b"", seq, timestamp, digest))
 
     def _may_span(self, series: RunSeries, before_ms: int, timestamp: int) -> bool:
-        """Return whether a run goes on over a pause; on a day with many runs it always does.
+        """Return whether a run goes on over a pause.
 
-        It ends at the full hour, so that the export of a local day needs no other messages. It also
-        ends where its lane may have begun again at 1: a run of the old 1 and 2 and the new 3 would
-        be given an old 3 by the verifier.
+        It ends at the full hour, so that the export of a local day needs no other messages, except
+        on a day with many runs. It always ends where its lane may have begun again at 1: a run of
+        the old 1 and 2 and the new 3 would be given an old 3 or a new 2 by the verifier.
         """
         day, topic, _, _ = series
-        return self._table.is_crowded(day) or (
-            before_ms // _HOUR_MS == timestamp // _HOUR_MS
-            and timestamp - before_ms <= self._table.config.ttl_ms_of(NamespaceId(topic))
-        )
+        if timestamp - before_ms > self._table.config.ttl_ms_of(NamespaceId(topic)):
+            return False
+        return before_ms // _HOUR_MS == timestamp // _HOUR_MS or self._table.is_crowded(day)
 
-    def _begin(self, header: MsgHeader, series: RunSeries, before: Tail | None) -> None:
+    def _begin(self, series: RunSeries, before: Tail | None, first: _First) -> None:
         account = series[:2]
         begun, room = self._begun.get(account) or (0, self._table.room(*account))
         self._begun[account] = begun + 1, room
@@ -120,9 +150,8 @@ class SealedWrite:
             return
         if series in self._tails:
             self._rows.append(run_row(self._tails[series]))
-        key, digest = next_key(series, before), chained(EMPTY_DIGEST, header.content_id)
-        seq, timestamp = header.seq, header.timestamp
-        self._tails[series] = key, header.sender_address, seq, seq, timestamp, timestamp, digest
+        key, (sender, seq, timestamp, digest) = next_key(series, before), first
+        self._tails[series] = key, sender, seq, seq, timestamp, timestamp, digest
 
     def stage(self, batch: RowBatch) -> None:
         """Put the rows into the batch that has the messages."""

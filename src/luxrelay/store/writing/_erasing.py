@@ -11,11 +11,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._erasure import Erasures
+from luxrelay.bus._erasure import Erasures, OrderScope
 from luxrelay.bus.seq_ranges import SeqRanges, minus
 from luxrelay.store import blobs, layout
 from luxrelay.store._runs import ReleasedRun
+from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage
+from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.writing import Erased
 from luxrelay.store.writing._releasing import ReleaseGroup
 from luxrelay.store.writing.batch import with_excerpt
 
@@ -24,6 +28,16 @@ class EraseGroup(ReleaseGroup):
     """Each method is called once for a batch."""
 
     _EXPIRES = False
+
+    def __init__(
+        self, database: Database, ledger: Ledger, config: RelayStoreConfig, erasures: Erasures
+    ) -> None:
+        super().__init__(database, ledger, config)
+        self._erasures = erasures
+
+    def _note_erased(self, erased: Erased) -> None:
+        is_named = erased.content_id in self._erasures.until_ms[OrderScope.MESSAGE]
+        self._runs.add_erased(erased, is_named=is_named)
 
     def erase(self, keys: Sequence[bytes]) -> None:
         """Delete those of some messages that are still in their slots."""
@@ -38,25 +52,28 @@ class EraseGroup(ReleaseGroup):
                 if is_bare and (header := MsgHeader.decode(row.header)).blob_len:
                     self._runs.add_doubt(header, state.parent, row.received_at)
                 timestamp = self._erase(state, slot, rows, content)
+                self._note_erased(
+                    Erased(state.parent, lane, seq, timestamp, content, row.received_at)
+                )
                 self.changed.add(lane)
                 if not rows:
                     emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
         for lane, runs in emptied.items():
             self._record_erased(lane, runs)
 
-    def erase_records(self, keys: Sequence[bytes], erasures: Erasures) -> None:
+    def erase_records(self, keys: Sequence[bytes]) -> None:
         """Take the records that orders name out of some packs, and delete the emptied ones."""
         self.prefetch(keys)
-        self.erase([key for key in keys if not self._keep_rest(key, erasures)])
+        self.erase([key for key in keys if not self._keep_rest(key)])
 
-    def _keep_rest(self, key: bytes, erasures: Erasures) -> bool:
+    def _keep_rest(self, key: bytes) -> bool:
         """Replace a pack with its excerpt; return False if the whole message must go."""
         slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
         if content not in (rows := self._touched.rows[slot]):
             return True
         held = layout.decode_row(rows[content])
         header = MsgHeader.decode(held.header)
-        rest = erasures.rest_of(header, blobs.blob_of(self._slices, held), held.excerpt)
+        rest = self._erasures.rest_of(header, blobs.blob_of(self._slices, held), held.excerpt)
         if not rest:
             return rest is None
         # An excerpt may be larger than its pack, and no quota may stop an erasure.
@@ -71,6 +88,14 @@ class EraseGroup(ReleaseGroup):
         self._count(state, 0, growth)
         return True
 
+    def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:
+        """Delete what is erased of messages that have lost their slots."""
+        self.displaced.erase(content_ids, self._erasures)
+        for x in self.displaced.removed():
+            self._note_erased(
+                Erased(x.parent, x.namespace_id, x.seq, x.timestamp, x.content_id, x.received_at)
+            )
+
     def pass_over(self, messages: Sequence[IncomingMessage]) -> None:
         """Record erased messages that another relay has accepted, as if they had been stored.
 
@@ -82,11 +107,11 @@ class EraseGroup(ReleaseGroup):
             state = self._state(header.namespace_id, message.parent)
             slot = layout.slot_key(header.namespace_id, header.seq)
             rows = self._touched.read(state, slot, header.seq)
-            is_new = not state.holds(header.seq)
-            if is_new and (message.blob or message.excerpt or not header.blob_len):
-                self._record(state, message, rival=False)
-            elif is_new or (rows and header.content_id not in rows):
+            if is_rival := bool(rows) and header.content_id not in rows:
                 self._runs.add_doubt(header, state.parent, message.received_at)
+            if is_rival or (not rows and self._record_unstored(state, message)):
+                fields = header.namespace_id, header.seq, header.timestamp, header.content_id
+                self._note_erased(Erased(state.parent, *fields, message.received_at))
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
         empty: dict[NamespaceId, list[ReleasedRun]] = {}

@@ -232,6 +232,7 @@ class PendingWrite:
         rows = self._touched.read(state, slot, header.seq)
         content = header.content_id
         if not rows and state.holds(header.seq) and self._stays_empty(state, slot, message):
+            self._record_unstored(state, message)
             return PutOutcome.LOST_SLOT
         leaving: list[ContentId] = []
         known_equivocations = self.equivocations
@@ -267,10 +268,38 @@ class PendingWrite:
 
     def _record(self, state: NamespaceState, message: IncomingMessage, *, rival: bool) -> None:
         """Add a message that is stored to a run, if it is whole or partly erased."""
+        # A displaced message has its record, and takes its slot again if the winner is erased.
+        kept = rival and self._ledger.displaced.message(message.header.content_id)
+        if kept and kept.whole:
+            return
         if message.blob or message.excerpt or not message.header.blob_len:
             self._runs.add(
                 message.header, state.parent, message.blob, message.received_at, rival=rival
             )
+
+    def _record_unstored(self, state: NamespaceState, message: IncomingMessage) -> bool:
+        """Record a peer's message whose slot stays empty; return whether that is news.
+
+        The peer takes it as delivered, so the period closes. An export that has the message would
+        then fail against seals that neither list it nor doubt its time.
+        """
+        header = message.header
+        lane, timestamp = header.namespace_id, header.timestamp
+        if not message.replicated:
+            return False
+        runs = self._ledger.runs
+        is_held = state.holds(header.seq)
+        is_covered = is_held and runs.covers(state.parent, lane, header.seq, timestamp)
+        if is_covered and not runs.has_erased_only_others(state.parent, header):
+            return False
+        if not is_covered and (message.blob or message.excerpt or not header.blob_len):
+            self._record(state, message, rival=inside(state.erased, header.seq))
+        else:
+            self._runs.add_doubt(header, state.parent, message.received_at)
+        # It counts as deleted, but not as arrived: this relay has never owed it to a peer.
+        newest_ms, arrived_ms = self._deleted.get((lane, True), (0, 0))
+        self._deleted[lane, True] = max(newest_ms, timestamp), arrived_ms
+        return True
 
     def _keep_displaced(
         self, state: NamespaceState, slot: bytes, row: MessageRow, winner: ContentId, now_ms: int

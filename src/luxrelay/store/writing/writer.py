@@ -501,14 +501,14 @@ class StoreWriter:
         """Take the erased records out of up to PIECE_MAX packs; not yet durable."""
         with self.lock:
             group = self._begin_erase()
-            group.erase_records(keys, self.erasures)
+            group.erase_records(keys)
             self._commit(group)
 
     def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:
         """Delete what is erased of messages that have lost their slots; not yet durable."""
         with self.lock:
-            group = self._begin()
-            group.displaced.erase(content_ids, self.erasures)
+            group = self._begin_erase()
+            group.erase_displaced(content_ids)
             self._commit(group)
 
     def close_erased_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
@@ -589,7 +589,7 @@ class StoreWriter:
 
     def _begin_erase(self) -> EraseGroup:
         self._require_changeable()
-        return EraseGroup(self._database, self._ledger, self._config)
+        return EraseGroup(self._database, self._ledger, self._config, self.erasures)
 
     def _require_changeable(self) -> None:
         if self.read_only:

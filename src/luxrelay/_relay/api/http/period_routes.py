@@ -6,6 +6,7 @@ import json
 from functools import partial
 from typing import Final
 
+from luxrelay._base.parsing.wire import to_hex
 from luxrelay._relay.api.http.exchange import HttpRequest, Response, Route
 from luxrelay._relay.api.http.parameters import FLAG, Param, cursor_of, text_of, whole
 from luxrelay._relay.api.http.routes import read
@@ -105,4 +106,9 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
         topic, period, values["signer"], values["start"], values["topic"], values["exact"]
     )
     found = await relay.queries(request.caller).seal(asked)
-    return Response(body=json.dumps(found._asdict(), separators=(",", ":")).encode() + b"\n")
+    erased = [
+        {"namespaceId": to_hex(each.lane), "first": each.first, "last": each.last}
+        for each in found.erased
+    ]
+    answer = {"note": found.note, "signers": found.signers, "erased": erased}
+    return Response(body=json.dumps(answer, separators=(",", ":")).encode() + b"\n")

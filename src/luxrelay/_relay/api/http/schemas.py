@@ -227,7 +227,13 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         }
     ),
     "SealPart": _object(
-        {"note": _TEXT, "signers": {"type": "object", "additionalProperties": _TEXT}}
+        {
+            "note": _TEXT,
+            "signers": {"type": "object", "additionalProperties": _TEXT},
+            "erased": list_of(
+                _object({"namespaceId": bytes_in_hex(20), "first": _U64, "last": _U64})
+            ),
+        }
     ),
     "PossibleLoss": _object(
         {"source": _TEXT, "topic": _TEXT, "sinceMs": _U64, "untilMs": _U64, "reason": _TEXT}

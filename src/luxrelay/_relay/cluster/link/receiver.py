@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from luxrelay._relay.cluster.link import wire
@@ -337,7 +338,11 @@ class Receiver:
             return False
         if store.queues.is_other(entry.parent, entry.lane, entry.seq, entry.content_id):
             return True
-        if store.is_released(entry.lane, entry.seq, entry.timestamp):
+        # Seals need a finished or erased message once, although the store will not keep it.
+        records = store._seals  # noqa: SLF001  no user needs it
+        is_sealed = partial(records.covers, entry.parent, entry.lane, entry.seq, entry.timestamp)
+        is_released = store.is_released(entry.lane, entry.seq, entry.timestamp)
+        if is_released and is_sealed():
             return False
         if not (parts.names.name_of(entry.parent) or parts.hosted.carries(entry.parent)):
             return True  # its time to live and its quota follow from the name, which comes with it
@@ -346,10 +351,11 @@ class Receiver:
             return LinkRefusal(entry.parent, entry.timestamp, RefusalCause.TOO_OLD, certain=certain)
         head = store.head(entry.lane)
         # One that is newer than all that was deleted is of a lane that has begun again.
-        if entry.seq > head.floor or entry.timestamp > (head.floor_ms or head.newest_ms):
+        is_new = entry.seq > head.floor or entry.timestamp > (head.floor_ms or head.newest_ms)
+        if is_new or is_released:
             return True
         if entry.timestamp <= head.floor_ms and inside(head.erased, entry.seq):
-            return False
+            return not is_sealed()
         # What was evicted here would only evict something else.
         no_room = LinkRefusal(entry.parent, entry.timestamp, RefusalCause.FULL, certain=False)
         return store.keeps_older(entry.lane, entry.parent) or no_room

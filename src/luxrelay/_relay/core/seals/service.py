@@ -40,7 +40,7 @@ class SealService:
     def answer(self, request: SealRequest, fetched: str | None) -> SealAnswer:
         """Return the answer with the result of `fetched`; blocks."""
         if fetched is None:
-            return SealAnswer(self._signer.sign(request), self._signer.signers(request))
+            return self._signer.sign(request)._replace(signers=self._signer.signers(request))
         # Reading a note costs about as much as making it. So a client uses up its own CPU budget
         # here before it uses up this firm's budget at a partner, which also pays for messages.
         try:

@@ -14,7 +14,7 @@ from luxrelay._relay.core.seals.doubts import outside, resolved_doubts, unshared
 from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._seals.collect import SealRequest
+from luxrelay.bus._seals.collect import SealAnswer, SealRequest
 from luxrelay.bus._seals.seal import SOURCES_MAX, Seal, SealDoubt, SealPeriod
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.store.sealing.paging import RunPage, RunQuery
@@ -71,8 +71,8 @@ class SealSigner:
         known, name = self._membership, self.topic(request).name
         return peer in known.cluster or (known.is_partner(peer) and known.may_have(peer, name))
 
-    def sign(self, request: SealRequest, member: str = "") -> str:
-        """Return one part of a seal, for this firm or for a member; blocks.
+    def sign(self, request: SealRequest, member: str = "") -> SealAnswer:
+        """Return one part of a seal for this firm or for a member, without `signers`; blocks.
 
         Raises:
             StoreError: the runs cannot be read.
@@ -108,7 +108,7 @@ class SealSigner:
             doubts=within(period, doubts),
             runs=tuple(page.runs),
         )
-        return seal.signed(self._identity)
+        return SealAnswer(seal.signed(self._identity), {}, page.erased)
 
     def _expected(
         self, topic: TopicCover, periods: Sequence[Period]
@@ -134,7 +134,7 @@ class SealSigner:
         is_shared = any(crossed(each, topic, 0, MAX_U64) for each in histories)
         floor_ms = max(page.floor_ms, page.partners_floor_ms * is_shared)
         yield SealDoubt("unknown", 0, floor_ms, "this relay has no records for seals of that time")
-        cause = "a message was erased before this relay had stored it"
+        cause = "a message was erased, or finished as a job, before this relay had stored it"
         yield from (SealDoubt("unknown", *each, cause) for each in page.doubted)
         if page.is_overflown:
             cause = "the day had too many senders for the records; raise store.max_storage_bytes"

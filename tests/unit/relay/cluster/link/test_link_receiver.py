@@ -22,6 +22,7 @@ from luxrelay.bus._patterns import TopicPattern
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import LaneSigner
 from luxrelay.store import RelayStore, RelayStoreConfig
+from luxrelay.store._queues import Releasable
 from luxrelay.store._topic_rules import TopicRule, TopicRules
 from luxrelay.sync.messages import WireMessage
 
@@ -116,6 +117,17 @@ def test_a_message_is_judged_by_its_name_however_long_ago_that_came(relay_with):
     assert not len(relay.names)
     relay.compare(signed("/fleet/1", NOW - 4 * HOUR) + signed("/fleet/2", NOW - 6 * HOUR))
     assert (len(relay), list(relay.store.topic_rows.read().values())) == (1, ["/fleet/1"])
+
+
+def test_a_job_that_was_finished_before_it_came_is_asked_for_once_for_the_seals(relay_with):
+    relay = relay_with(queues=frozenset({topic_namespace("/fleet/1")}))
+    relay.store._seals.record_from(0)
+    jobs = signed("/fleet/1", NOW, 3)
+    relay.compare(jobs[::2])
+    relay.store.queues.released = lambda *_: Releasable(elsewhere=[(2, 2)], settled_ms=NOW + 1)
+    relay.store.close_finished_holes(MsgHeader.decode(jobs[0][1].header).namespace_id)
+
+    assert [relay.compare(jobs), relay.compare(jobs), len(relay)] == [(1, False), (0, False), 2]
 
 
 def test_names_that_came_ahead_stay_while_the_relay_refills(relay_with):

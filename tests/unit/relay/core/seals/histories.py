@@ -2,14 +2,16 @@
 
 Two relays of one firm and one of a partner store what senders publish, in any order and with
 restarts, expiry, repeats and changes of what they share. A faulty history adds a sender that signs
-twice, losses, erasure, wipes and lost records. The first firm then exports random periods, and
-signs changed ones with all its keys.
+twice, losses, erasure, wipes and lost records. A strained one has days with very many runs, a
+sender that begins again at 1, and a queue that passes over jobs which are still under way. The
+first firm then exports random periods, and signs changed ones with all its keys.
 """
 
 from __future__ import annotations
 
 import argparse
 import tempfile
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
@@ -20,7 +22,6 @@ from tests.support.sealed_exports import run
 
 from luxrelay.bus import seq_ranges, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 
@@ -37,10 +38,15 @@ class SealHistory:
         self.rng, self.is_faulty = Random(seed), seed % 2 == 1
         self.began_ms = self.now_ms = MIDNIGHT_MS - self.rng.randrange(3 * HOUR_MS)
         ttl_ms = self.rng.choice((120_000, HOUR_MS, 72 * HOUR_MS))
+        self.is_strained, limits = 4 <= seed % 10 <= 8, {"cold_store_ttl_ms": ttl_ms}
+        if self.is_strained:
+            queues = frozenset([topic_namespace(SHARED)] * self.rng.randrange(2))
+            limits |= {"is_crowded": self.rng.random() < 0.7, "queues": queues}
         self.relays = [
-            stack.enter_context(world.opened(folder, each, self, cold_store_ttl_ms=ttl_ms))
-            for each in range(3)
+            stack.enter_context(world.opened(folder, each, self, **limits)) for each in range(3)
         ]
+        self.erased = set()
+        """What the first relay has erased, or will erase when it arrives."""
         self.first, self.second, self.partner = self.relays
         self.signers = (self.first, ""), (self.second, ""), (self.partner, "partner")
         self.first.cluster = self.second.cluster = self.first.id, self.second.id
@@ -55,9 +61,9 @@ class SealHistory:
 
     # What happens.
 
-    def publish(self):
+    def publish(self, sender=None):
         rng = self.rng
-        sender = rng.choice((1, 2, 3, 4, RETRYING, SECRET, *[TWICE] * 2 * self.is_faulty))
+        sender = sender or rng.choice((1, 2, 3, 4, RETRYING, SECRET, *[TWICE] * 2 * self.is_faulty))
         topic, at = PRIVATE if sender == SECRET else SHARED, rng.choice((self.first, self.second))
         # Sender 4 writes to the topic's own namespace, and each of the others has its lane.
         if self.now_ms - self.last_ms.get(sender, self.now_ms) > 2 * self.ttl_ms + 120_000:
@@ -76,6 +82,22 @@ class SealHistory:
         self.second.expected += batch
         self.pass_on(batch if self.is_shared else [])
         at.offer(batch)
+
+    def begin_again(self):
+        """A sender twice begins at 1 in a forgotten lane, and its messages overtake each other."""
+        for _ in range(2):
+            self.settle()
+            self.pass_time(2 * self.ttl_ms + 121_000)
+            self.seqs[3] = 0
+            self.publish(3)
+            for relay in self.relays:
+                relay.offer(self.rng.sample(relay.expected, len(relay.expected)))
+
+    def finish_elsewhere(self):
+        relay = self.rng.choice(self.relays)
+        relay.offer(relay.expected[-1:])
+        for each in self.rng.sample(relay.expected, min(2, len(relay.expected))):
+            relay.pass_finished(each)
 
     def pass_on(self, messages):
         new = [x for x in messages if x.topic == SHARED and not is_private_retry(x.blob)]
@@ -124,7 +146,10 @@ class SealHistory:
     def wait(self):
         if not self.is_faulty or self.rng.random() < 0.8:
             self.settle()
-        self.now_ms += self.rng.choice((1, 500, 40_000, HOUR_MS // 3, 2 * HOUR_MS))
+        self.pass_time(self.rng.choice((1, 500, 40_000, HOUR_MS // 3, 2 * HOUR_MS)))
+
+    def pass_time(self, ms):
+        self.now_ms += ms
         for relay in self.relays:
             relay.store.expire(self.now_ms)
 
@@ -137,9 +162,21 @@ class SealHistory:
 
     def erase(self):
         for victim in self.rng.sample(self.published, min(1, len(self.published))):
-            order = Order(OrderScope.MESSAGE, victim.header.content_id, self.now_ms + 60_000)
-            eraser = self.rng.choice(self.relays).store.eraser
-            eraser.enforce([order]), eraser.sweep([order])
+            self.erase_at(self.rng.choice(self.relays), victim)
+
+    def erase_one_of_two(self):
+        slots = Counter(each.header.message_id for each in self.shared)
+        twins = [each for each in self.shared[-30:] if slots[each.header.message_id] > 1]
+        for victim in self.rng.sample(twins, min(1, len(twins))):
+            for relay in self.relays[: self.rng.randint(1, 3)]:
+                self.erase_at(relay, victim)
+
+    def erase_at(self, relay, victim):
+        content_id = victim.header.content_id
+        is_stored = relay.serves(victim) or relay.store.keeps_loser(content_id, self.now_ms)
+        if relay is self.first and (is_stored or victim in relay.expected):
+            self.erased.add(victim)
+        relay.erase(content_id)
 
     def keep_seals(self):
         period = self.some_period()
@@ -163,6 +200,9 @@ class SealHistory:
             steps |= {self.retry_at_the_partner: 0.5}
         if self.is_faulty:
             steps |= {self.accident: 0.1, self.erase: 0.3}
+        if self.is_strained:
+            steps |= {self.finish_elsewhere: 2, self.erase_one_of_two: 2 * self.is_faulty}
+            steps |= {self.begin_again: 1.5 * (self.ttl_ms <= HOUR_MS)}
         for step in self.rng.choices([*steps], [*steps.values()], k=self.rng.randint(10, 70)):
             step()
         self.change_sharing(is_shared=True)
@@ -180,6 +220,7 @@ class SealHistory:
             if self.check_whole(period):
                 self.check_tampering(period, notes)
                 self.check_liar(period, notes)
+            self.check_erased(period, notes)
             self.check_private(period)
 
     # The properties.
@@ -234,6 +275,18 @@ class SealHistory:
             assert self.is_faulty, verdict
         return verdict.state == "verified"
 
+    def check_erased(self, period, notes):
+        """An export without what its relay has erased is neither a forgery nor verified."""
+        if self.erased and not self.has_doubts:  # a wipe takes the record of erasures too
+            held = [each for each in self.shared if each not in self.erased]
+            verdict = verdict_of(
+                period, Holdings(notes, held, self.first.erased(period)), self.firms
+            )
+            assert not verdict.faults, verdict.faults
+            assert verdict.state != "verified" or not self.within(
+                period, self.erased & {*self.shared}
+            )
+
     def states_with_the_partner(self, period):
         """Return what the partner's seal can support; it cuts runs only while it has them."""
         if self.is_private(*period):
@@ -252,7 +305,12 @@ class SealHistory:
         period = SealPeriod(since_ms, self.now_ms - world.CLOSING_MS)
         if not self.is_faulty and period.since_ms < period.until_ms:
             held = list(filter(self.first.serves, self.shared))
-            holdings = Holdings(seals_of(period, *self.signers), held)
+            # As in `prove`, which gets the seals of other relays with their runs cut.
+            own, others = (
+                seals_of(period, self.signers[0]),
+                seals_of(period, *self.signers[1:], is_exact=True),
+            )
+            holdings = Holdings({day: own[day] + others[day] for day in own}, held)
             verdict = verdict_of(period, holdings, self.firms[:1])
             assert verdict.state == "verified", verdict
 

@@ -20,8 +20,8 @@ from tests.unit.relay.core.seals.world import (
 
 from luxrelay._relay.core.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.core.seals.doubts import resolved_doubts, within
+from luxrelay.bus import topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
 from luxrelay.node._health.seals import seal_problems
@@ -260,8 +260,7 @@ def steady(relay, clock, count=6):
 
 
 def erase(relay, message):
-    order = Order(OrderScope.MESSAGE, message.header.content_id, relay.clock_ms())
-    relay.store.eraser.enforce([order]), relay.store.eraser.sweep([order])
+    relay.erase(message.header.content_id)
 
 
 def test_a_message_that_is_erased_on_arrival_is_listed_for_those_who_keep_it(new_relay, clock):
@@ -310,6 +309,76 @@ def test_a_rival_that_is_erased_on_arrival_leaves_its_time_unknown(new_relay, cl
 
     assert state_of(relay, [*held, rival]) == "unknown"
     assert state_of(relay, held[1:]) == "failed"
+
+
+@pytest.mark.parametrize(("is_whole", "state"), [(True, "verified"), (False, "unknown")])
+def test_a_job_that_a_queue_has_passed_over_is_sealed_when_it_comes(
+    new_relay, clock, is_whole, state
+):
+    relay = new_relay(queues=frozenset({topic_namespace(SHARED)}))
+    jobs = [sent(1, seq, clock.now_ms + seq) for seq in (1, 2, 3)]
+    relay.offer(jobs[::2]), relay.pass_finished(jobs[1])
+    for _ in range(2):
+        relay.offer([jobs[1]], whole=is_whole)
+    assert not relay.serves(jobs[1])
+    clock.now_ms += DAY_MS + 60_000
+
+    assert (state_of(relay, jobs), len(runs_of(relay))) == (state, 2 + is_whole)
+
+
+@pytest.mark.parametrize("gone", [0, 1])
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_an_export_can_declare_one_of_two_contents_as_erased(
+    new_relay, tmp_path, clock, gone, is_stored
+):
+    relay = new_relay()
+    twins = [sent(1, 1, clock.now_ms, each) for each in (b"one", b"other")]
+    with world.opened(tmp_path / "peer", 1, clock) as peer:
+        peer.offer(twins), relay.offer(twins if is_stored else [twins[1 - gone]])
+        erase(relay, twins[gone]), relay.offer(twins)
+        clock.now_ms += DAY_MS + 60_000
+        notes = seals_of(DAY, (relay, ""), (peer, ""))
+        holdings = Holdings(notes, [twins[1 - gone]], relay.erased(DAY))
+
+        assert verdict_of(DAY, holdings, [[relay, peer]]).state == "partial"
+
+
+def test_an_export_can_declare_more_erasures_than_a_head_lists(new_relay, clock):
+    relay = new_relay()
+    relay.offer(held := [sent(1, seq, clock.now_ms) for seq in range(1, 2053)])
+    relay.erase(*(each.header.content_id for each in held[1::2]))
+    clock.now_ms += DAY_MS + 60_000
+    holdings = Holdings(seals_of(DAY, (relay, "")), held[::2], relay.erased(DAY))
+
+    assert (len(relay.seal(DAY)), len(relay.seal(DAY, "partner"))) == (2, 1)
+    assert verdict_of(DAY, holdings, [[relay]]).state == "partial"
+
+
+def test_a_run_of_a_crowded_day_ends_where_its_lane_may_begin_again(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=60_000)
+    relay.offer(scattered(200, clock.now_ms, PRIVATE))
+    held = []
+    for _ in range(2):
+        held += (sent(1, seq, clock.now_ms + seq) for seq in (3, 1, 2))
+        relay.offer(held[-3:])
+        clock.now_ms += 600_000
+        relay.store.expire(clock.now_ms)
+    clock.now_ms += DAY_MS
+
+    assert state_of(relay, held) == "verified"
+
+
+def test_a_second_erased_content_of_a_slot_is_not_taken_for_a_repeat(new_relay, clock):
+    relay = new_relay()
+    held = steady(relay, clock)
+    erase(relay, twin := sent(1, 2, held[1].header.timestamp, b"other")), erase(relay, held[1])
+    relay.offer(held)
+    clock.now_ms += DAY_MS
+    assert state_of(relay, held) == "verified"
+
+    relay.offer([twin])
+
+    assert state_of(relay, [*held, twin]) == "unknown"
 
 
 MINUTES_4_AND_5 = SealPeriod(MIDNIGHT_MS + 150_000, MIDNIGHT_MS + 270_000)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import closing
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,16 +18,18 @@ from luxrelay._relay.core.resolved.values import (
     TopicCover,
 )
 from luxrelay._relay.core.seals.signer import SealSigner
-from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, seq_ranges, topic_namespace
+from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
-from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
+from luxrelay.bus._seals.collect import SealRequest, seal_parts
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_text
-from luxrelay.bus.header import sha3_commitment
+from luxrelay.bus.header import message_id, sha3_commitment
 from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, layout
+from luxrelay.store._queues import Releasable
 
 SHARED, PRIVATE = "/freight/1/orders", "/shipper/1/wages"
 NAMES = {topic_namespace(each): each for each in (SHARED, PRIVATE)}
@@ -67,7 +70,8 @@ def sent(sender, seq, timestamp, blob=b"x", topic=SHARED, *, in_lane=True):
 class Relay:
     """``clock`` has ``now_ms``. It stands in for its own `ResolvedTime`."""
 
-    def __init__(self, folder: Path, number, clock, **limits):
+    def __init__(self, folder: Path, number, clock, *, is_crowded=False, **limits):
+        self._is_crowded = is_crowded
         self._folder, self._clock, self._stores = folder, clock, 0
         self._config = replace(RelayStoreConfig.small(), inline_blob_bytes_max=64, **limits)
         self._identity = key_of(1000 + number)
@@ -90,8 +94,18 @@ class Relay:
         folder = self._folder / f"store-{self._stores}"
         self.store = RelayStore.open(folder, self._config, now_ms=self.clock_ms())
         self.store._seals.record_from(floor_ms)
+        self.store.queues.is_other = self._is_other
+        if self._is_crowded:  # as if other topics had very many runs
+            self.store._ledger.runs.is_crowded = lambda _: True
         parts = self._identity, self.store._seals, self, None
         self.signer = SealSigner(*parts, network="model", is_bound=False)
+
+    def _is_other(self, _, name, seq, content_id):
+        """Answer as a queue's groups do, which remember their finished jobs."""
+        had = {
+            x.header.content_id for x in self.had if x.header.message_id == message_id(name, seq)
+        }
+        return bool(had) and content_id not in had
 
     def restart(self, *, without_records=False):
         if without_records:
@@ -120,6 +134,10 @@ class Relay:
             if outcome is PutOutcome.LOST_SLOT:
                 self.store.keep_losers([incoming], now_ms)
                 is_stored = self.store.keeps_loser(each.header.content_id, now_ms)
+                slot = each.header.namespace_id, each.header.seq, each.header.timestamp
+                if not is_stored and self.store.is_released(*slot):  # the link reports no loss
+                    is_stored = True
+                    self.has_erased_unlisted |= not whole
             if whole and is_stored:
                 self.had.add(each)
             elif whole and each not in self.had:
@@ -141,8 +159,33 @@ class Relay:
     def seal(self, period, member="", topic=SHARED, *, is_exact=False):
         """Return the notes of a period of one day."""
         request = SealRequest(topic_namespace(topic), period, is_exact=is_exact or bool(member))
-        parts = seal_parts(lambda asked: SealAnswer(self.signer.sign(asked, member), {}), request)
-        return [answer.note for answer, _, _ in parts]
+        return [each.note for each in self._answers(request, member)]
+
+    def _answers(self, request, member=""):
+        return [x for x, _, _ in seal_parts(partial(self.signer.sign, member=member), request)]
+
+    def erased(self, period):
+        """Return what an export at this relay can declare, by lane."""
+        found = defaultdict(list)
+        for day in period.days():
+            for answer in self._answers(SealRequest(topic_namespace(SHARED), day)):
+                for each in answer.erased:
+                    found[each.lane].append((each.first, each.last))
+        return {name: seq_ranges.union(ranges) for name, ranges in found.items()}
+
+    def erase(self, *content_ids):
+        orders = [Order(OrderScope.MESSAGE, x, self.clock_ms() + 60_000) for x in content_ids]
+        self.store.eraser.enforce(orders), self.store.eraser.sweep(orders)
+
+    def pass_finished(self, message):
+        """Stop expecting a job that a peer has finished, as a queue does; its copy may yet come."""
+        header = message.header
+        state = self.store._ledger.states.get(header.namespace_id)
+        if state and header.seq < state.latest and not state.holds(header.seq):
+            finished = [(header.seq, header.seq)]
+            self.store.queues.released = lambda *_: Releasable(elsewhere=finished, settled_ms=2**63)
+            self.store.close_finished_holes(header.namespace_id)
+            self.store.queues.released = lambda *_: Releasable()
 
     def clock_ms(self):
         return self._clock.now_ms
