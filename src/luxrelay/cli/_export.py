@@ -7,6 +7,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 
+from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals.export import TopicRecords, export_lines
 from luxrelay.bus._seals.lines import ExportReader, time_text
 from luxrelay.bus._seals.verdict import ExportVerdict
@@ -59,9 +60,20 @@ def report_export(
     """
     lines = verdict_lines(question, verdict, seals_only=arguments.seals_only)
     command = _command(question._replace(network=verdict.network), seals_only=arguments.seals_only)
-    print(*lines, "An auditor checks it with:", printable(command), sep="\n", file=sys.stderr)
+    advice = _later_start(question, verdict), "An auditor checks it with:", printable(command)
+    print(*lines, *filter(None, advice), sep="\n", file=sys.stderr)
     is_chosen = verdict.state == "partial" and arguments.without_payload and verdict.is_vouched_for
     return 0 if is_chosen else EXIT_CODES[verdict.state]
+
+
+def _later_start(question: ExportQuestion, verdict: ExportVerdict) -> str:
+    """Return which period to ask for, if it is only its beginning that a signer cannot tell."""
+    since_ms, until_ms = question.period
+    unknown = (x for _, x in verdict.doubts if x.kind == "unknown")
+    match seq_ranges.union((x.since_ms, x.until_ms - 1) for x in unknown):
+        case [(first, last)] if first == since_ms and last + 1 < until_ms:
+            return f"To prove the rest of the period, export it with --since {time_text(last + 1)}"
+    return ""
 
 
 def subject_words(question: ExportQuestion) -> list[str]:

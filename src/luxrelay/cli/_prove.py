@@ -11,6 +11,7 @@ from typing import Final
 
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._patterns import is_name, looks_like_pattern
+from luxrelay.bus._seals.lines import time_text
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportVerdict
 from luxrelay.bus._seals.verifier import ExportQuestion
@@ -106,7 +107,9 @@ def _required(records: RelayRecords, period: SealPeriod) -> list[list[str]]:
         _warn(f"the export has no seal of {each.name}, which does not share the topic now")
     for firm, signers in sorted(firms.items()):
         if is_known and (found := records.resolved(period, [firm])).state == "unknown":
-            _warn(f"the seals of {firm} do not count, because {found.reason}")
+            is_later = period.since_ms < found.known_since_ms < period.until_ms
+            advice = f"; they do with --since {time_text(found.known_since_ms)}" if is_later else ""
+            _warn(f"the seals of {firm} do not count, because {found.reason}{advice}")
         else:
             required.append(signers)
     return required

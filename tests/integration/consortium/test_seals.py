@@ -1,6 +1,7 @@
 """Two firms prove a period to an auditor, with the commands alone."""
 
 import json
+import re
 import shlex
 import signal
 from contextlib import closing
@@ -89,6 +90,7 @@ def test_two_firms_prove_a_period_and_neither_can_change_it(scene):
         a_dropped_message_is_named,
         a_private_topic_has_only_its_firms_seals,
         an_unused_topic_is_proven_empty_by_both,
+        a_period_before_the_first_start_gets_a_later_one,
         a_token_needs_the_topic,
         the_sync_port_passes_on_a_partners_seal,
         an_erased_message_has_its_own_exit_code,
@@ -132,6 +134,13 @@ def an_unused_topic_is_proven_empty_by_both(scene):
     done = scene.prove(topic="/freight/1/unused")
     assert done.returncode == 0, done.stderr
     assert all(each.peer_id in done.stdout for each in scene.firms.relays)
+
+
+def a_period_before_the_first_start_gets_a_later_one(scene):
+    done = scene.prove("--since", scene.since_ms - 3_600_000)
+    assert (done.returncode, "not shared" in done.stderr) == (5, False)
+    (since,) = re.findall(r"export it with --since (\S+)", done.stderr)
+    assert scene.prove("--since", since).returncode == 0
 
 
 def a_token_needs_the_topic(scene):

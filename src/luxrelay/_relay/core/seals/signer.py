@@ -79,7 +79,9 @@ class SealSigner:
 
         """
         topic, period, issued_ms = self.topic(request), request.period, self._resolved.clock_ms()
-        unshared = joined(self._unshared(member, topic) if member else ())
+        joined_ms = self._joined_ms(member) if member else 0
+        history = unshared_times(self._history(member), topic) if member else ()
+        unshared = joined([(0, joined_ms), *history] if member else ())
         # In this order: all that was stored when the period closed is among the runs afterwards.
         doubts, sources = self._expected(topic, without([period], unshared))
         query = RunQuery(
@@ -95,7 +97,10 @@ class SealSigner:
         page = self._records.page(query)
         doubts = outside(unshared, [*doubts, *self._unrecorded(topic, page)])
         cause = f"the topic was not shared with {member}"
-        doubts += (SealDoubt("unknown", *x, cause) for x in joined([*unshared, *page.hidden]))
+        hidden = without(joined([*unshared, *page.hidden]), [(0, joined_ms)])
+        doubts += (SealDoubt("unknown", *each, cause) for each in hidden)
+        cause = f"this relay and {member} had not both started as members yet"
+        doubts.append(SealDoubt("unknown", 0, joined_ms, cause))
         seal = self._seal(
             topic=topic.id,
             period=period,
@@ -125,9 +130,8 @@ class SealSigner:
     def _history(self, member: str) -> Sequence[Sharing]:
         return self._resolved.book.table.shared.get(MarkSource(member, is_member=True), ())
 
-    def _unshared(self, member: str, topic: TopicCover) -> list[SealPeriod]:
-        joined_ms = self._resolved.book.table.joined_ms(MarkSource(member, is_member=True))
-        return [SealPeriod(0, joined_ms), *unshared_times(self._history(member), topic)]
+    def _joined_ms(self, member: str) -> int:
+        return self._resolved.book.table.joined_ms(MarkSource(member, is_member=True))
 
     def _unrecorded(self, topic: TopicCover, page: RunPage) -> Iterator[SealDoubt]:
         histories = self._resolved.book.table.shared.values()

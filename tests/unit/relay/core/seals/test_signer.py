@@ -209,6 +209,8 @@ def test_a_partner_gets_no_run_from_before_the_topic_was_shared(new_relay, clock
 
     rest = SealPeriod(shared_ms, DAY.until_ms)
     assert runs_of(relay, member="partner") == [run(going_on[1])]
+    (doubt,) = read_seal(*relay.seal(DAY, "partner"))[1].doubts
+    assert ("not both started" if is_new_member else "not shared") in doubt.cause
     assert state_of(relay, going_on, member="partner") == "unknown"
     assert state_of(relay, going_on[1:], rest, member="partner") == "verified"
 
