@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import reduce
 from hashlib import sha3_256, sha256
+from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ DAY = 86_400_000
 BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 SECP256K1_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 RETRY = b"\xfflux.envelope.1\0\1", b"\xfflux.envelope.1\0\3"
+EXCERPT = b"\xfflux.excerpt.1\0"
 NONE_OMITTED = "+no-retry-omitted"
 N, ID, PLACE = "(0|[1-9][0-9]{0,19})", "([0-9a-f]{40})", "(-|(?:[0-9a-f]{2}){1,128})"
 PEER = f"12D3KooW[{BASE58}]{{44}}"
@@ -49,6 +51,7 @@ LINES = {
     "format": {"format": (str,), "topic": (str,), "sinceMs": (int,), "untilMs": (int,)},
     "day": {"day": (str,)},
     "seal": {"seal": (str,)},
+    "excerpt": {"header": (str,), "excerpt": (str,)},
     "header": {"header": (str,), "blob": (str, type(None))},
     "erased": {"erased": (str,), "first": (int,), "last": (int,)},
     "end": {"end": (bool,)},
@@ -74,6 +77,7 @@ class Message(NamedTuple):
     id: bytes
     header: bytes
     blob: bytes | None
+    excerpt: bytes | None
 
 
 class Rebuilt(NamedTuple):
@@ -221,8 +225,8 @@ def read_message(line: dict[str, Any]) -> Message:
     header = from_hex(line["header"])
     lane, seq, time, key_bytes = struct.unpack_from(">2x20sQQ68xH", header)
     content_id = sha3(sha3(header[:106]), header[108 : 108 + key_bytes])
-    blob = None if line["blob"] is None else from_hex(line["blob"])
-    return Message(time, lane, seq, content_id, header, blob)
+    contents = (None if line.get(x) is None else from_hex(line[x]) for x in ("blob", "excerpt"))
+    return Message(time, lane, seq, content_id, header, *contents)
 
 
 def read_line(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -346,6 +350,28 @@ def check_signature(key: bytes, signed: bytes, signature: bytes) -> None:
     public.verify(utils.encode_dss_signature(r, s), signed, ec.ECDSA(utils.Prehashed(SHA256())))
 
 
+def signed_records(message: Message) -> tuple[bytes, bytes]:
+    """Return the hash that the sender of an excerpt has signed, and the signature."""
+    data, branches, shown = BytesIO(message.excerpt or b""), b"", 0
+    marker, count, signature = struct.unpack(">15sH64s", data.read(81))
+    for first in range(0, count, 64):
+        size, (bits,), leaves = min(64, count - first), struct.unpack(">Q", data.read(8)), b""
+        require(bits >> size == 0, "an excerpt shows only records of its pack")
+        for at in range(size if bits else 0):
+            if bits >> at & 1:
+                salt, attributes, payload = struct.unpack(">16sII", data.read(24))
+                record = data.read(attributes + payload)
+                require(len(record) == attributes + payload, "a record's lengths")
+                leaves += sha256(salt + attributes.to_bytes(4) + record).digest()
+            else:
+                leaves += data.read(32)
+        branches += sha256(leaves).digest() if bits else data.read(32)
+        shown += bits.bit_count()
+    require(marker == EXCERPT and shown < count <= 4096 and not data.read(), "an excerpt's form")
+    fields = message.header[2:38], message.header[70:74], count.to_bytes(2)
+    return sha3(b"luxrelay/records/1", *fields, sha256(branches).digest()), signature
+
+
 def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> Iterator[str]:
     """Rule 3; ``seal`` is any that counts."""
     header, blob = message.header, message.blob
@@ -368,6 +394,10 @@ def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> 
     elif any(fee + rest):
         yield "partial"
     check_signature(key, signed, signature)
+    if message.excerpt is not None:
+        require(message.time in period and not flags, "a message may have an excerpt")
+        require(len(message.excerpt) <= size + 139_264, "an excerpt's length")
+        check_signature(key, *signed_records(message))
     if blob is not None:
         require(message.time in period, "no payload outside the period")
         require(len(blob) == size and (not size or sha3(blob) == commitment), "a payload")
@@ -382,7 +412,8 @@ def check_listed(
     certain = [x for x in witness if x.covers(message.time, *DOUBTS)]
     if not certain or any(message in x.listed for x in witness):
         return
-    require(message.blob is None or message.blob.startswith(RETRY), "every message is listed")
+    may_be_retry = message.blob.startswith(RETRY) if message.blob is not None else True
+    require(may_be_retry and message.excerpt is None, "every message is listed")
     time = message.time
     doubting = [x for x in counted if x.covers(time) and not x.covers(time, *DOUBTS)]
     partners = [x for x in others if message in x.listed or x in doubting]

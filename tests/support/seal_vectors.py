@@ -25,6 +25,7 @@ from sealed_exports import (
     export,
     hour,
     message,
+    packed,
     peer,
     run,
     seal,
@@ -302,6 +303,55 @@ def _erasure() -> Iterator[Case]:
     other = message(ALICE, 2, hour(10), b"charge 2, changed")
     yield case("erased, and changed", 1, [*day([OURS], [A1, other, A3, B1]), erased(A1, 2, 2)])
     yield case("erased, and lost", 4, [*day([doubting(SHIPPER, "lost")], [B1]), erased(A1, 1, 3)])
+    rival = message(ALICE, 2, hour(9.25), b"charge 2, again")
+    both = seal(SHIPPER, *RUNS, run(rival, is_rival=True))
+    unaware = seal(SPARE, *RUNS, doubts=(SealDoubt("unknown", hour(9.25), hour(9.5), "away"),))
+    for name, code, notes, messages, seq in (
+        ("a rival is erased", 6, [both], ALL, 2),
+        ("the first of two contents is erased", 6, [both], [A1, rival, A3, B1], 2),
+        ("a rival takes an erased message's place", 6, [both, unaware], [A1, rival, A3, B1], 2),
+        ("a rival takes a place that is not erased", 1, [unaware], [A1, rival, A3, B1], 1),
+    ):
+        yield case(
+            name, code, [*day(notes, messages), erased(A1, seq, seq)], signers=[[SHIPPER, SPARE]]
+        )
+    twin = message(BOB, 1, B1.header.timestamp, b"at the same time")
+    body = [*day([seal(SHIPPER, run(B1), run(twin))], [twin]), erased(B1, 1, 1)]
+    yield case("one of two runs of one message is erased", 6, body)
+    body = [*day([seal(SHIPPER, run(B1))], [twin]), erased(B1, 1, 1)]
+    yield case("a run of one message is erased, and changed", 1, body)
+
+
+def _excerpts() -> Iterator[Case]:
+    whole, other = (packed(ALICE, 4, hour(12), 3, word) for word in (b"line", b"LINE"))
+    notes, rest = [seal(SHIPPER, run(A1, A2, A3, whole), run(B1))], whole.without(1)
+    yield case("a pack", 0, day(notes, [*ALL, whole]))
+    yield case("an excerpt", 6, good := day(notes, [*ALL, rest]))
+    yield case("an excerpt without records", 6, day(notes, [*ALL, whole.without(0, 1, 2)]))
+    yield case("an excerpt that omits nothing", 1, day(notes, [*ALL, whole.without()]))
+    yield case("an excerpt with another header", 1, day(notes, [*ALL, other.without(1)]))
+    second = rest._replace(blob=other.without(1).blob)
+    yield case("an excerpt of a second tree for its header", 6, day(notes, [*ALL, second]))
+    yield case(
+        "an excerpt of another pack",
+        1,
+        day(notes, [A1, A2, A3._replace(blob=rest.blob), B1, whole]),
+    )
+    for name, old, new in (
+        ("has a changed record", b"line 2".hex().encode(), b"line 7".hex().encode()),
+        ("has a further byte", b'"}', b'00"}'),
+        ("is cut short", b'32"}', b'"}'),
+        ("has a blob beside it", b'"}', b'","blob":null}'),
+    ):
+        yield case(f"an excerpt {name}", 1, [*good[:-1], good[-1].replace(old, new)])
+    yield case(
+        "an excerpt after the period", 1, day(notes, [A1, A2, B1, A3.bare, rest]), period=MORNING
+    )
+    yield case("an excerpt is no retry", 1, day([*notes, THEIRS], [*ALL, rest]), signers=BOTH)
+    yield case("a kept file has an excerpt", 0, day(notes, [*ALL, whole]), kept=[export(good)])
+    large = packed(BOB, 1, hour(1), 130)
+    body = day([seal(SHIPPER, run(large))], [large.without(*range(1, 129))])
+    yield case("an excerpt with three branches", 6, body)
 
 
 def _kept() -> Iterator[Case]:
@@ -386,7 +436,8 @@ def _forms() -> Iterator[Case]:
 
 def files() -> dict[Path, bytes]:
     """Each generated file with its bytes."""
-    groups = _coverage, _doubts, _runs, _parts, _messages, _retries, _erasure, _kept, _forms
+    groups = _coverage, _doubts, _runs, _parts, _messages, _retries, _erasure, _excerpts
+    groups += _kept, _forms
     cases = "".join(json.dumps(each) + "\n" for group in groups for each in group())
     rival = run(message(ALICE, 2, hour(9.25), b"charge 2, again"), is_rival=True)
     doubts = (SealDoubt("open", hour(20), hour(24), "a relay is away"),)

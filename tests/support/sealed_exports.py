@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, sha3_commitment
+from luxrelay.bus._excerpt import Excerpt, sign_pack
+from luxrelay.bus._pack import encode_attributes, pack
 from luxrelay.bus._seals import lines
 from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, Seal, SealedRun, SealPeriod, chained
 from luxrelay.bus._storage_receipt import peer_text
@@ -43,11 +45,15 @@ ALICE, BOB, SHIPPER, CARRIER, SPARE = map(key, range(1, 6))
 
 class Message(NamedTuple):
     header: MsgHeader
-    blob: bytes | None
+    blob: bytes | Excerpt | None
 
     @property
     def bare(self) -> Message:
         return self._replace(blob=None)
+
+    def without(self, *indexes: int) -> Message:
+        """A pack with some records erased."""
+        return self._replace(blob=Excerpt.of_pack(*self).without(indexes))
 
 
 def message(
@@ -70,6 +76,14 @@ def message(
     )
     signed = sign_header_bound(sender, header, network) if network else sender.sign_header(header)
     return Message(signed, blob)
+
+
+def packed(
+    sender: SigningKey, seq: int, timestamp: int, count: int, word: bytes = b"line"
+) -> Message:
+    rows = [(word + b" %d" % n, encode_attributes({"n": str(n)})) for n in range(count)]
+    slot = {"namespace": lane(TOPIC_ID, sender.public_field), "seq": seq, "timestamp": timestamp}
+    return message(sender, seq, timestamp, sign_pack(pack(rows), sender, seed=bytes(32), **slot))
 
 
 def run(*messages: Message, is_rival: bool = False) -> SealedRun:

@@ -18,19 +18,20 @@ from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
-from luxrelay.bus._seals.lines import ErasedRange, order_of
+from luxrelay.bus._seals.lines import Content, ErasedRange, order_of
 from luxrelay.bus._seals.seal import SealPeriod
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client import Checks, RelayClient, calls
 from luxrelay.client._core.resolved import POLL_S, resolved_call
 from luxrelay.client.calls import Call, GatewayResponse
+from luxrelay.client.values import Message
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, InputError, ProofError
 
 _Result = TypeVar("_Result")
 _PAGE_MESSAGES: Final = 1000
 _RATE_WAIT_S: Final = 120.0
-_LENGTHS: Final = Struct(">Ii")
-"""Of a header and its blob in the temporary file; -1 without a blob."""
+_LENGTHS: Final = Struct(">Ii?")
+"""In the temporary file: of a header and its blob, -1 without one; and if that is an excerpt."""
 
 
 class RelayRecords:
@@ -109,7 +110,7 @@ class RelayRecords:
         self._wait_s -= POLL_S
         return True
 
-    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, Content]]:
         """Yield the messages, the oldest first. A relay pages backwards, so a file turns them."""
         if period.until_ms > self._until_ms and len(self.signers) > 1:
             # Another relay's run goes on after the period, and its end may still be under way.
@@ -128,14 +129,14 @@ class RelayRecords:
             what = f"a day's messages do not fit into a temporary file: {error.strerror or error}"
             raise InputError(what, hint="set TMPDIR to a folder with more room") from error
 
-    def _pages(self, period: SealPeriod) -> Iterator[list[tuple[MsgHeader, bytes | None]]]:
+    def _pages(self, period: SealPeriod) -> Iterator[list[Message]]:
         before = f"{period.until_ms:016x}".ljust(2 * CURSOR_BYTES, "0")
         checks = Checks(signatures=False)  # the export is verified as a whole
         while int(before[:16], 16) >= period.since_ms:
             call = calls.history(self._topic, _PAGE_MESSAGES, before, checks, displaced=True)
             page = self._call(call)
             found = sorted(page.messages, key=lambda each: order_of(each.header))
-            yield [(x.header, x.blob) for x in found if x.header.timestamp >= period.since_ms]
+            yield [x for x in found if x.header.timestamp >= period.since_ms]
             if not page.has_more:
                 return
             with suppress(ValueError):
@@ -184,16 +185,21 @@ def _answer(response: GatewayResponse) -> SealAnswer:
     return SealAnswer(str(found["note"]), signers, erased)
 
 
-def _packed(message: tuple[MsgHeader, bytes | None]) -> bytes:
-    header, blob = message[0].encode(), message[1]
-    return _LENGTHS.pack(len(header), -1 if blob is None else len(blob)) + header + (blob or b"")
+def _packed(message: Message) -> bytes:
+    header, blob = message.header.encode(), message.excerpt or message.blob
+    lengths = _LENGTHS.pack(len(header), -1 if blob is None else len(blob), bool(message.excerpt))
+    return lengths + header + (blob or b"")
 
 
-def _unpacked(data: bytes) -> Iterator[tuple[MsgHeader, bytes | None]]:
+def _unpacked(data: bytes) -> Iterator[tuple[MsgHeader, Content]]:
     at = 0
     while at < len(data):
-        header_bytes, blob_bytes = _LENGTHS.unpack_from(data, at)
+        header_bytes, blob_bytes, is_excerpt = _LENGTHS.unpack_from(data, at)
         start = at + _LENGTHS.size
         middle = start + header_bytes
         at = middle + max(0, blob_bytes)
-        yield MsgHeader.decode(data[start:middle]), None if blob_bytes < 0 else data[middle:at]
+        header, blob = MsgHeader.decode(data[start:middle]), data[middle:at]
+        if is_excerpt:
+            yield header, Excerpt.decode(header, blob)
+        else:
+            yield header, None if blob_bytes < 0 else blob

@@ -1,4 +1,4 @@
-"""The file of `verify --records`: it gets its name only once the export is verified."""
+"""The file of `verify --records`: it gets its name only once the verdict is known."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._envelope import unwrap
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.record import Record, records_of
 from luxrelay.bus._pack import record_id, rows_of
 from luxrelay.bus._seals.lines import time_text
@@ -30,7 +31,7 @@ class VerifiedRecords:
         self._path = path
         self._draft = draft
 
-    def add(self, header: MsgHeader, blob: bytes) -> None:
+    def add(self, header: MsgHeader, blob: bytes | Excerpt) -> None:
         """Take the records of a message."""
         # A key without an address has no valid signature either, so the export fails.
         with _writing(self._path), suppress(BusArgumentError):
@@ -67,8 +68,9 @@ def _writing(path: Path) -> Iterator[None]:
         raise InputError(what, where=str(path)) from error
 
 
-def _lines(header: MsgHeader, blob: bytes) -> Iterator[dict[str, Any]]:
-    envelope, payload = unwrap(blob)
+def _lines(header: MsgHeader, blob: bytes | Excerpt) -> Iterator[dict[str, Any]]:
+    # A pack that has excerpts says nothing else in its envelope.
+    envelope, payload = (None, b"") if isinstance(blob, Excerpt) else unwrap(blob)
     message = {
         "time": time_text(header.timestamp),
         "timestamp": header.timestamp,
@@ -77,13 +79,17 @@ def _lines(header: MsgHeader, blob: bytes) -> Iterator[dict[str, Any]]:
         "id": envelope.id if envelope else None,
         "retry": bool(envelope and envelope.retry),
     }
-    rows = rows_of(blob)
-    plain = [Record(payload, envelope.attributes if envelope else {}, 0)]
-    for record in plain if rows is None else records_of(rows):
-        own_id = header.content_id if rows is None else record_id(header.content_id, record.index)
+    rows = blob.rows if isinstance(blob, Excerpt) else dict(enumerate(rows_of(blob) or ()))
+    records = dict(zip(rows, records_of([*rows.values()]), strict=True))
+    is_plain = not (rows or isinstance(blob, Excerpt))
+    if is_plain:
+        records = {0: Record(payload, envelope.attributes if envelope else {}, 0)}
+    for index, record in records.items():
         yield message | {
-            "contentId": to_hex(own_id),
-            "index": record.index,
+            "contentId": to_hex(
+                header.content_id if is_plain else record_id(header.content_id, index)
+            ),
+            "index": index,
             "attributes": dict(record.attributes),
             **_content(record.payload),
         }

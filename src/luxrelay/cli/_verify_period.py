@@ -86,7 +86,7 @@ def _verdict(arguments: argparse.Namespace, question: ExportQuestion) -> ExportV
             return verify_export(question, export, kept, runs=not arguments.seals_only)
         records = files.enter_context(verified_records(arguments.records))
         verdict = verify_export(question, export, kept, read=records.add)
-        if verdict.state == "verified":
+        if verdict.is_whole_but_for_erasures:
             records.publish()
         return verdict
 
@@ -168,9 +168,13 @@ def _findings(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
 
 def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     """Yield what not every signer vouches for."""
-    if verdict.erased:
-        others = f"; {verdict.uncompared:,} beside them can no longer be compared with the seals"
-        yield "erased", _messages(verdict.erased) + others * bool(verdict.uncompared)
+    for count, unit, rest in (
+        (verdict.erased, "message", verdict.uncompared),
+        (verdict.erased_records, "packed record", verdict.excerpted),
+    ):
+        if count:
+            others = f"; {rest:,} beside them can no longer be compared with the seals"
+            yield "erased", f"{count:,} {unit}{'s' * (count > 1)}" + others * bool(rest)
     if verdict.contested:
         cause = "their sender has signed a sequence twice, and a signer may have lost one"
         yield "contested", f"{_messages(verdict.contested)} cannot be compared: {cause}"
@@ -264,6 +268,8 @@ def _json(question: ExportQuestion, verdict: ExportVerdict) -> dict[str, Any]:
         "doubts": doubts,
         "erased": verdict.erased,
         "uncompared": verdict.uncompared,
+        "erasedRecords": verdict.erased_records,
+        "uncomparedRecords": verdict.excerpted,
         "contested": verdict.contested,
         "withoutPayload": verdict.without_payload,
         "unsigned": verdict.unsigned,

@@ -93,6 +93,7 @@ def test_two_firms_prove_a_period_and_neither_can_change_it(scene):
         a_period_before_the_first_start_gets_a_later_one,
         a_token_needs_the_topic,
         the_sync_port_passes_on_a_partners_seal,
+        an_erased_record_leaves_the_rest_of_its_pack,
         an_erased_message_has_its_own_exit_code,
         an_absent_partner_is_named,
     ):
@@ -173,6 +174,18 @@ def the_sync_port_passes_on_a_partners_seal(scene):
         assert [each.kind for each in nameless.doubts] == ["unknown"]
         with pytest.raises(SyncRemoteError, match="no seal of"):
             ask_seal(client, request_of(scene, PRIVATE, scene.north.peer_id))
+
+
+def an_erased_record_leaves_the_rest_of_its_pack(scene):
+    before, after = scene.folder / "before.jsonl", scene.folder / "after.jsonl"
+    assert scene.verify(scene.export.stdout, "--records", before).returncode == 0
+    lines = before.read_text().splitlines()
+    gone = next(each for each in lines if json.loads(each)["index"])
+    assert scene.first.erase("--message", json.loads(gone)["contentId"]).returncode == 0
+    done = scene.prove()
+    assert (done.returncode, "erased     1 packed record" in done.stderr) == (6, True), done.stderr
+    assert scene.verify(done.stdout, "--records", after).returncode == 6
+    assert after.read_text().splitlines() == [each for each in lines if each != gone]
 
 
 def an_erased_message_has_its_own_exit_code(scene):

@@ -30,6 +30,7 @@ from sealed_exports import (
     hour,
     key,
     message,
+    packed,
     peer,
     run,
     seal,
@@ -37,7 +38,7 @@ from sealed_exports import (
 )
 
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._pack import encode_attributes, pack
+from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.bus._seals import day_seals, tally, verifier
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ErasedRange, erased_line, order_of
@@ -134,6 +135,26 @@ def test_records_are_counted_and_written_only_if_the_export_is_verified(verify, 
     assert (code, "exists" in said, (folder / "records").read_text()) == (1, True, text)
     code, said = verify(SAMPLE, *flags(), f"--records={folder / 'absent/records'}")
     assert (code, "cannot be written" in said) == (1, True)
+
+
+def test_an_erasure_is_reported_and_takes_no_other_record_along(verify, tmp_path):
+    whole, file = packed(ALICE, 4, hour(12), 3), tmp_path / "records"
+    notes, words = [seal(SHIPPER, *RUNS, run(whole))], (*flags(), f"--records={file}")
+    erased = erased_line(ErasedRange(B1.header.namespace_id, 1, 1))
+
+    assert (
+        verify(export([*day(notes, [A1.bare, A2, A3, whole.without(1)]), erased]), *words)[0] == 6
+    )
+    assert not file.exists()
+    code, said = verify(export([*day(notes, [A1, A2, A3, whole.without(1)]), erased]), *words)
+
+    assert (code, "omitted" in said, "records    5, in 4 messages" in said) == (6, False, True)
+    assert "erased     1 message\nerased     1 packed record; 2 beside them can no" in said
+    lines = [*map(json.loads, file.read_text().splitlines())]
+    assert [(x["text"], x["index"], x["attributes"], x["contentId"]) for x in lines[3:]] == [
+        (f"line {n}", n, {"n": str(n)}, f"0x{record_id(whole.header.content_id, n).hex()}")
+        for n in (0, 2)
+    ]
 
 
 @pytest.mark.parametrize("is_bound", [False, True])

@@ -14,10 +14,12 @@ from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive._seals.stream import ORDER, in_order, rows_of_day
 from luxrelay.archive._seals.table import SealTable, date_of, seals_of, summaries
 from luxrelay.archive.rows.rules import lane_of
-from luxrelay.archive.rows.schema import MESSAGES, SEALS, Row
+from luxrelay.archive.rows.schema import EXCERPT, MESSAGES, SEALS, Row
 from luxrelay.archive.tables.delta import is_in, reading, scan_of
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader, seq_ranges
+from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus._seals.lines import Content
 from luxrelay.bus._seals.seal import SealPeriod, members_among, read_seal
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import ArchiveError
@@ -126,19 +128,20 @@ class ArchivedTopic:
                     self._deleted[run.lane] += deleted
             yield from seal.notes
 
-    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, Content]]:
         """Yield the messages of a period within the day."""
         topic, timestamp = self._topic, pc.field("timestamp")
         # A row lacks its topic if a relay has named a wrong one, or none.
         condition = is_in(MESSAGES, "parent_id", [topic]) | is_in(MESSAGES, ORDER[1], self._lanes)
         condition &= (timestamp >= period.since_ms) & (timestamp < period.until_ms)
         day, columns = self._messages.on_day(date_of(period.day)), (*ORDER, "header", "blob")
-        rows = rows_of_day(self._folder, day, (*columns, "parent_id"), condition)
-        for _, (data, blob) in in_order((row[:4], row[4:6]) for row in rows):
+        added = [EXCERPT] * (EXCERPT in day.schema.names)  # a table of 0.7.0 lacks it
+        rows = rows_of_day(self._folder, day, (*columns, *added, "parent_id"), condition)
+        for _, (data, blob, *rest) in in_order((row[:4], row[4:-1]) for row in rows):
             header = MsgHeader.decode(data)
             # A signer that lists a lane of another topic must not get that into the export.
             if header.namespace_id in {topic, lane_of(topic, header.sender_pub_key)}:
-                yield header, blob
+                yield header, Excerpt.decode(header, rest[0]) if any(rest) else blob
 
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> dict[bytes, SeqRanges]:
         """Return which of the day's sealed sequences the archive has deleted on purpose."""

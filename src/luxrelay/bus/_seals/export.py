@@ -7,7 +7,7 @@ from typing import Protocol
 
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals import lines
-from luxrelay.bus._seals.lines import ErasedRange, signed_part
+from luxrelay.bus._seals.lines import Content, ErasedRange, signed_part
 from luxrelay.bus._seals.seal import SealPeriod, read_seal
 from luxrelay.bus._seals.tally import RunTally, share_rivals
 from luxrelay.bus.header import MsgHeader
@@ -20,7 +20,7 @@ class TopicRecords(Protocol):
     def seals(self, period: SealPeriod) -> Iterable[str]:
         """Yield the notes of the seals that reach into a period, the parts of each in order."""
 
-    def messages(self, period: SealPeriod) -> Iterable[tuple[MsgHeader, bytes | None]]:
+    def messages(self, period: SealPeriod) -> Iterable[tuple[MsgHeader, Content]]:
         """Yield each message once, the displaced ones too, ascending by `lines.order_of`."""
 
     def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
@@ -70,7 +70,7 @@ def export_lines(
 
 def _messages(
     day: SealPeriod, records: TopicRecords, tallies: list[RunTally], *, payloads: bool
-) -> Iterator[tuple[MsgHeader, bytes | None]]:
+) -> Iterator[tuple[MsgHeader, Content]]:
     since, until = zip(day, *(each.reach for each in tallies), strict=True)
     for header, blob in records.messages(SealPeriod(min(since), max(until))):
         is_listed = any([each.take(header) for each in tallies])  # noqa: C419  each must see it

@@ -6,13 +6,14 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from luxrelay._base import times
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import clean, parse_json
 from luxrelay._base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_note
 from luxrelay.bus.header import MsgHeader, TFHESidecarRef
 from luxrelay.errors import HeaderError, ProofError
@@ -27,11 +28,13 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "format": {"format": str, "topic": str, "sinceMs": int, "untilMs": int},
     "day": {"day": str},
     "seal": {"seal": str},
+    "excerpt": {"header": str, "excerpt": str},
     "header": {"header": str, "blob": str | None},
     "erased": {"erased": str, "first": int, "last": int},
     "end": {"end": bool},
 }
 """For each kind of line, its members with their types."""
+_MESSAGE_KINDS: Final = "header", "excerpt"
 _NO_SIDECAR: Final = TFHESidecarRef(commitment=c.ZERO_HASH, epoch=0)
 _ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"
 _INDENTED: Final = "this file is the proof of one message, or an export whose JSON was indented"
@@ -40,6 +43,9 @@ _SAVED_AGAIN: Final = (
     "if the file was cut short, or a mail program or an editor has wrapped or changed its lines, "
     "get it again, as an attachment or compressed"
 )
+
+Content: TypeAlias = bytes | Excerpt | None
+"""A message's payload, what erasures have left of its pack, or nothing."""
 
 
 class ErasedRange(NamedTuple):
@@ -65,8 +71,10 @@ def seal_line(note: str) -> bytes:
     return _line(seal=note)
 
 
-def message_line(header: MsgHeader, blob: bytes | None) -> bytes:
+def message_line(header: MsgHeader, blob: Content) -> bytes:
     """Return the line of a message; None leaves its payload out."""
+    if isinstance(blob, Excerpt):
+        return _line(header=to_hex(header.encode()), excerpt=to_hex(blob.encode()))
     payload = b"null" if blob is None else b'"0x%b"' % blob.hex().encode()
     return b'{"header":"0x%b","blob":%b}\n' % (header.encode().hex().encode(), payload)
 
@@ -139,8 +147,8 @@ class ExportReader:
                 raise self.error(f"the day {day_text(each)} should begin here")
             self._advance()
             yield each
-            for kind in "seal", "header", "erased":
-                while self._kind == kind:
+            for kinds in ("seal",), _MESSAGE_KINDS, ("erased",):
+                while self._kind in kinds:
                     self._advance()
         if self._kind != "end" or not self._members["end"]:
             raise self.error("this line is out of place")
@@ -166,13 +174,15 @@ class ExportReader:
         if before is not None:
             raise self.error(f"the last part of the seal of {before[0][0]} is missing")
 
-    def messages(self) -> Iterator[tuple[MsgHeader, bytes | None]]:
-        """Yield the day's headers with their payloads; nothing but their order is verified."""
+    def messages(self) -> Iterator[tuple[MsgHeader, Content]]:
+        """Yield the day's messages; only their order and the excerpts' signatures are verified."""
         before: tuple[int, bytes, int, bytes] = (0, b"", 0, b"")
-        for members in self._each("header"):
+        for members in self._each(*_MESSAGE_KINDS):
             try:
                 header = MsgHeader.decode(from_hex(members["header"]))
-                blob = None if members["blob"] is None else from_hex(members["blob"])
+                blob = _content(header, members)
+            except ProofError as error:
+                raise self.error(f"this excerpt is invalid: {error.what}") from error
             except (HeaderError, ValueError) as error:
                 raise self.error(f"this is no message: {error}") from error
             if (place := order_of(header)) <= before:
@@ -195,8 +205,8 @@ class ExportReader:
         """Return an error at the present line."""
         return ProofError(what, where=f"{self.name}, line {self._number:,}", hint=hint)
 
-    def _each(self, kind: str) -> Iterator[dict[str, Any]]:
-        while self._kind == kind:
+    def _each(self, *kinds: str) -> Iterator[dict[str, Any]]:
+        while self._kind in kinds:
             yield self._members
             self._advance()
 
@@ -237,6 +247,12 @@ class ExportReader:
             check_version(version, supported=3, name="the file", where=self.name, error=ProofError)
         if stated != FORMAT:
             raise self.error(_ONE_MESSAGE)
+
+
+def _content(header: MsgHeader, members: dict[str, Any]) -> Content:
+    if "excerpt" in members:
+        return Excerpt.decode(header, from_hex(members["excerpt"]))
+    return None if members["blob"] is None else from_hex(members["blob"])
 
 
 def order_of(header: MsgHeader) -> tuple[int, bytes, int, bytes]:

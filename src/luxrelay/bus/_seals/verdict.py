@@ -50,7 +50,7 @@ class ExportVerdict:
     messages: int = 0
     """Of the period."""
     records: int = 0
-    """In those messages: all of a pack, and one for any other."""
+    """In those messages: all that a pack still has, and one for any other."""
     faults: dict[ExportFault, list[tuple[int, int]]] = field(default_factory=dict)
     """Each with its sequences."""
     unshown: int = 0
@@ -65,6 +65,10 @@ class ExportVerdict:
     """Messages that a seal lists, and that the export declares as erased."""
     uncompared: int = 0
     """The other messages of their runs, which only their senders' signatures vouch for."""
+    erased_records: int = 0
+    """Those that the excerpts of packs omit."""
+    excerpted: int = 0
+    """The other records of those packs, which likewise only their senders vouch for."""
     contested: int = 0
     """The sequences of the runs that cannot be compared, because a sender has signed one twice."""
     without_payload: int = 0
@@ -91,7 +95,17 @@ class ExportVerdict:
     @property
     def is_vouched_for(self) -> bool:
         """Whether nothing but omitted payloads rests on the word of the export's owner."""
-        return not any((self.erased, self.contested, self.unsigned, self.withheld, self.unvouched))
+        return not (self.erased or self.erased_records or self._has_other_reservations)
+
+    @property
+    def is_whole_but_for_erasures(self) -> bool:
+        """Whether the state is ``verified``, or would be if nothing had been erased."""
+        is_closed = self.state in {"verified", "partial"}
+        return is_closed and not (self.without_payload or self._has_other_reservations)
+
+    @property
+    def _has_other_reservations(self) -> bool:
+        return any((self.contested, self.unsigned, self.withheld, self.unvouched))
 
     def add_fault(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""

@@ -26,9 +26,10 @@ from typing import Final, NamedTuple
 from luxrelay._base.parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._envelope import RETRY_MARKS
+from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import record_count
 from luxrelay.bus._seals.day_seals import DaySeals, WholeSeal, meeting
-from luxrelay.bus._seals.lines import ExportReader, signed_part, time_text
+from luxrelay.bus._seals.lines import Content, ExportReader, signed_part, time_text
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.bus._seals.verdict import ExportFault, ExportVerdict
 from luxrelay.bus._signatures import verify_headers
@@ -43,7 +44,7 @@ _OTHER_SUBJECT: Final = "ask for an export of exactly the topic and the period t
 _BATCH: Final = 256
 """Headers whose signatures are verified together."""
 
-MessageReader = Callable[[MsgHeader, bytes], None]
+MessageReader = Callable[[MsgHeader, bytes | Excerpt], None]
 
 
 class ExportQuestion(NamedTuple):
@@ -72,7 +73,7 @@ def verify_export(
         export: The file.
         kept: Earlier exports of the topic, of any periods, of which only the seals are read.
         runs: False applies rule 1 alone, for a file that has only seals.
-        read: Gets each message of the period with its payload, before the verdict is known.
+        read: Gets each message of the period with its content, before the verdict is known.
 
     Raises:
         ProofError: a file is malformed, or of another topic, period or network.
@@ -188,10 +189,11 @@ class _Day:
                 self._invalid(header, "it is not of the period")
             yield header
 
-    def _check_payload(
-        self, header: MsgHeader, blob: bytes | None, read: MessageReader | None
-    ) -> None:
+    def _check_payload(self, header: MsgHeader, blob: Content, read: MessageReader | None) -> None:
         self._verdict.messages += 1
+        if isinstance(blob, Excerpt):
+            self._check_excerpt(header, blob, read)
+            return
         self._verdict.records += record_count(blob[: header.blob_len]) if blob else 1
         if blob is None:
             self._verdict.without_payload += 1
@@ -200,10 +202,21 @@ class _Day:
         elif read is not None:
             read(header, blob[: header.blob_len])
 
-    def _check_listed(
-        self, header: MsgHeader, blob: bytes | None, listing: list[WholeSeal]
+    def _check_excerpt(
+        self, header: MsgHeader, excerpt: Excerpt, read: MessageReader | None
     ) -> None:
-        may_be_retry = blob is None or blob.startswith(RETRY_MARKS)
+        """No seal covers its records, since a sender can sign a second tree for one header."""
+        shown = len(excerpt.rows)
+        self._verdict.records += shown
+        self._verdict.excerpted += shown
+        self._verdict.erased_records += excerpt.count - shown
+        if shown == excerpt.count:
+            self._invalid(header, "its excerpt omits no record, so the pack must be there whole")
+        elif read is not None:
+            read(header, excerpt)
+
+    def _check_listed(self, header: MsgHeader, blob: Content, listing: list[WholeSeal]) -> None:
+        may_be_retry = blob is None or (isinstance(blob, bytes) and blob.startswith(RETRY_MARKS))
         is_excused = is_unvouched = False
         for witness in self._witnesses:
             certain = [x for x in witness if seq_ranges.inside(x.certain, header.timestamp)]

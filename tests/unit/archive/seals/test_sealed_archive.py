@@ -4,6 +4,7 @@ import json
 import threading
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import replace
 from itertools import groupby
 from types import SimpleNamespace
 
@@ -34,6 +35,8 @@ from luxrelay.archive.tables.delta import all_rows, version_of
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus._envelope import RETRY_MARKS
+from luxrelay.bus._excerpt import Excerpt, sign_pack
+from luxrelay.bus._pack import pack
 from luxrelay.bus._seals import seal as seals
 from luxrelay.bus._seals.collect import SealAnswer
 from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
@@ -365,6 +368,32 @@ def test_every_erasure_makes_an_export_partial(world, kind):
 
     assert not erase_seals(world.run)
     assert (world.prove(0, 1), world.prove(0.5, 1), world.audit().state) == (6, 0, "partial")
+
+
+def test_an_order_explains_an_unread_message_whose_sequence_has_another(world):
+    world.publish(ANN, 0.1)
+    world.seqs.clear()
+    erased = world.publish(ANN, 0.2, blob=b"other")
+    world.unread.pop()
+    world.ingest(1.1)
+    assert world.prove(0, 1) == 1
+
+    world.add(ERASURES, scope="message", target=erased.message_id, until_ms=0)
+
+    assert (world.prove(0, 1), world.audit().state) == (6, "partial")
+
+
+def test_an_export_has_the_rest_of_a_partly_erased_pack(world):
+    slot = {"namespace": lane(ID, ANN.public_field), "seq": 1, "timestamp": at(0.1)}
+    blob = sign_pack(pack([(b"gone", b""), (b"kept", b"")]), ANN, seed=bytes(32), **slot)
+    rest = Excerpt.of_pack(world.publish(ANN, 0.1, blob=blob), blob).without([0])
+    world.unread = [replace(world.unread[0], blob=None, excerpt=rest.encode())]
+    world.ingest(1.1)
+
+    assert (world.prove(0, 1), "erased     1 packed record" in world.said) == (6, True)
+    assert b"kept".hex() in world.export
+    assert world.prove(0, 1, "--without-payload") == 0
+    assert b"kept".hex() not in world.export
 
 
 def test_an_erased_topic_loses_the_seals_of_whole_days_for_good(world):
