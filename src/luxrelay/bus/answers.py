@@ -173,6 +173,8 @@ class Gap:
     """Beside the reason ``evicted``: an operator has erased them."""
     records: tuple[int, ...] = ()
     """If only some records of a pack are missing, their indexes; the others were delivered."""
+    first_ms: int = field(default=0, compare=False)
+    """The timestamp of the deleted message at `first`, Unix milliseconds; 0 if it is not known."""
 
     __repr__ = hex_repr
 
@@ -199,6 +201,7 @@ class Gap:
             "parentId": self.parent_id and _hex(self.parent_id),
             "topic": self.topic,
             "newestMs": self.newest_ms,
+            "firstMs": self.first_ms,
             "records": list(self.records),
         }
         return {
@@ -223,6 +226,7 @@ class Gap:
             None if parent is None else NamespaceId(from_hex(parent)),
             int(value.get("newestMs", 0)),
             reason == "expired" and value.get("erased") is True,
+            first_ms=int(value.get("firstMs", 0)),
         )
 
 

@@ -51,6 +51,7 @@ default               ``layout``                             version, u32
                       ``topic/`` ‖ topic id (20)             its name, UTF-8
                       ``lane/`` ‖ namespace (20)             `encode_past`, if it has a floor or
                                                              its latest message is not the newest
+                      ``first/`` ‖ namespace (20)            the timestamp of its sequence 1 (8)
                       ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.store._horizons`
                       ``deleted/``…                          see `luxrelay.store._deletions`
                       ``resolved/``…                         see `luxrelay.store.reading.deliveries`
@@ -139,6 +140,7 @@ VERSION_KEY: Final = b"layout"
 SLICE_PREFIX: Final = b"slice/"
 TOPIC_PREFIX: Final = b"topic/"
 PAST_PREFIX: Final = b"lane/"
+FIRST_PREFIX: Final = b"first/"
 MARK_PREFIX: Final = b"mark/"
 MARKED_PREFIX: Final = b"marked/"
 ABSENCE_PREFIX: Final = b"absence/"

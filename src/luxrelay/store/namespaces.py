@@ -16,7 +16,7 @@ Does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter
 from typing import Final
 
@@ -70,6 +70,8 @@ class NamespaceHead:
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """Those of packs of which only some records were erased."""
+    first_ms: int = field(default=0, compare=False)
+    """The timestamp of sequence 1, which shows when a lane began again; 0 if it is not known."""
 
     def deleted(self, after: int, last: int, run_ms: int | None = None) -> list[Gap]:
         """Return the gaps from above ``after`` to ``last``, which were all deleted.
@@ -82,10 +84,11 @@ class NamespaceHead:
         parts = [(*x, "evicted", True) for x in erased]
         parts += [(*x, "evicted", False) for x in within(others, 1, evicted)]
         parts += [(*x, "expired", False) for x in within(others, evicted + 1, last)]
-        return [
+        gaps = (
             Gap(self.namespace_id, first, end, reason, None, self.parent, newest_ms, is_erased)
             for first, end, reason, is_erased in sorted(parts)
-        ]
+        )
+        return [replace(each, first_ms=self.first_ms) if each.first == 1 else each for each in gaps]
 
     def answer(self, watermark: int | None, window_start_ms: int = 0) -> Head:
         """Convert it into the clients' form, adding the fields that the row does not have."""
@@ -141,6 +144,7 @@ class NamespaceState:
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The packs that have got an excerpt, as far as they are not `erased`."""
+    first_ms: int = field(default=0, compare=False)
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -190,8 +194,10 @@ class NamespaceState:
             self.runs.add_run(first, last)
             self.contiguous = self.runs.take_from(self.contiguous)
 
-    def saw(self, timestamp: int, received_at: int) -> None:
+    def saw(self, seq: int, timestamp: int, received_at: int) -> None:
         """Record the times of a new message."""
+        if seq == 1:
+            self.first_ms = max(self.first_ms, timestamp)
         self.newest_ms = max(self.newest_ms, timestamp)
         self.arrived_ms = max(self.arrived_ms, received_at)
 
@@ -257,6 +263,7 @@ class NamespaceState:
             newest_ms=self.newest_ms,
             erased=self.erased,
             partly_erased=self.partly_erased,
+            first_ms=self.first_ms,
         )
 
 

@@ -483,7 +483,8 @@ def test_a_receipt_and_a_gap_are_one_value_at_every_door(
     assert main([*words, "--namespace", relay.lanes["skipped"].hex()]) == 0
     gap = json.loads(capsys.readouterr().out.splitlines()[4])
     names = json_names(Gap, node_pb.FollowedGap, "expired", "coming", "evicted", "rest")
-    assert set(gap) == names - {"newestMs", "erased"} | {"gap"}  # a skipped range has no date
+    dates = {"newestMs", "firstMs"}  # a skipped range has none
+    assert set(gap) == names - dates - {"erased"} | {"gap"}
     assert pairs([gap]) == KINDS["skipped"][0]
 
 

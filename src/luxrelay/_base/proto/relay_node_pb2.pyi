@@ -866,6 +866,7 @@ class FollowedGap(_message.Message):
     NEWEST_MS_FIELD_NUMBER: _builtins.int
     ERASED_FIELD_NUMBER: _builtins.int
     REST_FIELD_NUMBER: _builtins.int
+    FIRST_MS_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     first: _builtins.int
@@ -885,6 +886,8 @@ class FollowedGap(_message.Message):
     """no deleted message of the lane is dated later; 0 if unknown"""
     erased: _builtins.bool
     """beside evicted: an operator has erased them"""
+    first_ms: _builtins.int
+    """since 0.8.0: the timestamp of the deleted message at first; 0 if unknown"""
     @_builtins.property
     def rest(self) -> Global___FollowedMessage:
         """since 0.8.0: only some records were; this has their pack's excerpt"""
@@ -903,10 +906,11 @@ class FollowedGap(_message.Message):
         newest_ms: _builtins.int = ...,
         erased: _builtins.bool = ...,
         rest: Global___FollowedMessage | None = ...,
+        first_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rest", b"rest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "erased", b"erased", "evicted", b"evicted", "expired", b"expired", "first", b"first", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason", "rest", b"rest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "erased", b"erased", "evicted", b"evicted", "expired", b"expired", "first", b"first", "first_ms", b"first_ms", "last", b"last", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "parent_id", b"parent_id", "reason", b"reason", "rest", b"rest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -123,7 +123,7 @@ class EraseGroup(ReleaseGroup):
             if seq > state.latest:
                 state.latest, state.latest_hash = seq, header.header_hash
                 state.latest_timestamp = header.timestamp
-            state.saw(header.timestamp, message.received_at)
+            state.saw(seq, header.timestamp, message.received_at)
             empty.setdefault(state.namespace_id, []).append(ReleasedRun(seq, seq, header.timestamp))
         for lane, runs in empty.items():
             self._record_erased(lane, runs)

@@ -86,7 +86,7 @@ class Append:
         state, part = (state.copy(), Part(where, name)) if lane is None else lane[:2]
         self.changed[name], self._where = (state, part, header), where
         state.hold(header.seq)
-        state.saw(timestamp, message.received_at)
+        state.saw(header.seq, timestamp, message.received_at)
         state.messages += 1
         state.size_bytes += charge
         part.count(header.seq, charge, expires_at, header.sender_pub_key)

@@ -374,7 +374,7 @@ class PendingWrite:
         state.hold(header.seq)
         if row.excerpt:
             state.mark_partly_erased(header.seq)
-        state.saw(header.timestamp, message.received_at)
+        state.saw(header.seq, header.timestamp, message.received_at)
         self._count(state, 1, charge)
         self._first_time = min(self._first_time, header.timestamp)
 
@@ -435,7 +435,8 @@ class PendingWrite:
         if old.latest > state.latest:
             state.latest = old.latest
             state.latest_hash, state.latest_timestamp = old.latest_hash, old.latest_timestamp
-        state.saw(old.newest_ms or old.latest_timestamp, old.arrived_ms or old.latest_timestamp)
+        state.saw(0, old.newest_ms or old.latest_timestamp, old.arrived_ms or old.latest_timestamp)
+        state.first_ms = max(state.first_ms, old.first_ms)
         if old.floor > state.floor:
             state.raise_floor(old.floor)
             state.floor_ms = old.floor_ms or state.newest_ms
@@ -521,6 +522,7 @@ class PendingWrite:
         """Delete the head of an unlisted namespace; the caller lowers `Ledger.forgotten`."""
         self._batch.delete(layout.FORGOTTEN, namespace)
         self._batch.delete(layout.META, layout.PAST_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.FIRST_PREFIX + namespace)
         self._batch.delete(layout.META, layout.ERASED_PREFIX + namespace)
         self._batch.delete(layout.META, layout.PARTLY_ERASED_PREFIX + namespace)
 

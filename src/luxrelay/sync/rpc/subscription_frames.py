@@ -132,6 +132,7 @@ def _from_event(event: FollowEvent) -> pb.SubscribeEvent:  # noqa: C901  a case 
             if reason == "evicted":  # on the wire it is an expiry with a flag
                 gap.reason, gap.evicted = "expired", True
             gap.parent_id, gap.newest_ms = event.parent_id or b"", event.newest_ms
+            gap.first_ms = event.first_ms
             gap.expired, gap.coming, gap.erased = event.expired, event.coming, event.erased
             frame.gap.CopyFrom(gap)
         case FollowedLive(positions, not_carried):
@@ -171,8 +172,9 @@ def _to_event(frame: pb.SubscribeEvent) -> FollowEvent | None:  # noqa: C901  a 
             flagged = "expired" if gap.expired else "coming" if gap.coming else "missing"
             reason = "evicted" if gap.evicted else gap.reason or flagged
             lane, topic = _id(gap.namespace_id), _id(gap.parent_id) if gap.parent_id else None
+            deletion = gap.newest_ms, gap.erased
             event = FollowedGap(
-                lane, gap.first, gap.last, reason, None, topic, gap.newest_ms, gap.erased
+                lane, gap.first, gap.last, reason, None, topic, *deletion, first_ms=gap.first_ms
             )
         case "live":
             positions = {_id(each.namespace_id): each.seq for each in frame.live.positions}

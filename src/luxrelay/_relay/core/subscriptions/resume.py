@@ -30,6 +30,8 @@ def unchanged_up_to(
         return high
 
     head, last_ms = store.head(lane), time_at(position)
+    if newest_ms < head.first_ms <= head.floor_ms:  # the new beginning is deleted already
+        return 0
     if head.newest_ms > newest_ms and head.floor_ms and 0 < head.earliest_seq < position:
         # A lane that began again below stored messages: its time rises, and then falls back.
         first_ms = time_at(head.earliest_seq)
