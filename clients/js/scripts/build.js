@@ -16,7 +16,11 @@ const INTERNAL = `refusedBy refusedAtMs sendings vacancy unproven isAwaited pack
   failedUpgrades hasStreamed keyIsShared keepsOrder
   isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs unreadTo foundMs relayHorizonMs
   beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo expiredTo reachedSeq deferredAt
-  behindSince expectsOldest precedesStart reportBeyond`.split(/\s+/);
+  behindSince expectsOldest precedesStart reportBeyond knownLimits receivedBytes clockMs periodMs ignoredUntil unsettled
+  newestSince windowMs storedOnly restsUntil isPatient isHandling isFull isWaiting hasWaited hasListed wasPaused setTime
+  openedAt beganAt retireOld heldTo hasStart forReader claimsOf setBack absentSince waitedUntil isShared movedAt
+  isWitness isAbsent storedAt replacedAt progressAt isWorking isSettled isListing isAsking hasWarned hasSigns hasWorked
+  askedAt mayPack isOpen arrivedAt`.split(/\s+/);
 const common = { bundle: true, format: "esm", target: "es2022", metafile: true };
 
 /** An ES module has no `require`, so those of Node's own modules become imports. */

@@ -17,6 +17,8 @@ export interface Gap {
   readonly topic?: string | undefined;
   /** No deleted message of the lane is dated later, if the relay has said so. */
   readonly newestMs?: number;
+  /** The timestamp of the deleted message at `first`, if the relay has said so. */
+  readonly firstMs?: number;
   /** Beside the reason `evicted`: an operator has erased them. */
   readonly erased?: boolean;
   /** The indexes of the records that it is about, if the pack's other records are delivered. */

@@ -4,6 +4,7 @@ import type { Gap } from "./events.js";
 import type { Excerpt } from "./excerpt.js";
 import { type Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
+import { cursorAbove, cursorOf } from "./message.js";
 import { hasDeleted } from "./proof.js";
 import { allOf, type MessageRecord } from "./records.js";
 
@@ -28,7 +29,11 @@ export async function withAllRecords(relays: Failover, record: MessageRecord): P
   const { namespaceId: lane, seq, contentId } = record.header;
   const ask = async (gateway: Gateway): Promise<MessageRecord["payload"] | boolean> => {
     const { boundNetwork } = await relays.knownLimits(gateway);
-    const found = await allOf((await gateway.page(lane, [seq, seq], "", boundNetwork)).records);
+    // A page of a lane leaves out a displaced message.
+    const page = record.contested
+      ? gateway.history(1, cursorAbove(cursorOf(record.header)), boundNetwork, record.topic.namespace)
+      : gateway.page(lane, [seq, seq], "", boundNetwork);
+    const found = await allOf((await page).records);
     const own = found.find(({ header }) => header.contentId === contentId);
     return own ? (own.payload ?? gateway.payload(own.header)) : hasDeleted(await gateway.head(lane), seq);
   };

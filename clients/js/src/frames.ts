@@ -127,7 +127,8 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       const gap = { type, lane: lane(), first: number("first"), last: number("last"), topic };
       if (frame["reason"] !== "expired") return { ...gap, reason: string(frame["reason"]) };
       const reason = frame["evicted"] === true ? "evicted" : "expired";
-      return { ...gap, reason, newestMs: optional("newestMs"), ...(frame["erased"] === true && { erased: true }) };
+      const dates = { newestMs: optional("newestMs"), firstMs: optional("firstMs") };
+      return { ...gap, reason, ...dates, ...(frame["erased"] === true && { erased: true }) };
     }
     case "waiting":
       return { type, lane: lane(), first: number("first"), last: number("last") };

@@ -305,8 +305,13 @@ export class Gateway {
   }
 
   /** Returns the topic's newest messages, or those before a cursor, the oldest first. */
-  async history(limit: number, before: string | undefined, boundNetwork: string): Promise<Page> {
-    const query = `namespace=${this.namespace}&limit=${limit}${before ? `&before=${before}` : ""}`;
+  async history(
+    limit: number,
+    before: string | undefined,
+    boundNetwork: string,
+    topic = this.namespace,
+  ): Promise<Page> {
+    const query = `namespace=${topic}&limit=${limit}${before ? `&before=${before}` : ""}`;
     const read = (): Promise<Page> => this.#wholePage(`/v1/history?${query}`, boundNetwork);
     const page = await read();
     if (!page.impaired) return page;

@@ -8,7 +8,7 @@ import { Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
-import { contentsOf, cursorOf, Message } from "./message.js";
+import { contentsOf, cursorAbove, cursorOf, Message } from "./message.js";
 import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
 import { allOf, type MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
@@ -188,7 +188,7 @@ export async function readHistory(
 function relayCursor(before: string): string {
   const [, signed, index = "0"] = BEFORE.exec(before) ?? [];
   if (!signed) throw new ArgumentError("before must be a cursor");
-  return parseInt(index, 16) ? (BigInt(`0x${signed}`) + 1n).toString(16).padStart(signed.length, "0") : signed;
+  return parseInt(index, 16) ? cursorAbove(signed) : signed;
 }
 
 /** A relay without the topic or without history has answered; any other failure is no answer. */

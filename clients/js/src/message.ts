@@ -14,6 +14,11 @@ export function cursorOf({ timestamp, namespaceId, seq, contentId }: Header): st
   return u64(timestamp) + namespaceId + u64(seq) + contentId;
 }
 
+/** Returns the cursor of the page that ends with a message. */
+export function cursorAbove(cursor: string): string {
+  return (BigInt(`0x${cursor}`) + 1n).toString(16).padStart(cursor.length, "0");
+}
+
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** What one call of `send` or `publish` has put into a signed message. */

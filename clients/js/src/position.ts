@@ -7,7 +7,7 @@
 
 import { RecentIds } from "./handled.js";
 import { array, hex, integer, type JsonObject, rangesOf, string } from "./json.js";
-import { intersect, subtract } from "./ranges.js";
+import { intersect, type Range, subtract } from "./ranges.js";
 import type { LanePosition, Progress } from "./reader/actions.js";
 import { doubtAfter, GAPS_MAX, type Lane, LANES_KEPT_SHARE, type Memory, UNREAD } from "./reader/lanes.js";
 import { dateOf, RetiredLanes } from "./reader/retired.js";
@@ -139,7 +139,7 @@ export class Position {
     this.horizonMs = horizonMs;
     if (this.since <= horizonMs) this.since = 0;
     for (const [name, lane] of this.lanes) {
-      if (!dateOf(lane) && !lane.quiet.length) {
+      if (!dateOf(lane) && !(lane.quiet.length && lane.origin.seq)) {
         this.lanes.set(name, { ...lane, origin: { seq: 0, timestamp: completeMs } });
         this.changed.add(name);
       } else if (dateOf(lane) <= horizonMs && !lane.gaps.length && !lane.doubt) this.#drop(name, lane);
@@ -155,10 +155,21 @@ export class Position {
 
   /** Returns a lane as JSON. */
   row(name: string): unknown[] {
-    const { seq, timestamp, gaps, quiet, doubt, candidates, origin, topic = "" } = this.of(name);
+    const {
+      seq,
+      timestamp,
+      gaps,
+      quiet,
+      doubt,
+      former = [],
+      toldMs = 0,
+      candidates,
+      origin,
+      topic = "",
+    } = this.of(name);
     const dates = origin.seq ? [origin.timestamp, 0] : [0, origin.timestamp];
     const doubted = doubt ? [doubt.seq, doubt.timestamp, doubt.unreadTo, doubt.foundMs, ...doubt.found.flat()] : [];
-    const sought = doubt || quiet.length ? [quiet, ...doubted] : [];
+    const sought = doubt || toldMs || former.length || quiet.length ? [quiet, [toldMs, ...former], ...doubted] : [];
     const rest = [origin.seq, ...dates, topic, ...sought];
     return [name, seq, timestamp, gaps, candidates, ...(rest.some(Boolean) ? rest : [])];
   }
@@ -176,6 +187,7 @@ export class Position {
   restore(row: unknown): void {
     const [name, seq, timestamp, gaps, candidates, ...rest] = array(row);
     const [startSeq = 0, startMs = 0, noticedMs = 0, topic = "", quiet = [], ...doubt] = rest;
+    const [toldMs = 0, ...former] = Array.isArray(doubt[0]) ? array(doubt.shift()) : [];
     // What a doubt does not call read counts as unread: a repeat is better than a loss.
     const [doubtSeq = 0, doubtMs = 0, unreadTo = doubtSeq, foundMs = 0, ...ends] = doubt.map((each) => integer(each));
     const found = rangesOf(ends.flatMap((_, at) => (at % 2 ? [] : [ends.slice(at, at + 2)])));
@@ -185,6 +197,8 @@ export class Position {
       gaps: rangesOf(gaps),
       quiet: rangesOf(quiet),
       doubt: doubtSeq ? { seq: doubtSeq, timestamp: doubtMs, unreadTo, found, foundMs } : undefined,
+      former: former.map((each) => array(each).map((x) => integer(x)) as [...Range, number]),
+      toldMs: integer(toldMs),
       candidates: array(candidates).map((id) => hex(id, 32)),
       origin: { seq: integer(startSeq), timestamp: integer(startMs) || integer(noticedMs) },
       topic: string(topic) || undefined,

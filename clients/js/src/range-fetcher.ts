@@ -22,7 +22,7 @@ export async function fetchRanges(
 ): Promise<Answer> {
   const { boundNetwork, hasArchive } = await relays.knownLimits(gateway);
   const head = await heads.head(gateway, lane);
-  let answer: Answer = head ? answerOfHead(head) : { windowMs: 0 };
+  let answer: Answer = head ? answerOfHead(head) : { windowMs: 0, heldTo: 0 };
   const { earliestSeq = 0, latestSeq = 0, floorSeq = 0 } = head ?? {};
   let spans: readonly Range[] = ranges;
   if (storedOnly || !hasArchive) spans = intersect(ranges, earliestSeq, earliestSeq && latestSeq);

@@ -202,7 +202,8 @@ export class ReaderDriver implements Witnessed {
     const since = waits.get(contentId) ?? performance.now();
     waits.delete(contentId);
     const hasWaited = performance.now() - since >= WAIT_PERIODS * this.relays.failoverMs;
-    if (isConfirmed || hasWaited || waits.size >= UNCONFIRMED_MAX) return record;
+    // No gap stays open for a contested message, so it would not be asked for again.
+    if (isConfirmed || given.contested || hasWaited || waits.size >= UNCONFIRMED_MAX) return record;
     waits.set(contentId, since);
     return { ...record, payload: undefined };
   }

@@ -281,6 +281,14 @@ test("a doubt is saved with the messages that it has found", () => {
   assert.deepEqual([found.join(" "), foundMs], ["1,2 4,4", 21]);
 });
 
+test("what a lane had passed before it was set back is saved", () => {
+  const [position, restored, lane] = [new Position(), new Position(), "ab".repeat(20)];
+  const doubt = { seq: 2, timestamp: 10, unreadTo: 2, found: [], foundMs: 0 };
+  position.update(lane, { seq: 2, former: [[3, 5, 10]], toldMs: 12, doubt, topic: undefined });
+  restored.restore(JSON.parse(JSON.stringify(position.row(lane))));
+  assert.deepEqual(restored.of(lane), position.of(lane));
+});
+
 test("a restart of the relay during a reader's first backlog is no loss", async (t) => {
   const [store, missed, nowMs] = [memoryStore(), [], Date.now()];
   await put(a, signed(t, alice, 1, "oldest"));

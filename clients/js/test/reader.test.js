@@ -19,11 +19,13 @@ for (const line of readFileSync(file, "utf8").trim().split("\n")) {
 const topic = { name: "/topic", namespace: "topic" };
 
 const markOf = ({ seq = 0, timestamp = 0 } = {}) => ({ seq, timestamp });
-const laneOf = ({ origin, gaps = [], quiet = [], doubt, ...mark }) => ({
+const laneOf = ({ origin, gaps = [], quiet = [], doubt, former, toldMs, ...mark }) => ({
   ...markOf(mark),
   origin: markOf(origin),
   gaps,
   quiet,
+  former,
+  toldMs,
   doubt: doubt && { found: [], foundMs: 0, ...doubt },
 });
 const recordOf = ({ lane, id, seq, timestamp, late = false, contested = false }) => {
@@ -36,6 +38,11 @@ function eventOf(event) {
   const lanes = (event.lanes ?? []).map(([name, mark]) => [name, markOf(mark)]);
   const times = { since: 0, nowMs: 0, expiredMs: 0, horizonMs: 0, forgottenMs: 0, completeMs: 0, held: 0 };
   return { ...times, ...event, lanes };
+}
+
+function replyOf(reply) {
+  if (!reply || reply === true) return reply ?? undefined;
+  return { ...reply, messages: reply.messages?.map(recordOf), heldTo: reply.heldTo?.[0] };
 }
 
 /** Returns a value as the file has it. */
@@ -81,8 +88,7 @@ for (const { name, given, steps } of cases) {
       take: ({ event }) => (tasks.take = reader.take(eventOf(event))).next(),
       refill: () => (tasks.refill = reader.refill()).next(),
       check: ({ load }) => (tasks.check = reader.check({ receivedBytes: 0, ...load })).next(),
-      reply: ({ task, reply: [reply] }) =>
-        tasks[task].next(reply?.messages ? { ...reply, messages: reply.messages.map(recordOf) } : (reply ?? undefined)),
+      reply: ({ task, reply: [reply] }) => tasks[task].next(replyOf(reply)),
     };
     for (const step of steps) {
       if (step.start) [start.startMs, start.passedMs] = step.start;

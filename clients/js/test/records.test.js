@@ -9,10 +9,10 @@ import { memoryStore } from "../dist/index.js";
 import { Client } from "../dist/node.js";
 import { PackDeliveries } from "../dist/server/pack-deliveries.js";
 import { PYTHON } from "./dev-relay.js";
-import { a, b, direct, excerptWithout, frameOf, keyNumber, Network, numbered } from "./support.js";
+import { a, b, direct, excerptWithout, frameOf, isLive, keyNumber, Network, numbered } from "./support.js";
 import { openSubscriber, put, signed, signedPack, take, topicOf, untilEvent } from "./support.js";
 
-const EXCERPT = 64;
+const [LATE_AND_CONTESTED, EXCERPT] = [34, 64];
 const texts = numbered(11);
 
 /** Stores a pack of five, a plain message and another pack. */
@@ -194,6 +194,43 @@ test("an excerpt waits for a relay that is away", async (t) => {
   assert.ok((await new Client(relay).history(topicOf(t))).incomplete);
   network.down.clear();
   assert.deepEqual(await take(subscriber, 5), texts.slice(0, 5));
+});
+
+for (const [what, erased] of [
+  ["has erased too", [1]],
+  ["has whole", []],
+  ["is away for", [1]],
+]) {
+  test(`a displaced pack that the other relay ${what} loses only what none shows`, async (t) => {
+    const [pack, network] = [signedPack(t, keyNumber(1), 1, texts.slice(0, 3)), new Network()];
+    const excerpt = frameOf({ ...pack, payload: excerptWithout(pack, 1) }, LATE_AND_CONTESTED | EXCERPT);
+    const rest = JSON.stringify({ type: "gap", rest: Buffer.from(excerpt).toString("base64") });
+    network.onFrame = (frame) => (isLive(frame) ? [rest, frame] : [frame]);
+    network.onRequest = (url, relay) => {
+      const body = relay === b && !erased.length ? frameOf(pack) : excerpt;
+      return url.includes("/history?") ? new Response(body, { headers: { "luxrelay-page": "{}" } }) : undefined;
+    };
+    if (what === "is away for") network.down.add(b);
+    const subscriber = await openSubscriber(t, { relay: network.connect([a, b]) });
+    const left = texts.slice(0, 3).filter((_, index) => !erased.includes(index));
+    const gaps = erased.length ? [[1, 1, "evicted", true, erased]] : [];
+    assert.deepEqual(await take(subscriber, left.length), left);
+    await untilEvent(subscriber, "live");
+    assert.deepEqual(erasedIn(subscriber.eventsOf("gap")), gaps);
+  });
+}
+
+test("the gap of a sender that has begun again at 1 has all its expired messages", async (t) => {
+  const [read, network] = [signed(t, keyNumber(1), 1, "read"), new Network()];
+  const { namespaceId, timestamp } = read.header;
+  const dates = { firstMs: timestamp + 1, newestMs: timestamp + 2 };
+  const gap = JSON.stringify({ type: "gap", namespaceId, first: 1, last: 3, reason: "expired", ...dates });
+  network.onFrame = (frame) => (isLive(frame) ? [gap, frame] : [frame]);
+  await put(a, read);
+  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
+  await take(subscriber, 1);
+  await untilEvent(subscriber, "live");
+  assert.deepEqual(erasedIn(subscriber.eventsOf("gap")), [[1, 3, "expired", undefined, undefined]]);
 });
 
 test("a forged excerpt is rejected", async (t) => {

@@ -17,7 +17,6 @@ from packed import id_of, signed_pack
 
 from luxrelay import Client, connect
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.bus.seq_ranges import minus
 from luxrelay.client import Gap, LaneSigner, Withheld
 from luxrelay.errors import LuxRelayError
 
@@ -267,24 +266,10 @@ class Erasure(Messages):
             "the gaps of erased messages are final, and blame no relay": [
                 each
                 for each in events
-                if isinstance(each, Withheld)
-                or (isinstance(each, Gap) and not (each.erased or self._is_unknown(each, sites)))
+                if isinstance(each, Withheld) or (isinstance(each, Gap) and not each.erased)
             ],
         }
         return [Finding(x, f"at sites {sites}: {what}") for x, what in broken.items() if what]
-
-    def _is_unknown(self, gap: Gap, sites: tuple[int, ...]) -> bool:
-        """Return whether a gap is open because a relay has never had the erased end of its lane.
-
-        A reader cannot tell that relay from one that lags behind two liars, so it keeps asking.
-        """
-        cluster, heads = self.run.cluster, []
-        for site in sites:
-            with connect(cluster.relays[site].gateway, cluster.token).client() as relay:
-                heads.append(relay.head(gap.namespace_id))
-        knowing = [each for each in heads if each.latest_seq >= gap.first]
-        is_erased = all(not minus([(gap.first, gap.last)], each.erased) for each in knowing)
-        return gap.reason == "unanswered" and 0 < len(knowing) < len(heads) and is_erased
 
     def summary(self) -> str:
         erased = f"{len(self.erased)} secrets erased by {self.orders} orders"

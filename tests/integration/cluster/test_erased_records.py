@@ -15,7 +15,7 @@ from packed import id_of, payloads_of, signed_pack
 from releases import source_of
 from tests.integration.client.test_records import event_stream
 
-from luxrelay import Client, Last
+from luxrelay import Client, Last, connect
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import Gap, LaneSigner, Query
 from luxrelay.sync import RelaySyncClient
@@ -215,7 +215,7 @@ def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
 
 
 @pytest.mark.long
-def test_both_packs_of_a_contested_slot_keep_their_other_records(relays, eventually):
+def test_both_packs_of_a_contested_slot_keep_their_other_records(relays, eventually, tmp_path):
     key = SigningKey.generate()
     signers = [LaneSigner(key, topic_namespace(ROOM)) for _ in range(2)]
     rivals = [signed_pack(x, y, SECRET) for x, y in zip(signers, (b"a", b"b"), strict=True)]
@@ -240,12 +240,16 @@ def test_both_packs_of_a_contested_slot_keep_their_other_records(relays, eventua
     eventually(lambda: history(1) == history(3) == [b"a", b"b", b"last"], WAIT_S)
     assert files_with_secret(relays) == []
 
-    told = []
-    with Client(relays.relay(3)) as client, client.subscribe(ROOM, on_event=told.append) as reader:
-        read = [reader.receive(WAIT_S) for _ in range(3)]
-        assert reader.receive(0.2) is None
-    assert sorted(each.payload for each in read) == [b"a", b"b", b"last"]
-    assert all(SECRET not in each.proof() for each in read)
-    # The relays vote only on the slot's winner.
-    gaps = [(x.first, x.records, x.reason) for x in told if isinstance(x, Gap)]
-    assert sorted(gaps) == [(1, (1,), "evicted"), (1, (1,), "unanswered")]
+    for numbers in ([3], [3, 1, 2]):
+        told, position = [], tmp_path / f"position-{len(numbers)}"
+        with Client(connect([relays.at(x).gateway for x in numbers], relays.token)) as client:
+            with client.subscribe(ROOM, on_event=told.append, position=position) as reader:
+                read = [reader.receive(WAIT_S) for _ in range(3)]
+                assert reader.receive(0.2) is None
+            with client.subscribe(ROOM, on_event=told.append, position=position) as reader:
+                assert reader.receive(1) is None
+            page = client.history(ROOM)
+        assert sorted(each.payload for each in read) == [b"a", b"b", b"last"]
+        assert all(SECRET not in each.proof() for each in read)
+        for gaps in (page.gaps, [each for each in told if isinstance(each, Gap)]):
+            assert [(x.first, x.records, x.erased) for x in gaps] == [(1, (1,), True)] * 2

@@ -14,7 +14,7 @@ from forked import run_command
 
 from luxrelay import Client, connect
 from luxrelay.bus import Code, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.client import Outgoing, PublisherConfig
+from luxrelay.client import Gap, Live, Outgoing, PublisherConfig
 from luxrelay.sync import RelaySyncClient
 
 from .test_patterns_carried import ROOM, WAIT_S, Relays
@@ -183,6 +183,24 @@ def test_a_relay_with_a_damaged_store_confirms_once_that_is_deleted(relays, even
     shutil.rmtree(damaged)
     confirmed(relays)
     assert files_with_secret(relays) == []
+
+
+def test_the_end_of_a_lane_is_erased_although_a_relay_never_had_it(relays, eventually):
+    relays.start(1, 2, 3)
+    with Client(relays.relay(1)) as client:
+        client.publish(ROOM, b"first")
+        relays.wait_until_all_hold(1)
+        relays.kill(3)
+        secret = client.publish(ROOM, SECRET)
+    erase(relays, "--message", secret.content_id.hex(), "--yes", "--wait-s", 0)
+    eventually(lambda: not files_with_secret(relays) and relays.holds(2) == 1, WAIT_S)
+    relays.start(3)
+    confirmed(relays)
+    events, both = [], connect([relays.at(each).gateway for each in (1, 3)], relays.token)
+    with Client(both) as client, client.subscribe(ROOM, on_event=events.append) as reader:
+        assert reader.receive(WAIT_S).payload == b"first"
+        eventually(lambda: reader.receive(0.1) or any(isinstance(x, Live) for x in events), WAIT_S)
+    assert [(x.first, x.erased) for x in events if isinstance(x, Gap)] == [(2, True)]
 
 
 def test_a_second_process_of_a_key_does_not_publish_into_an_erased_slot(relays):

@@ -33,6 +33,10 @@ export interface LanePosition extends Mark {
   readonly quiet: readonly Range[];
   /** All relays are asked for it. */
   readonly doubt?: Doubt | undefined;
+  /** The ranges that it had passed before it was set back, each with its date then. */
+  readonly former?: readonly (readonly [...Range, timestamp: number])[] | undefined;
+  /** The newest date that moves nothing: of a contested message, or of a disputed erasure. */
+  readonly toldMs?: number | undefined;
   /** The name of its topic, if that is known. */
   readonly topic?: string | undefined;
 }

@@ -113,8 +113,8 @@ export class LaneTable {
   }
 
   position(name: string): LanePosition {
-    const { seq, timestamp, origin, gaps, quiet, doubt, topic } = this.get(name);
-    return { seq, timestamp, origin, gaps, quiet, doubt, topic };
+    const { seq, timestamp, origin, gaps, quiet, doubt, former, toldMs, topic } = this.get(name);
+    return { seq, timestamp, origin, gaps, quiet, doubt, former, toldMs, topic };
   }
 
   save(name: string): void {
@@ -162,11 +162,16 @@ export class LaneTable {
     this.save(name);
   }
 
-  /** Forgets what lies above a sequence, because it was signed again. */
+  /** Expects the sequences above one again, because they may have been signed again. */
   setBack(name: string, seq: number, isNews = true): void {
     const lane = this.get(name);
     if (isNews) this.reportBeyond({ type: "beyond", lane: name, held: seq, position: lane.seq, anew: true });
     expectRepeats(lane);
+    const passed = minus([[1, lane.seq]], lane.gaps);
+    lane.former = [
+      ...(lane.former ?? []).filter(([first, last]) => minus([[first, last]], passed).length),
+      ...intersect(passed, seq + 1, lane.seq).map((each) => [...each, lane.timestamp] as const),
+    ].slice(-GAPS_MAX);
     [lane.seq, lane.cursor, lane.isBackdated] = [seq, undefined, false];
     [lane.gaps, lane.quiet] = [intersect(lane.gaps, 1, seq), intersect(lane.quiet, 1, seq)];
     this.save(name);
@@ -187,7 +192,7 @@ export class LaneTable {
       this.has(record) ||
       this.precedesStart(lane, seq, timestamp) ||
       (isOld && !!lane.isFresh && timestamp <= this.#readMs) ||
-      (!isMissing && this.#wasRead(lane, record))
+      this.#wasRead(lane, record, isMissing)
     );
     const late = isMissing || (!isNext && (fetched || record.late || seq !== lane.seq || lane.cursor !== undefined));
     const isNewest = timestamp > lane.timestamp && (isNext || isMissing) && !contested;
@@ -202,7 +207,12 @@ export class LaneTable {
     }
     if (contested) {
       // It moves nothing, for the slot's other content may still be owed.
-      if (this.memory.contested.add(header)) this.#passOn({ ...record, late: true }, isWanted);
+      if (!this.memory.contested.add(header)) return isWanted;
+      this.#passOn({ ...record, late: true }, isWanted);
+      if (timestamp > Math.max(lane.timestamp, lane.toldMs ?? 0)) {
+        lane.toldMs = Math.min(timestamp, Number.MAX_SAFE_INTEGER);
+        this.save(name);
+      }
       return isWanted;
     }
     if (!(isNew || isNext || isMissing)) return false;
@@ -253,9 +263,12 @@ export class LaneTable {
   }
 
   /** Judges by its sequence a message that is too old for the remembered ids to tell. */
-  #wasRead(lane: Lane, { header: { seq, timestamp }, late, contested }: MessageRecord): boolean {
+  #wasRead(lane: Lane, { header: { seq, timestamp }, late, contested }: MessageRecord, isMissing: boolean): boolean {
     if (contested || (timestamp > this.memory.ids.forgottenMs && dateOf(lane))) return false;
     if (lane.doubt && timestamp > lane.doubt.timestamp && covers(unreadOf(lane), seq)) return false;
+    // A relay's word can set a lane back and open a gap, but only a signed date shows news.
+    if (lane.former?.some(([first, last, ms]) => first <= seq && seq <= last && timestamp <= ms)) return true;
+    if (isMissing) return false;
     const { repeats = NOTHING } = lane;
     if (seq <= repeats.seq && timestamp <= repeats.timestamp) return true;
     const isCandidate = late || (seq === lane.seq && (lane.movedAt !== undefined || !!lane.isShared));
@@ -266,7 +279,7 @@ export class LaneTable {
    * Takes a part of a gap that no relay has given. One that `isExcused` precedes the first run, or was read, and is
    * never reported. Unless it `isNews`, it is reported only once it is final.
    */
-  settle({ gap, isConfirmed }: Verdict, isExcused = false, isNews = true): void {
+  settle({ gap, isConfirmed, isDisputed }: Verdict, isExcused = false, isNews = true): void {
     const lane = this.get(gap.lane, gap.topic);
     const state = (): string => JSON.stringify([lane.seq, lane.gaps, lane.quiet]);
     const [before, isQuiet] = [state(), isExcused || isDeleted(gap)];
@@ -275,7 +288,9 @@ export class LaneTable {
       parts = add(parts, lane.seq + 1, gap.last);
       this.#moveTo(gap.lane, lane, gap.last);
       if (isExcused && lane.isFresh) lane.origin = { seq: gap.last, timestamp: 0 };
-      if (isQuiet) lane.timestamp = Math.max(lane.timestamp, gap.newestMs ?? 0);
+      // One relay's date must not make a new beginning look old.
+      const date = isExcused || !isDisputed ? "timestamp" : "toldMs";
+      if (isQuiet) lane[date] = Math.max(lane[date] ?? 0, gap.newestMs ?? 0);
     }
     for (const [first, last] of !isExcused && (isNews || isQuiet) ? minus(parts, lane.quiet) : []) {
       this.emit({ ...gap, first, last, topic: lane.topic });
@@ -335,7 +350,7 @@ export class LaneTable {
   retireOld(horizonMs: number): void {
     this.horizonMs = horizonMs;
     for (const [name, lane] of this.lanes) {
-      if (!dateOf(lane) && !lane.quiet.length) lane.origin = { seq: 0, timestamp: this.clockMs };
+      if (!dateOf(lane) && !(lane.quiet.length && lane.origin.seq)) lane.origin = { seq: 0, timestamp: this.clockMs };
       else if (dateOf(lane) <= horizonMs && !lane.gaps.length && !lane.doubt) this.#retire(name, lane);
     }
   }

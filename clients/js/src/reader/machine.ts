@@ -270,10 +270,12 @@ export class Reader {
     // A relay's date cannot overrule a signed one, nor lie in the future.
     const isDated = lane.timestamp <= newestMs && newestMs <= table.clockMs + CLOCKS_APART_MS;
     const gap = isDated || !newestMs ? declared : { ...declared, newestMs: 0 };
-    if (last <= lane.seq && minus([[first, last]], lane.gaps).length) {
-      if (!isDeleted(gap)) table.rewind(name, first - 1);
-      // It has begun again, and that is gone too.
-      else if (lane.timestamp && lane.timestamp < (gap.newestMs ?? 0)) table.setBack(name, first - 1);
+    if (minus(intersect([[first, last]], 1, lane.seq), lane.gaps).length) {
+      // Above the position a newer date is no news, so there only the first message's counts.
+      const dateMs = Math.min(gap.newestMs ?? 0, last > lane.seq ? (gap.firstMs ?? 0) : Infinity);
+      const isAnew = lane.timestamp && Math.max(lane.timestamp, lane.toldMs ?? 0) < dateMs;
+      if (isDeleted(gap) && isAnew) table.setBack(name, first - 1);
+      else if (last <= lane.seq && !isDeleted(gap)) table.rewind(name, first - 1);
     }
     if (isDeleted(gap) && lane.cursor !== undefined) {
       lane.cursor = last < lane.seq ? Math.max(lane.cursor, last) : undefined;
@@ -430,7 +432,8 @@ export class Reader {
     const found = new Found();
     const unread = minus(unreadOf(lane), lane.gaps);
     // The stream's relay too: the doubt may have arisen at another.
-    const given = yield* this.#newer(fetch, [...this.#others, this.source], found);
+    const relays = [...this.#others, this.source];
+    const given = yield* this.#newer(fetch, relays, found);
     if (found.source) {
       const held = found.source.first - 1;
       if (held && held + 1 === given[0]?.[0] && covers(unread, held + 1)) {
@@ -440,7 +443,9 @@ export class Reader {
       // What follows a new message was not read either, and exists if a newer one is above it.
       const last = endOf(this.table.get(name)) > seq ? seq : (given.at(-1)?.[1] ?? 0);
       const holes = minus([[found.source.first, last]], given).filter(([first]) => first <= found.last + 1);
-      this.table.reopen(name, holes);
+      // Unless a relay has an older message there: processes that share a key take turns.
+      const kept = yield* this.#newer({ ...fetch, ranges: holes, sinceMs: 0 }, relays, new Found());
+      this.table.reopen(name, minus(holes, kept));
     }
     // The client is cut off, so the wait begins again.
     if (!found.isAnswered) lane.doubtedAt = lane.nextDoubtMs = undefined;

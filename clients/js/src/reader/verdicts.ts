@@ -2,7 +2,8 @@
  * Why a gap exists and whether it is final, for streams, saved gaps and pages of history. There is no I/O here.
  *
  * It is final if all relays that answer have deleted it, and they are all or at least two. It is confirmed, and no
- * longer asked for, if none is silent or merely presumes so, or after a wait.
+ * longer asked for, if none is silent or merely presumes so, or after a wait. An erasure is final too, but still asked
+ * for, if the other relays have not come that far: they never learn of the erased end of a lane.
  */
 
 import { type Gap, isDeleted } from "../events.js";
@@ -23,6 +24,8 @@ export interface Answer {
   readonly windowMs?: number;
   /** What has expired there is dated up to here; 0 if it does not say. */
   readonly expiredMs?: number;
+  /** It has no sign that a message above this exists. */
+  readonly heldTo?: number;
 }
 
 /** One for each listed relay; undefined for one that is silent. */
@@ -38,7 +41,7 @@ export interface Verdict {
   readonly isDisputed?: boolean;
 }
 
-type Vote = "erased" | "expired" | "evicted" | "presumed" | "expected";
+type Vote = "erased" | "expired" | "evicted" | "presumed" | "behind" | "expected";
 
 /** Returns what a relay with this head says of the sequences that it does not give. */
 export function answerOfHead(head: Head): Answer {
@@ -50,6 +53,7 @@ export function answerOfHead(head: Head): Answer {
     // A queue deletes above its floor, and what it has deleted counts as contiguous.
     deletedTo: messages <= head.latestSeq - earliestSeq ? contiguousSeq : 0,
     erased,
+    heldTo: head.latestSeq,
     expiredMs: (expiredTo === head.floorSeq && head.floorMs) || Math.max(0, head.windowStartMs - 1),
     ...(!messages && { windowMs: head.windowStartMs }),
   };
@@ -68,7 +72,8 @@ export function answerOfGap(gap: Gap): Answer {
  */
 export function judge(gap: Gap, answers: Answers, waitedTo = 0): Verdict[] {
   const given = answers.flatMap((each) => each ?? []);
-  const cuts = given.flatMap(({ expiredTo = 0, deletedTo = 0, erased = [] }) => [
+  const cuts = given.flatMap(({ expiredTo = 0, deletedTo = 0, heldTo = 0, erased = [] }) => [
+    heldTo,
     expiredTo,
     deletedTo,
     ...erased.flatMap(([first, last]) => [first - 1, last]),
@@ -87,26 +92,26 @@ export function judge(gap: Gap, answers: Answers, waitedTo = 0): Verdict[] {
 }
 
 function voteOf(
-  { expiredTo = 0, deletedTo = 0, erased = [], windowMs = 0 }: Answer,
+  { expiredTo = 0, deletedTo = 0, erased = [], windowMs = 0, heldTo = Infinity }: Answer,
   seq: number,
   dateMs: number,
 ): Vote {
   if (covers(erased, seq)) return "erased";
   if (seq <= Math.max(expiredTo, deletedTo)) return seq <= expiredTo ? "expired" : "evicted";
   // A relay that has nothing of an old lane cannot know whether it has deleted the messages or will yet get them.
-  return dateMs && dateMs < windowMs ? "presumed" : "expected";
+  return dateMs && dateMs < windowMs ? "presumed" : seq > heldTo ? "behind" : "expected";
 }
 
 function verdictOf(declared: Gap, votes: readonly Vote[], relays: number, hasWaited: boolean): Verdict {
   const gap = declared.erased ? { ...declared, erased: false } : declared;
-  const deletedAt = votes.filter((vote) => vote !== "expected").length;
+  const deletedAt = votes.filter((vote) => vote !== "expected" && vote !== "behind").length;
   const isDisputed = deletedAt < votes.length;
-  if (isDisputed || deletedAt < (hasWaited ? 1 : Math.min(2, relays))) {
+  const erased = votes.includes("erased") && votes.every((vote) => ["erased", "presumed", "behind"].includes(vote));
+  if (isDisputed ? !erased : deletedAt < (hasWaited ? 1 : Math.min(2, relays))) {
     return { gap: isDeleted(gap) ? { ...gap, reason: "unanswered" } : gap, isConfirmed: false, deletedAt, isDisputed };
   }
-  const erased = votes.includes("erased") && votes.every((vote) => vote === "erased" || vote === "presumed");
   const reason = isDeleted(gap) ? gap.reason : votes.includes("evicted") ? "evicted" : "expired";
-  const isConfirmed = hasWaited || (deletedAt === relays && !votes.includes("presumed"));
+  const isConfirmed = !isDisputed && (hasWaited || (deletedAt === relays && !votes.includes("presumed")));
   return { gap: { ...gap, reason, ...(erased && { reason: "evicted", erased }) }, isConfirmed, deletedAt, isDisputed };
 }
 

@@ -91,7 +91,10 @@ class PageHoles:
         answers: list[RangeAnswer | None] = [RangeAnswer.of_excerpt(message)]
         for relay in relays.responsive_others(relays.current):
             with suppress(*FAULTS):
-                answer = await self._fetcher.fetch(relay, fetch)
+                if message.contested:
+                    answer = await self._fetcher.rival(relay, message)
+                else:
+                    answer = await self._fetcher.fetch(relay, fetch)
                 same = [x for x in answer.messages if x.header.content_id == header.content_id]
                 if same and not same[0].excerpt:
                     return same[:1]

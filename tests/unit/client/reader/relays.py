@@ -367,7 +367,8 @@ class Subscription(Stream):
             self.holes.remove((lane, seq))
             yield Dropped(0, 1) if self.relay.drops_late else replace(kept[seq], late=True)
         gap = Gap(lane, at + 1, head.floor_seq, "expired", None, rows.parent, head.floor_ms)
-        yield from [gap] * (at < head.floor_seq)
+        first_ms = rows.messages[1].header.timestamp if not at and 1 in rows.messages else 0
+        yield from [replace(gap, first_ms=first_ms)] * (at < head.floor_seq)
         for seq in range(max(at, head.floor_seq) + 1, head.latest_seq + 1):
             if seq in kept:
                 yield kept[seq]
@@ -485,7 +486,7 @@ class Liar(HonestRelay):
         if reason == "waiting":
             yield Waiting(lane, seq, last)
         elif reason != "nothing":
-            yield Gap(lane, seq, last, reason, None, message.parent, date_ms)
+            yield Gap(lane, seq, last, reason, None, message.parent, date_ms, first_ms=date_ms)
 
     def _replay(self, stream):
         old = [x for x in self.seen if x.parent in stream.parents and x.header not in self.hidden]

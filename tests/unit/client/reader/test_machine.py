@@ -391,6 +391,17 @@ async def test_a_lane_beyond_the_retired_ones_goes_on_without_an_alarm(
     assert [(each.first, each.last) for each in reader.of(Gap)] == reported
 
 
+@pytest.mark.parametrize(("first_ms", "first"), [(T, 3), (T + 20, 1)], ids=["goes on", "from 1"])
+@virtual
+async def test_the_gap_of_a_retired_lane_begins_where_its_messages_are_new(first_ms, first):
+    sender = Sender()
+    expired = Gap(sender.lane, 1, 5, "expired", newest_ms=T + 30, first_ms=first_ms)
+    async with reading((await opened(relay := ScriptedRelay(began=FLEETING)))[0]) as reader:
+        relay.script += [*sender.signs(2, T), Progress(T + 9000, T + 10), expired]
+        assert await reader.gets(1) == [1, 2]
+    assert [(each.first, each.last) for each in reader.of(Gap)] == [(first, 5)]
+
+
 @virtual
 async def test_lanes_of_its_own_do_not_let_a_relay_hide_a_sender(monkeypatch):
     monkeypatch.setattr(saved, "RETIRED_MAX", 1)

@@ -31,7 +31,7 @@ def test_history_under_load(seed):
     assert not history.broken(), str(history)
 
 
-@pytest.mark.parametrize("seed", [*range(20), 51, 122, 233])
+@pytest.mark.parametrize("seed", [*range(20), 51, 122, 233, 457])
 def test_history_of_packs(seed):
     history = play(PackedHistory(seed))
     assert not history.broken(), str(history)

@@ -11,6 +11,7 @@ LANE = bytes(20)
 HOLE = Gap(LANE, 3, 4, "missing", newest_ms=50)
 EXPECTS, EXPIRED, EVICTED = RangeAnswer(), RangeAnswer(expired_to=9), RangeAnswer(deleted_to=9)
 ERASED, FORGOTTEN = RangeAnswer(erased=[(3, 4)]), RangeAnswer(window_ms=51)
+BEHIND = RangeAnswer(held_to=2)
 
 
 @pytest.mark.parametrize(
@@ -34,6 +35,16 @@ def test_the_answers_decide(answers, reason, is_confirmed, after_the_wait):
 
     assert (reasons, now.is_confirmed) == ([reason, after_the_wait], is_confirmed)
     assert later.is_confirmed == later.gap.final
+
+
+@pytest.mark.parametrize(
+    ("answers", "is_erased"),
+    [([ERASED, BEHIND], True), ([ERASED, BEHIND, EXPECTS], False), ([EXPIRED, BEHIND], False)],
+)
+def test_a_relay_that_is_behind_keeps_a_gap_open_but_hides_no_erasure(answers, is_erased):
+    (verdict,) = judge(HOLE, answers, waited_to=4)
+    assert (verdict.gap.erased, verdict.gap.final) == (is_erased, is_erased)
+    assert not verdict.is_confirmed
 
 
 @pytest.mark.parametrize(("earliest", "expired_ms"), [(5, 20), (7, 99)])

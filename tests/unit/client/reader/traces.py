@@ -14,6 +14,7 @@ from unittest.mock import patch
 from tests.unit.client.virtual import EPOCH_MS
 
 from luxrelay.bus._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.client import Gap, Message
 from luxrelay.client._core.reader import saved
 from luxrelay.client._core.reader.actions import (
@@ -68,6 +69,8 @@ def doubt(x):
 
 def position(x):
     sought = {"gaps": x.gaps, "quiet": x.quiet, "doubt": x.doubt and doubt(x.doubt)}
+    sought["toldMs"] = time(x.told_ms)
+    sought["former"] = [(first, last, time(ms)) for first, last, ms in x.former]
     return mark(x.seq, x.newest_ms) | {"origin": mark(*x.origin), **sought}
 
 
@@ -91,7 +94,7 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
             return {"type": "passed", "record": encoded(x.message, topic)}
         case Gap():
             more = {"reason": x.reason, "newestMs": time(x.newest_ms), "erased": x.erased}
-            return {"type": "gap", **span(x), **more}
+            return {"type": "gap", **span(x), **more, "firstMs": time(x.first_ms)}
         case Began():
             times = {"nowMs": x.now_ms, "expiredMs": x.expired_ms, "horizonMs": x.horizon_ms}
             later = {"forgottenMs": x.forgotten_ms, "since": x.since_ms}
@@ -137,6 +140,7 @@ def encoded(x, topic):  # noqa: C901, PLR0912  one row for each kind
             }
             found |= {"expiredTo": x.expired_to, "deletedTo": x.deleted_to, "erased": x.erased}
             found["expiredMs"] = time(x.expired_ms)
+            found["heldTo"] = [x.held_to] * (x.held_to < MAX_U64)
             return found | ({} if x.window_ms is None else {"windowMs": max(1, time(x.window_ms))})
     return x
 

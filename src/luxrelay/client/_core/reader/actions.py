@@ -53,6 +53,16 @@ class Prove(NamedTuple):
     end: ReportedHead
 
 
+class FetchRival(NamedTuple):
+    """Get a contested message, which a page of its lane leaves out if it is displaced.
+
+    The reply is as for `FetchRanges`.
+    """
+
+    relay: int
+    message: Message
+
+
 class Lacks(NamedTuple):
     """Reply whether the stream's relay admits that it lacks a head; None after a failure."""
 
@@ -69,7 +79,7 @@ class Leave(NamedTuple):
     or if the reader's token does not allow that topic at the stream's relay."""
 
 
-Request = FetchRanges | Prove | Lacks | Leave
+Request = FetchRanges | FetchRival | Prove | Lacks | Leave
 _Result = TypeVar("_Result")
 Steps = Generator[Request, Any, _Result]
 """Yields requests and is sent their replies."""

@@ -226,7 +226,7 @@ class LaneTable:
             self.emit(self.position(lane.name))
 
     def set_back(self, name: NamespaceId, seq: int, *, is_news: bool = True) -> None:
-        """Forget what lies above a sequence, because it was signed again."""
+        """Expect the sequences above one again, because they may have been signed again."""
         lane = self.lanes[name]
         if is_news:
             self.report_beyond(Beyond(name, seq, lane.seq, anew=True))
@@ -264,9 +264,8 @@ class LaneTable:
             if is_next and not message.contested:
                 self.settle(GapVerdict(Gap(name, seq, seq, "coming"), False, 0, True))
             return False
-        if message.contested:  # it moves nothing, for the slot's other content may still be owed
-            if self.ids.add_contested(short_id(header)):
-                self._pass_on(message, is_wanted=is_wanted, is_late=True)
+        if message.contested:
+            self._take_contested(message, is_wanted=is_wanted)
             return is_wanted
         if not (is_new or is_next or is_missing):
             return False
@@ -275,12 +274,32 @@ class LaneTable:
         lane.is_fresh &= not is_new
         return is_wanted
 
+    def _take_contested(self, message: Message, *, is_wanted: bool) -> None:
+        """It moves nothing, for the slot's other content may still be owed."""
+        header, lane = message.header, self.get(message.header.namespace_id)
+        if self.ids.add_contested(short_id(header)):
+            self._pass_on(message, is_wanted=is_wanted, is_late=True)
+            if header.timestamp > max(lane.newest_ms, lane.told_ms):
+                lane.told_ms = header.timestamp
+                self.emit(self.position(lane.name))
+
+    def lacks_rival(self, message: Message) -> bool:
+        """Return whether a contested message is new and wanted."""
+        lane = self.get(message.header.namespace_id, message.parent)
+        is_new = self._is_new(lane, message, is_missing=False, is_old=True)
+        return is_new and self.senders.wants(message)
+
+    def close_excerpt(self, verdict: GapVerdict) -> None:
+        """Remember a pack of which no relay has more, as a relay may send it again as contested."""
+        if verdict.is_confirmed and verdict.part:
+            self._take_contested(replace(verdict.part, contested=True), is_wanted=False)
+
     def _is_new(self, lane: Lane, message: Message, *, is_missing: bool, is_old: bool) -> bool:
         return not (
             message.header in self.ids
             or self.precedes_start(lane, message)
             or (is_old and lane.is_fresh and message.header.timestamp <= self.read_ms)
-            or (not is_missing and self._was_read(lane, message))
+            or self._was_read(lane, message, is_missing=is_missing)
         )
 
     def take_excerpt(self, message: Message, *, is_old: bool) -> None:
@@ -357,12 +376,17 @@ class LaneTable:
         has_begun = has_moved and lane.newest_ms > start_ms and is_above
         return end.timestamp <= start_ms and not has_begun
 
-    def _was_read(self, lane: Lane, message: Message) -> bool:
+    def _was_read(self, lane: Lane, message: Message, *, is_missing: bool) -> bool:
         """Judge by its sequence a message that is too old for the remembered ids to tell."""
         seq, time_ms = message.header.seq, message.header.timestamp
         if message.contested or (time_ms > self.ids.forgotten_ms and lane.date_ms):
             return False
         if lane.doubt and time_ms > lane.doubt.date_ms and inside(lane.doubt.unread, seq):
+            return False
+        # A relay's word can set a lane back and open a gap, but only a signed date shows news.
+        if any(first <= seq <= last and time_ms <= ms for first, last, ms in lane.former):
+            return True
+        if is_missing:
             return False
         if seq <= lane.repeats[0] and time_ms <= lane.repeats[1]:
             return True
@@ -398,8 +422,10 @@ class LaneTable:
             lane.seq = gap.last
             lane.origin = (gap.last, 0) if is_excused and lane.is_fresh else lane.origin
             self.lanes.move_to_end(name)
-            if gap.newest_ms and (gap.final or is_excused):
+            if gap.newest_ms and (is_excused or (gap.final and not verdict.is_disputed)):
                 lane.dated_seq, lane.newest_ms = gap.last, max(lane.newest_ms, gap.newest_ms)
+            elif gap.final:  # one relay's date must not make a new beginning look old
+                lane.told_ms = max(lane.told_ms, gap.newest_ms)
         if not (is_excused or verdict.is_void) and (is_news or gap.final):
             for first, last in minus(parts, lane.quiet):
                 self.emit(replace(gap, first=first, last=last, parent_id=lane.parent))
@@ -411,6 +437,7 @@ class LaneTable:
                 lane.quiet = union(lane.quiet, parts)[-GAPS_MAX:]
         if lane.fields() != before:
             self.emit(self.position(name))
+        self.close_excerpt(verdict)
 
     def reopen(self, name: NamespaceId, ranges: SeqRanges) -> None:
         """Report as missing what the position has passed as if it was read."""

@@ -178,7 +178,9 @@ class Reader:
         lane = table.get(name, message.parent)
         self.ends.note(message, is_delivered=seq > lane.seq)
         is_missing = not message.contested and (seq > lane.seq or inside(lane.gaps, seq))
-        if not is_missing:  # a repeat, or another candidate for its slot
+        if message.contested:
+            yield from self.search.judge_rival(message)
+        elif not is_missing:  # a repeat, or another candidate for its slot
             table.take_excerpt(message, is_old=True)
         elif seq > lane.seq:
             lane.moved_at = table.now
@@ -238,11 +240,13 @@ class Reader:
         # A relay's date cannot overrule a signed one, nor lie in the future.
         is_dated = lane.newest_ms <= gap.newest_ms <= table.clock_ms + CLOCK_ERROR_MS
         gap = replace(gap, last=last, newest_ms=gap.newest_ms * is_dated)
-        if last <= lane.seq and minus([(first, last)], lane.gaps):
-            if not gap.final:
-                table.rewind(name, first - 1)
-            elif 0 < lane.newest_ms < gap.newest_ms:  # it has begun again, and that is gone too
+        if minus(within([(first, last)], 1, lane.seq), lane.gaps):
+            # Above the position a newer date is no news, so there only the first message's counts.
+            date_ms = gap.newest_ms if last <= lane.seq else min(gap.first_ms, gap.newest_ms)
+            if gap.final and 0 < lane.newest_ms < date_ms > lane.told_ms:  # it has begun again
                 table.set_back(name, first - 1)
+            elif last <= lane.seq and not gap.final:
+                table.rewind(name, first - 1)
         if gap.final and lane.cursor is not None:
             lane.cursor = max(lane.cursor, last) if last < lane.seq else None
         if gap.reason == "evicted" and not said.part:

@@ -76,6 +76,10 @@ class HandledLane:
     """The parts of them whose end is no news: they were reported as final, or precede the start."""
     doubt: Doubt | None = None
     """All relays are asked for it."""
+    former: tuple[tuple[int, int, int], ...] = ()
+    """The ranges that it had passed before it was set back, each with its date then."""
+    told_ms: int = 0
+    """The newest date that moves nothing: of a contested message, or of a disputed erasure."""
 
     @property
     def date_ms(self) -> int:
@@ -90,7 +94,8 @@ class HandledLane:
     def fields(self) -> tuple[Any, ...]:
         """Return the fields of this class, for a copy."""
         dated, sought = (self.dated_seq, self.newest_ms), (self.gaps, self.quiet, self.doubt)
-        return self.name, self.parent, self.seq, *dated, self.origin, *sought
+        past = self.former, self.told_ms
+        return self.name, self.parent, self.seq, *dated, self.origin, *sought, *past
 
     def advance(self, seq: int, time_ms: int) -> None:
         """Move past a message, or take it out of its gap."""
@@ -103,13 +108,17 @@ class HandledLane:
             self.gaps = without(self.gaps, seq)[-GAPS_MAX:]
 
     def set_back(self, seq: int) -> None:
-        """Forget what lies above a sequence, because it was signed again."""
+        """Expect the sequences above one again, because they may have been signed again."""
+        passed = minus([(1, self.seq)], self.gaps)
+        kept = (each for each in self.former if minus([each[:2]], passed))
+        added = ((*each, self.newest_ms) for each in within(passed, seq + 1, self.seq))
+        self.former = (*kept, *added)[-GAPS_MAX:]
         self.seq, self.dated_seq = seq, min(self.dated_seq, seq)
         self.gaps, self.quiet = within(self.gaps, 1, seq), within(self.quiet, 1, seq)
 
     def is_behind(self, horizon_ms: int, now_ms: int) -> bool:
         """Return whether it may be retired; without a date, it is given the present time."""
-        if not self.date_ms and now_ms and not self.quiet:
+        if not self.date_ms and now_ms and not (self.quiet and self.origin[0]):
             self.origin = 0, now_ms
             return False
         return 0 < self.date_ms <= horizon_ms and not (self.gaps or self.doubt)

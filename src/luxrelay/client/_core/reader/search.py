@@ -18,7 +18,7 @@ from luxrelay.bus._model.events import Beyond, Withheld
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
-from luxrelay.client._core.reader.actions import FetchRanges, Leave, Steps
+from luxrelay.client._core.reader.actions import FetchRanges, FetchRival, Leave, Steps
 from luxrelay.client._core.reader.lanes import CLOCK_ERROR_MS, Lane, LaneTable
 from luxrelay.client._core.reader.saved import Doubt
 from luxrelay.client._core.reader.verdicts import GapVerdict, RangeAnswer, judge
@@ -149,8 +149,7 @@ class GapSearch:
     ) -> Steps[None]:
         """Ask the first relay, and the following ones for what it lacks, in order of sequence."""
         if not relays:
-            for part in sorted((x.part for x in answers if x and x.part), key=_larger_first):
-                self.table.take_excerpt(part, is_old=True)
+            self._take_excerpts(answers)
             for first, last in fetch.ranges:
                 lacking(first, last, answers)
             return
@@ -204,6 +203,32 @@ class GapSearch:
             found.count += 1
             found.newest_ms = max(found.newest_ms, header.timestamp)
 
+    def judge_rival(self, excerpt: Message) -> Steps[None]:
+        """Deliver what the relays have of a contested pack, and report the other records."""
+        table, header = self.table, excerpt.header
+        if not table.lacks_rival(excerpt):
+            table.take_excerpt(excerpt, is_old=True)  # which may refuse it
+            return
+        answers: list[RangeAnswer | None] = [RangeAnswer.of_excerpt(excerpt)]
+        for relay in self.others:
+            answer: RangeAnswer | None = yield FetchRival(relay, excerpt)
+            if answer and answer.messages:
+                if not (given := answer.messages[0]).excerpt:
+                    table.take(given, is_old=True)
+                    return
+                answer = RangeAnswer.of_excerpt(given)
+            answers.append(answer)
+        self._take_excerpts(answers)
+        gap = Gap(header.namespace_id, header.seq, header.seq, "evicted", None, excerpt.parent)
+        for verdict in judge(gap, answers):
+            if not verdict.is_void:
+                table.emit(verdict.gap)
+            table.close_excerpt(verdict)
+
+    def _take_excerpts(self, answers: Sequence[RangeAnswer | None]) -> None:
+        for part in sorted((x.part for x in answers if x and x.part), key=_larger_first):
+            self.table.take_excerpt(part, is_old=True)
+
     def _raise_doubt(self, name: NamespaceId, found: Fetched) -> None:
         if found.doubt:
             self.table.doubt(self.table.get(name), *found.doubt)
@@ -238,15 +263,19 @@ class GapSearch:
         fetch = FetchRanges(0, lane.name, [(1, seq)], 0, doubt.date_ms + 1, True, False)
         unread = minus(doubt.unread, lane.gaps)
         # The stream's relay too: the doubt may have arisen at another.
-        given = yield from self.newer(fetch, [*self.others, self.stream.relay], found := Fetched())
+        relays, found = [*self.others, self.stream.relay], Fetched()
+        given = yield from self.newer(fetch, relays, found)
         if found.count:
             if 1 < found.first == given[0][0] and inside(unread, found.first):
                 # No relay shows where it has begun again, so more may be gone below.
                 table.report_beyond(Beyond(lane.name, found.first - 1, seq, anew=True))
             # What follows a new message was not read either, and exists if a newer one is above it.
             last = seq if table.get(lane.name).end_seq > seq else given[-1][1]
-            holes = minus([(found.first, last)], given)
-            table.reopen(lane.name, [each for each in holes if each[0] <= found.last + 1])
+            holes = [x for x in minus([(found.first, last)], given) if x[0] <= found.last + 1]
+            # Unless a relay has an older message there: processes that share a key take turns.
+            older = fetch._replace(ranges=holes, since_ms=0)
+            kept = yield from self.newer(older, relays, Fetched())
+            table.reopen(lane.name, minus(holes, kept))
         if not found.is_answered:  # the client is cut off, so the wait begins again
             lane.doubted_at, lane.next_doubt_ms = None, 0
         if lane.doubt and table.get(lane.name).doubted_at == since and self._has_waited(since):

@@ -25,6 +25,7 @@ from luxrelay.client._core.owners.check import OwnerCheck
 from luxrelay.client._core.ports import Job, ReadRelay, Result, Stream
 from luxrelay.client._core.reader.actions import (
     FetchRanges,
+    FetchRival,
     Item,
     Lacks,
     Leave,
@@ -332,7 +333,7 @@ class StreamFeed:
 
     async def _reply(self, request: Request) -> RangeAnswer | bool | None:
         match request:
-            case FetchRanges() | Prove():
+            case FetchRanges() | FetchRival() | Prove():
                 try:
                     return await self._ask(request)
                 except FAULTS as fault:  # the stream reports an outage
@@ -351,7 +352,7 @@ class StreamFeed:
                 await self._watch.leave(witness, reason)
                 return True
 
-    async def _ask(self, request: FetchRanges | Prove) -> RangeAnswer | None:
+    async def _ask(self, request: FetchRanges | FetchRival | Prove) -> RangeAnswer | None:
         if self._opening.wanted.ordered:  # a page also has the messages that the view refuses
             return RangeAnswer()
         relays = self._relays
@@ -360,6 +361,9 @@ class StreamFeed:
             if (proof := await self._fetcher.prove(relay, request.end)) is None:
                 return RangeAnswer()
             return RangeAnswer([await with_payload(self._runtime, relays, proof)])
+        if isinstance(request, FetchRival):
+            is_silent = relays.is_silent(relay)
+            return None if is_silent else await self._fetcher.rival(relay, request.message)
         if self._into.is_full and self._opening.is_done and not request.limit:
             await self._into.room()
         if relays.is_silent(relay) if request.is_urgent else request.relay in self._failed:

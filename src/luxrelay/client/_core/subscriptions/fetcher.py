@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from luxrelay.bus._kzg_blob import unverifiable
+from luxrelay.bus._model.history import cursor_of, whole_bound
 from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 from luxrelay.client._core.backoff import patiently
@@ -81,6 +82,17 @@ class RangeFetcher:
                     has_more = page.has_more or last < spans[-1][1]
                     return answer._replace(messages=whole, has_more=has_more)
         return answer
+
+    async def rival(self, relay: ReadRelay, message: Message) -> RangeAnswer:
+        """Return what a relay has of a contested message; only history has a displaced one."""
+        header = message.header
+        before = whole_bound(cursor_of(header), 1)
+        page = await patiently(self._runtime, partial(relay.history, message.parent, 1, before))
+        for each in page.messages:
+            if each.header.content_id == header.content_id:
+                given = replace(message, blob=each.blob, excerpt=each.excerpt)
+                return RangeAnswer([] if lacks_payload(given) else [given])
+        return RangeAnswer(held_to=0)
 
     async def prove(self, relay: ReadRelay, end: ReportedHead) -> Message | None:
         """Return the message of a head, or the last before it if the relay has deleted that."""

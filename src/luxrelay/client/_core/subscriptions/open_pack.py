@@ -99,8 +99,8 @@ def unreported_gap(
 ) -> Gap | None:
     """Return the gap of what an excerpt omits, unless it is among the items that follow it.
 
-    The reader judges only a sequence that it lacks. It gives no verdict on another candidate for a
-    slot, or on an excerpt that comes after the gap of its pack.
+    The reader judges only a sequence that it lacks, and a contested pack. It gives no verdict on
+    another excerpt, such as one that comes after the gap of its pack.
     """
     header = excerpt.header
     lane, seq = header.namespace_id, header.seq

@@ -5,8 +5,9 @@ It is saved as a snapshot followed by records, both JSON:
 - ``[lane, sequence, timestamp, id]``: a message that came in order was handled. Applying it twice,
   or after later ones, changes nothing. Version 2 has no id.
 - ``[lane, sequence, checkpoint, gaps]``: the whole state of one lane, after any other change. The
-  checkpoint is a sequence and a timestamp, followed by the origin, the quiet gaps and any doubt.
-  A late message adds its id and timestamp.
+  checkpoint is a sequence and a timestamp, followed by the origin, the quiet gaps, a list of
+  `HandledLane.told_ms` and the former ranges, and any doubt. A late message adds its id and
+  timestamp.
 - ``[id, ranges]``: the records of a pack with these indexes were handled.
 - ``[id]``: a content of a contested slot was handled, or a partner's loss reported.
 - ``[zeros, null, [complete, horizon, topic…], []]``: the topics were read up to a `Progress`.
@@ -54,9 +55,13 @@ def message_record(header: MsgHeader) -> bytes:
 
 def lane_record(lane: HandledLane, *late: str | int) -> bytes:
     """Return the record of a lane's whole state."""
-    checkpoint = lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet, *(lane.doubt or ())
-    state = lane.seq, checkpoint, lane.gaps
+    checkpoint = lane.dated_seq, lane.newest_ms, lane.origin, lane.quiet, _past(lane)
+    state = lane.seq, (*checkpoint, *(lane.doubt or ())), lane.gaps
     return json.dumps([lane.name.hex(), *state, *late], separators=(",", ":")).encode()
+
+
+def _past(lane: HandledLane) -> tuple[object, ...]:
+    return (lane.told_ms, *lane.former) if lane.told_ms or lane.former else ()
 
 
 def _lane(digits: str) -> NamespaceId:
@@ -193,6 +198,7 @@ class SubscriberPosition:
             "since": {topic.hex(): time_ms for topic, time_ms in self.since_ms.items()},
             "starts": {topic.hex(): time_ms for topic, time_ms in self.start_ms.items()},
             "quiet": {name: each.quiet for name, each in lanes.items() if each.quiet},
+            "past": {name: past for name, each in lanes.items() if (past := _past(each))},
             "doubts": {name: each.doubt for name, each in lanes.items() if each.doubt},
             "handled": self.ids.snapshot(),
             "packs": self.packs.snapshot(),
@@ -203,14 +209,15 @@ class SubscriberPosition:
 
     def restore(self, snapshot: Any, records: Iterable[Any]) -> None:
         """Load a snapshot and the records after it, which `load_position` has converted."""
-        checkpoints, origins, quiet, doubts = (
-            snapshot[x] for x in ("checkpoints", "origins", "quiet", "doubts")
+        checkpoints, origins, quiet, past, doubts = (
+            snapshot[x] for x in ("checkpoints", "origins", "quiet", "past", "doubts")
         )
         gaps: dict[str, list[Any]] = {}
         for name, *gap in snapshot["gaps"]:
             gaps.setdefault(name, []).append(gap)
         for name, seq in snapshot["positions"].items():
-            rest = origins.get(name, (0, 0)), quiet.get(name, ()), *doubts.get(name, ())
+            ranges = quiet.get(name, ()), past.get(name, ())
+            rest = origins.get(name, (0, 0)), *ranges, *doubts.get(name, ())
             self._restore_lane(
                 name, int(seq), (*checkpoints.get(name, (0, 0)), *rest), gaps.get(name, ())
             )
@@ -255,11 +262,14 @@ class SubscriberPosition:
         return name
 
     def _restore_lane(self, name: str, seq: int, checkpoint: Any, gaps: Any) -> None:
-        dated_seq, newest_ms, (origin_seq, origin_ms), quiet, *doubt = checkpoint
+        dated_seq, newest_ms, (origin_seq, origin_ms), quiet, past, *doubt = checkpoint
         dated = int(dated_seq), int(newest_ms)
         origin = int(origin_seq), int(origin_ms)
         own = self._get(_lane(name)).name
         lane = HandledLane(own, None, int(seq), *dated, origin, _ranges(gaps), _ranges(quiet))
+        if past:
+            lane.told_ms = int(past[0])
+            lane.former = tuple((int(first), int(last), int(ms)) for first, last, ms in past[1:])
         if doubt:
             last, date_ms, unread_to, found_ms = map(int, doubt[:4])
             lane.doubt = Doubt(last, date_ms, unread_to, found_ms, _ranges(doubt[4]))

@@ -19,6 +19,7 @@ _TABLES: Final = (
     "checkpoints",
     "origins",
     "quiet",
+    "past",
     "doubts",
     "since",
     "starts",
@@ -69,7 +70,8 @@ def _records(position: SubscriberPosition, records: Iterable[Any]) -> Iterator[A
                 lane = _lane(position, name)
                 dated_seq, newest_ms, *more = checkpoint or (0, 0)
                 origin, quiet, *doubt = more or (lane.origin, ())
-                checkpoint = dated_seq, newest_ms, origin, quiet, *_doubt(doubt)
+                past = doubt.pop(0) if doubt and isinstance(doubt[0], list) else ()
+                checkpoint = dated_seq, newest_ms, origin, quiet, past, *_doubt(doubt)
                 yield [name, lane.seq if seq is None else seq, checkpoint, *rest]
             case _:
                 yield record
