@@ -28,6 +28,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 from luxrelay.bus import NamespaceId
@@ -39,6 +40,8 @@ from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.layout import SliceShare
 from luxrelay.store.rocks import Database, RocksTable
 
+_AHEAD_MAX: Final = 1_000
+"""Rows of a topic that are read when a slice is dropped."""
 NEVER: Final = 2**64
 """Later than every expires_at."""
 _NAME: Final = "slice-"
@@ -159,6 +162,16 @@ class Slice:
         slot = layout.slot_key(namespace, seq)
         rows = self.table.scan(slot, layout.after(slot), layout.HEADERS)
         return max((layout.decode_row(value).timestamp for _, value in rows), default=0)
+
+    def dated_ahead(self, topic: NamespaceId, ttl_ms: int) -> dict[bytes, int]:
+        """Return by lane the newest timestamp among a topic's messages that outlasts the slice.
+
+        These have come from the future, and expire by their arrival. A peer may bring them again.
+        """
+        start = topic + layout.u64(max(0, self.end_ms - ttl_ms))
+        rows = islice(self.table.scan_back(start, layout.after(topic), layout.TOPICS), _AHEAD_MAX)
+        keys = sorted(key[len(topic) :] for key, _ in rows)
+        return {key[8 : 8 + len(topic)]: int.from_bytes(key[:8]) for key in keys}
 
     def last_thinned(self) -> dict[NamespaceId, int]:
         """Return the highest sequence thinned here, by namespace (J3)."""

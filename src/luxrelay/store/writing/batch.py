@@ -15,6 +15,7 @@ Source: LP-6421 §3.2; decisions P1, P9, P10, P14, P25, P27, J4, J6, J8, J11.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -459,16 +460,20 @@ class PendingWrite:
 
     def drop_slice(self, gone: Slice) -> int:
         """Drop a whole slice and its sums; return how many messages were not archived."""
-        unread = 0
+        unread, dated_ahead = 0, cache(gone.dated_ahead)
         for namespace, share in gone.shares.items():
             state = self._known(namespace)
+            is_lane, ttl_ms = namespace != state.parent, self._config.ttl_ms_of(state.parent)
             unread += self.unread_in(gone, namespace)
             last = share.last if share.exact else gone.last_of(namespace)
             state.messages -= share.messages
             state.size_bytes -= share.size_bytes
-            state.delete_to(last, gone.timestamp_at(namespace, last) if state.messages else 0)
+            last_ms = ahead_ms = 0
+            if state.messages:
+                last_ms = gone.timestamp_at(namespace, last)
+                ahead_ms = dated_ahead(state.parent, ttl_ms).get(namespace, 0)
+            state.delete_to(last, max(last_ms, ahead_ms))
             # A topic's own namespace has many senders, so its dates have no order.
-            is_lane, ttl_ms = namespace != state.parent, self._config.ttl_ms_of(state.parent)
             bound_ms = min(state.newest_ms, gone.end_ms - ttl_ms + c.LIVE_TOLERANCE_MS)
             newest_ms = max(state.floor_ms, 0 if is_lane else bound_ms)
             self._deleted[namespace, None] = newest_ms, self._ledger.arrived_by(state)

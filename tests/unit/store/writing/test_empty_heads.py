@@ -1,5 +1,7 @@
 """Lanes come and go: what the store keeps of them, for how long, and what it tells readers."""
 
+from dataclasses import replace
+
 import pytest
 
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -291,6 +293,22 @@ def test_a_lane_that_begins_again_expects_no_deleted_end(forge, open_store, now,
         assert store.verify() == []
         store.close()
         store = open_store()
+
+
+def test_a_message_from_the_future_that_comes_back_does_not_begin_its_lane_again(
+    forge, open_store, now
+):
+    """It has expired by its arrival, with a higher sequence that is dated earlier."""
+    store, lane, later_ms = open_store(), forge.lane(1), now + TTL * 3 // 2
+    ahead = replace(forge.in_lane(1, 1, at=now + TTL), received_at=now)
+    store.put_many([ahead, forge.in_lane(2, 1)], now)
+    put(store, forge, [1], now + TTL, seq=3)
+    store.expire(later_ms)
+    assert store.head(lane).floor_ms == ahead.header.timestamp
+
+    assert store.put_many([replace(ahead, received_at=later_ms)], later_ms) == [STORED]
+
+    assert (store.head(lane).floor, store.expected(lane)) == (2, [])
 
 
 def test_an_evicted_message_that_comes_back_does_not_begin_its_lane_again(
