@@ -86,7 +86,9 @@ def _verdict(arguments: argparse.Namespace, question: ExportQuestion) -> ExportV
             return verify_export(question, export, kept, runs=not arguments.seals_only)
         records = files.enter_context(verified_records(arguments.records))
         verdict = verify_export(question, export, kept, read=records.add)
-        if verdict.is_whole_but_for_erasures:
+        # Not unasked: no seal covers the records beside an erased one.
+        is_accepted = arguments.allow_erased and verdict.is_whole_but_for_erasures
+        if verdict.state == "verified" or is_accepted:
             records.publish()
         return verdict
 

@@ -69,6 +69,11 @@ def register(commands: SubParsers) -> None:
         metavar="FILE",
         help="write the period's records to this new file as JSON lines, if the exit code is 0",
     )
+    parser.add_argument(
+        "--allow-erased",
+        action="store_true",
+        help="write --records also if erasures are the only finding; the exit code stays 6",
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 

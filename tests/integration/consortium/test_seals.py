@@ -185,6 +185,8 @@ def an_erased_record_leaves_the_rest_of_its_pack(scene):
     done = scene.prove()
     assert (done.returncode, "erased     1 packed record" in done.stderr) == (6, True), done.stderr
     assert scene.verify(done.stdout, "--records", after).returncode == 6
+    assert not after.exists()
+    assert scene.verify(done.stdout, "--records", after, "--allow-erased").returncode == 6
     assert after.read_text().splitlines() == [each for each in lines if each != gone]
 
 

@@ -139,7 +139,8 @@ def test_records_are_counted_and_written_only_if_the_export_is_verified(verify, 
 
 def test_an_erasure_is_reported_and_takes_no_other_record_along(verify, tmp_path):
     whole, file = packed(ALICE, 4, hour(12), 3), tmp_path / "records"
-    notes, words = [seal(SHIPPER, *RUNS, run(whole))], (*flags(), f"--records={file}")
+    notes = [seal(SHIPPER, *RUNS, run(whole))]
+    words = *flags(), f"--records={file}", "--allow-erased"
     erased = erased_line(ErasedRange(B1.header.namespace_id, 1, 1))
 
     assert (
