@@ -12,6 +12,6 @@ def test_the_sidecar_is_the_last_column(tmp_path, options, count):
     names = "relay namespace seq header blob received_at expires_at finality parent sidecar"
 
     relays = LuxRelaySource({"relays": "relay.invalid:1", "rows": "raw", **options}).schema().names
-    segments = SegmentSource({"path": str(tmp_path), **options}).schema().split(", ")
+    segments = SegmentSource({"path": str(tmp_path), **options}).schema().names
 
-    assert relays == [each.split()[0] for each in segments] == names.split()[:count]
+    assert relays == segments == names.split()[:count]
