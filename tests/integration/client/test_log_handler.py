@@ -61,8 +61,11 @@ def context_of(relay, folder):
 
 def records_in(relay, topic):
     with Client(relay) as client:
-        page = client.history(topic, limit=10_000)
-    in_order = sorted(page.messages, key=lambda each: each.header.seq)
+        messages = (page := client.history(topic, limit=10_000)).messages
+        while page.cursor:
+            page = client.history(topic, limit=10_000, before=page.cursor)
+            messages = page.messages + messages
+    in_order = sorted(messages, key=lambda each: each.header.seq)
     return [record for message in in_order for record in message.records]
 
 

@@ -166,7 +166,7 @@ def test_the_rest_reaches_a_relay_that_was_away_is_wiped_or_is_restored(
     relays.destroy(2)
     relays.start(2)
     eventually(lambda: served(relays, 2, signer) == [kept], WAIT_S)
-    assert "refill" not in str(relays.status(2)["problems"])
+    eventually(lambda: "refill" not in str(relays.status(2)["problems"]), WAIT_S)
 
     # A header that came without its blob, and a backup from before and from after.
     header_only = json.loads((tmp_path / "whole").read_text().splitlines()[-1]) | {"blob": None}

@@ -25,7 +25,7 @@ from luxrelay.cli.demo.reading import DemoSubscriber
 from luxrelay.cli.demo.relays import RelayProcess, Sampler
 from luxrelay.cli.demo.rogue import Rogue
 from luxrelay.cli.output import ProgressDisplay
-from luxrelay.errors import DemoError, LuxRelayError
+from luxrelay.errors import ClientUnreachableError, DemoError, LuxRelayError
 from luxrelay.gossip import GossipParams
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 
@@ -126,6 +126,8 @@ def percentile(values: Sequence[int], share: float) -> int:
     return ordered[int(rank) - 1]
 
 
+_ENDING_S: Final = 3.0
+"""How long a relay that no longer answers may take to end."""
 IDLE_S: Final = 120.0
 """Seconds for which relays that have to connect or to catch up may stand still."""
 _CALL_S: Final = 300.0
@@ -220,13 +222,14 @@ class Rehearsal:
         """
         try:
             return self._run()
-        except LuxRelayError:
-            self._require_alive()  # one that has ended is the reason of whatever failed
+        except LuxRelayError as error:
+            # One that has ended is the reason of whatever failed. It closes its ports before that.
+            self._require_alive(_ENDING_S if isinstance(error, ClientUnreachableError) else 0.0)
             raise
 
-    def _require_alive(self) -> None:
+    def _require_alive(self, wait_s: float = 0.0) -> None:
         for relay in self.relays:
-            relay.require_alive()
+            relay.require_alive(wait_s)
 
     def _run(self) -> Course:
         self._start()

@@ -120,17 +120,20 @@ class RelayProcess:
             where=str(self._log_path),
         )
 
-    def require_alive(self) -> None:
-        """Return when the process runs, or is not meant to.
+    def require_alive(self, wait_s: float = 0.0) -> None:
+        """Return when the process still runs after ``wait_s``, or is not meant to.
 
         Raises:
             DemoError: it has ended although nobody asked it to; carries its last words.
 
         """
         process = self._process
-        if process is not None and not self._stopping and process.poll() is not None:
+        if process is None or self._stopping:
+            return
+        with suppress(subprocess.TimeoutExpired):
+            code = process.wait(wait_s)
             raise DemoError(
-                f"{self.name} ended with {process.returncode}: {self._last_words()}",
+                f"{self.name} ended with {code}: {self._last_words()}",
                 where=f"see {self._log_path}",
             )
 
