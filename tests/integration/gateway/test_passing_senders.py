@@ -13,6 +13,7 @@ from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Live, RelayClient
 from luxrelay.store import NamespaceQuery
+from luxrelay.sync.messages import WireMessage
 
 from . import conftest
 from .conftest import PARENT, TOPIC, TTL_MS, RunningGateway
@@ -401,6 +402,26 @@ def test_a_lane_begins_again_below_stored_messages(room, scope):
     room.publish(new)
     assert story(live, 9)[10:] == [-2]
     assert story(room.follow(**scope, **known), 1)[:2] == [("anew", 1), 2]
+
+
+@pytest.mark.parametrize("seqs", [[1], [3], [2, 4], [3, 6]], ids=str)
+@pytest.mark.parametrize("has_end", [False, True], ids=["all expired", "the end is served"])
+def test_a_lane_begins_again_among_expired_messages(room, seqs, has_end):
+    """The sender's relay has deleted them, and this one has not yet."""
+    key = SigningKey.generate()
+    room.publish(*[old := LaneSigner(key, PARENT)] * 4)
+    room.ahead_ms += TTL_MS // 2 if has_end else 0
+    room.publish(old)
+    live = room.follow(topics=[TOPIC])
+    known = position(live)
+    room.ahead_ms += (TTL_MS // 2 if has_end else TTL_MS) + 60_000
+    new = [room.say(LaneSigner(key, PARENT, next_seq=seq)) for seq in seqs]
+    room.stand.ingest.history(PARENT, [WireMessage(each.header, each.blob) for each in new])
+
+    resumed = room.follow(topics=[TOPIC], **known)
+    assert story(resumed)[:2] == [("anew", seqs[0] - 1), seqs[0]]
+    assert set(seqs) <= set(story(resumed))
+    live.wait(lambda: story(live)[5:] == story(resumed))
 
 
 @SCOPES
