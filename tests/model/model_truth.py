@@ -226,6 +226,11 @@ class Subscriber:
     """Content ids that this stream has reported as displaced."""
     watched: set[Slot] = field(default_factory=set)
     """Slots told, or told as missing, on this stream: whatever comes into them is due as late."""
+    given_up: set[Slot] = field(default_factory=set)
+    """Slots told as expired or evicted on this stream. That is final for the deleted messages, but
+    one that is newer than all of its lane was signed again, and is due."""
+    newest_ms: Counter[bytes] = field(default_factory=Counter)
+    """The newest timestamp that the relay had in each lane when this stream was last read."""
     relay: Any = None
     events: Any = None
 
@@ -235,6 +240,8 @@ class Subscriber:
             self.events.close()
         self.relay = self.events = None
         self.watched.clear()
+        self.given_up.clear()
+        self.newest_ms.clear()
         self.streamed.clear()
         self.brought.clear()
         self.retracted.clear()
@@ -249,11 +256,8 @@ class Subscriber:
     def listen(self, truth: Truth, seen: Counter[str]) -> None:
         """Read up to the next beat: nothing is untrue, repeated, or left out in silence."""
         now_ms, dropped = self.relay.now_ms, 0
-        due = [
-            header
-            for header in truth.fresh
-            if header.seq > self.positions[header.namespace_id] or slot_of(header) in self.watched
-        ]
+        due = list(filter(self._is_due, truth.fresh))
+        self.newest_ms = truth.newest_ms.copy()
         for event in iter(self.events.__next__, None):
             if isinstance(event, FollowedDropped):
                 dropped += event.late
@@ -267,6 +271,11 @@ class Subscriber:
         # Under a clock that jumped, rows are withheld and not given up.
         for lane, latest in () if truth.jumped else truth.latest.items():
             assert self.positions[lane] >= latest, f"the lane's end, {latest}, passes in silence"
+
+    def _is_due(self, header: MsgHeader) -> bool:
+        lane, seq = slot = slot_of(header)
+        is_signed_again = slot in self.given_up and 0 < self.newest_ms[lane] < header.timestamp
+        return seq > self.positions[lane] or slot in self.watched or is_signed_again
 
     def _event(self, event: Any, truth: Truth, seen: Counter[str]) -> None:
         now_ms = self.relay.now_ms
@@ -331,5 +340,6 @@ class Subscriber:
             self.positions[lane] = gap.last
         if gap.reason in {"expired", "evicted"}:
             assert gap.last <= truth.floor_due(lane, now_ms), f"{gap} is expected still"
+            self.given_up.update((lane, seq) for seq in seqs)
         else:
             self.watched.update((lane, seq) for seq in seqs)
