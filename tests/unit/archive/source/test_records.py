@@ -121,3 +121,12 @@ def test_raw_rows_do_not_drop_the_other_records_in_silence(read_cut, caplog):
     assert "no column" not in caplog.text
     assert [x["blob"] for x in read_cut(rows="raw", failOnDataLoss="false")][1] is None
     assert "no column" in caplog.text
+
+
+def test_pass_erasures_lets_raw_rows_go_on_with_a_warning(relays, caplog):
+    for relay in ("a:1", "b:1"):
+        relays.put(relay, without(packed(), 1), LAST)
+    found = rows(readMode="any", rows="raw", passErasures="true")
+
+    assert [x["blob"] for x in found] == [FIRST.blob, None, LAST.blob]
+    assert "no column" in caplog.text

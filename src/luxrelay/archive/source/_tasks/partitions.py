@@ -176,7 +176,8 @@ def spark_rows(
     names = {name.lower() for name in columns.names}
     for rows in found:
         if "blob" in names and EXCERPT not in names:
-            report_dropped_excerpts(rows, is_strict=options.fail_on_data_loss)
+            is_strict = options.fail_on_data_loss and not options.pass_erasures
+            report_dropped_excerpts(rows, is_strict=is_strict)
         for each in [rows] if options.rows == "raw" else records(rows):
             yield _shaped(each, columns, partition)
 
