@@ -120,7 +120,11 @@ class RelayStore(StoreReading):
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )
         self._recovery = Recovery(
-            database, self._gate, release=self._release, attach=self._reattach
+            database,
+            self._gate,
+            release=self._release,
+            attach=self._attach,
+            complete=self._index_after_reopening,
         )
         self.reopened = self._recovery.reopened
         """Notified when the database was opened again after a failed write."""
@@ -161,9 +165,8 @@ class RelayStore(StoreReading):
             if not self._database.failed:
                 raise
 
-    def _reattach(self) -> None:
-        self._attach()
-        if not self._database.failed:
+    def _index_after_reopening(self) -> None:
+        with self._gate.passage(), self._writer.lock:
             self._index_letters()
 
     def _count_records(self) -> bool:

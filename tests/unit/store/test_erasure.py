@@ -1,6 +1,7 @@
 """A store deletes what orders cover, keeps it out, and takes it out of its files."""
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle, islice
@@ -16,6 +17,7 @@ from luxrelay.bus._model.dead_letter import DeadLetter
 from luxrelay.bus._retry import originals_after
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, PutOutcome, layout
+from luxrelay.store.erasure.letters import LetterIndex
 from luxrelay.store.rocks import Database, RocksTable
 
 TOPIC = "/store/1/tests/proto"
@@ -268,6 +270,34 @@ def test_a_store_without_its_index_opens_on_a_full_disk_and_erases_later(
     assert erase(store, order_for(job)) == 2
     assert 1 not in seqs(store, letter.header.namespace_id, now)
     assert files_with(tmp_path) == []
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["new store", "index missing"])
+def test_reads_do_not_wait_for_the_index_after_a_full_disk(
+    open_store, message, now, monkeypatch, is_new
+):
+    def fail(database, *_):
+        raise database._write_failed(OSError("IO error: No space left on device"))
+
+    def read_meanwhile(_):
+        found.append(pool.submit(seqs, store, first.header.namespace_id, now).result(10))
+        return iter(())
+
+    store, found = open_store(), []
+    store.put_many([first := message(1)], now)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Database, "write", fail)
+        if not is_new:
+            store.close()
+            store = open_store()
+        with pytest.raises(StoreError, match="No space"):
+            store.put_many([message(2)], now)
+    monkeypatch.setattr(LetterIndex, "_stored", read_meanwhile)
+    monkeypatch.setattr(store._recovery, "_next", 0)
+    with ThreadPoolExecutor(1) as pool:
+        store.put_many([message(2)], now)
+
+    assert found == ([] if is_new else [[1]])
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")

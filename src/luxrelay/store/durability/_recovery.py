@@ -41,12 +41,17 @@ class Recovery:
         *,
         release: Callable[[], None],
         attach: Callable[[], None],
+        complete: Callable[[], None],
     ) -> None:
-        """Call ``release`` before each reopening, and ``attach`` after it to reload the state."""
+        """Call ``release`` before each reopening, and ``attach`` after it to reload the state.
+
+        ``complete`` follows once reads go on again, for what only writers need.
+        """
         self._database = database
         self._gate = gate
         self._release = release
         self._attach = attach
+        self._complete = complete
         self._turn = threading.Lock()
         self._next = 0.0
         self.recovered = 0
@@ -77,6 +82,7 @@ class Recovery:
                     self._attach()
                 self.recovered += 1
         self.reopened.notify()
+        self._complete()
 
     def _is_due(self) -> bool:
         """Return True if the database is still failed, and its disk can take what it writes."""

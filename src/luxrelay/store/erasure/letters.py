@@ -52,6 +52,11 @@ class LetterIndex:
         self._may_lack = bool(ledger.states or ledger.displaced.size_bytes)
         """The store has messages from before this object, and they may not be indexed."""
 
+    def take_over_from(self, before: LetterIndex) -> None:
+        """Spare the scan after a reopening if the store is known to have had no letter."""
+        if not (before._may_lack or layout.LETTERS in self._database.names):
+            self._may_lack = False
+
     def letters_of(self, target: bytes) -> list[bytes]:
         """Return the message keys of the letters whose originals an order's target names."""
         names = [x for x in (layout.LETTERS, _OF_0_4_0) if x in self._database.names]

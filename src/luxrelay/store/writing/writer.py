@@ -187,6 +187,7 @@ class StoreWriter:
         """Take over the previous writer's counters, after the database was reopened."""
         self.counters, self.evidence = before.counters, before.evidence
         self.recent = before.recent
+        self.letters.take_over_from(before.letters)
         self.erasures, self.relay_keys = before.erasures, before.relay_keys
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
