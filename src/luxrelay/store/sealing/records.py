@@ -9,6 +9,7 @@ from luxrelay.bus._seals.seal import DAY_MS
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.sealing.paging import RunPage, RunPager, RunQuery
+from luxrelay.store.sealing.table import ERASURES
 from luxrelay.store.writing.writer import StoreWriter
 
 
@@ -66,5 +67,5 @@ class SealRecords:
             # Another day like the fullest would not fit, so the oldest goes.
             if counts and sum(counts.values()) + max(counts.values()) > table.rows_max[is_foreign]:
                 days.append(max(0, today - min(counts)))
-        topics = {topic for (_, day), topic in overflown if day >= today - 1}
+        topics = {topic for (x, day), topic in overflown if x != ERASURES and day >= today - 1}
         return RunPressure(min(days, default=None), sorted(topics))

@@ -1,13 +1,15 @@
 """`RunTable`: the rows of the runs, their limits, and what is known not to be recorded.
 
 The runs that a partner's messages make are kept apart from the others, with a limit and a floor of
-their own. So no partner can push out the records of a private topic.
+their own. So no partner can push out the records of a private topic. The records of erasures
+have a third limit, so that they push out no run, and no seal depends on them.
 
 ====  ===========================================  ================================================
 kind  key                                          value
 ====  ===========================================  ================================================
 u     `RunDay` ‖ topic ‖ lane ‖ `RunKind` ‖ count  sender, first and last sequence, oldest and
-                                                   newest timestamp, digest
+                                                   newest timestamp, digest; the latest of a series
+                                                   may have a `Pause` too
 d     `RunDay`                                     the number of its runs
 d     `RunDay` ‖ topic                             empty; some of its messages have no run
 z                                                  both `RunTable.floors_ms`, the kind of signing
@@ -19,11 +21,12 @@ floor.
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from enum import IntFlag
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, SealedRun, chained
@@ -31,26 +34,43 @@ from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.lookup import RangeIndex
 from luxrelay.store.slices import NEVER
 
 DAYS_KEPT: Final = 30
 """Beside the present one; as long as the resolved time remembers its losses."""
 _RUNS, _DAYS, _FLOORS = b"u", b"d", b"z"
-_DAY: Final = Struct(">?I")
+_DAY: Final = Struct(">BI")
 _VALUE: Final = Struct(">20sQQQQ32s")
+_PAUSE: Final = Struct(">QQ32sQ32s")
 _TIMES: Final = Struct(">QQ")
 _ROW_BYTES: Final = 128
 """On the disk, where neighbouring keys share their beginning."""
 _COUNT_BYTES: Final = 4
-_COVERING_MAX: Final = 4096
-"""Lanes for which `RunTable.covers` remembers a run; any other costs a scan."""
+_INDEXED_MIN: Final = 16
+"""A series with fewer rows is read again for each question."""
+_INDEXED_MAX: Final = 262_144
+"""Rows in the indexes, about 35 MB. Beyond that, only the index that is in use stays."""
+OWN, FOREIGN, ERASURES = range(3)
+"""The accounts: for the firm's own runs, those that partners have brought, and `RunKind.ERASED`."""
 
-RunDay = tuple[bool, int]
-"""Whether partners have brought the messages, and their UTC day."""
+RunDay = tuple[int, int]
+"""An account, and the UTC day of the messages."""
 RunSeries = tuple[RunDay, bytes, bytes, int]
 """With topic, lane and `RunKind`; only the latest run of a series can grow."""
-Tail = tuple[bytes, bytes, int, int, int, int, bytes]
+Tail = tuple[bytes, bytes, int, int, int, int, bytes, "Pause | None"]
 """The key of that run, and the fields of its value."""
+
+
+class Pause(NamedTuple):
+    """What it takes to split a run at its last pause that was longer than the time to live."""
+
+    last: int
+    newest_ms: int
+    digest: bytes
+    """These three are of the messages before the pause, and the others of those after it."""
+    resumed_ms: int
+    later_digest: bytes
 
 
 class RunKind(IntFlag):
@@ -67,16 +87,20 @@ class RunKind(IntFlag):
     only empty slots, and only until the lane begins again. Only a single message has a digest."""
 
 
+LISTED_KINDS: Final = range(RunKind.DOUBT)
+"""The kinds of the rows that a seal lists."""
+
+
 class RunTable:
     """Changed and read under the writer's lock, except for `runs` and the methods below it.
 
-    Each pair of values has that for the firm's own runs first, and then that for partners'.
+    Limits and floors are in the order of the accounts; `ERASURES` has no floor.
     """
 
     def __init__(self, database: Database, config: RelayStoreConfig) -> None:
         self._database, self.config = database, config
         own = config.max_storage_bytes // 10 // _ROW_BYTES
-        self.rows_max = own, own // 2
+        self.rows_max = own, own // 2, own // 4
         self.floors_ms = [NEVER, NEVER]
         """Messages dated before these times may have no run. NEVER while none is recorded."""
         self._signing = b""
@@ -87,8 +111,10 @@ class RunTable:
         """The topics that have begun too many runs on a day."""
         self.tails: dict[RunSeries, Tail] = {}
         """Of the lanes that were written last."""
-        self._covering: dict[bytes, tuple[RunKind, SealedRun]] = {}
-        """By lane, the run that `covers` has found last. A peer offers a run's messages in turn."""
+        self._indexes: dict[RunSeries, tuple[bytes, RangeIndex]] = {}
+        """The rows before the latest, which no longer change, with the key that follows them."""
+        self._indexed = 0
+        self._indexing = threading.Lock()
 
     def load(self) -> None:
         """Read the counts of a store that records runs."""
@@ -116,30 +142,31 @@ class RunTable:
 
         With None, because the clock is suspect, no day is too old.
         """
-        first_day, floors_ms = 0 if now_ms is None else now_ms // DAY_MS - DAYS_KEPT, [0, 0]
-        totals = [0, 0]
-        for (is_foreign, day), rows in sorted(self.rows.items(), reverse=True):
-            totals[is_foreign] += rows
-            if day < first_day or totals[is_foreign] > self.rows_max[is_foreign]:
-                floors_ms[is_foreign] = floors_ms[is_foreign] or (day + 1) * DAY_MS
+        first_day = 0 if now_ms is None else now_ms // DAY_MS - DAYS_KEPT
+        floors_ms, totals = [0, 0, 0], [0, 0, 0]
+        for (account, day), rows in sorted(self.rows.items(), reverse=True):
+            totals[account] += rows
+            if day < first_day or totals[account] > self.rows_max[account]:
+                floors_ms[account] = floors_ms[account] or (day + 1) * DAY_MS
         if any(floors_ms):
-            self._set_floors(list(map(max, floors_ms, self.floors_ms)))
+            self._set_floors(list(map(max, floors_ms, self.floors_ms)), floors_ms[ERASURES])
         return any(floors_ms)
 
-    def _set_floors(self, floors_ms: list[int]) -> None:
+    def _set_floors(self, floors_ms: list[int], erasures_ms: int = 0) -> None:
         batch = self._database.batch()
         batch.put(layout.RUNS, _FLOORS, _TIMES.pack(*floors_ms) + self._signing)
-        for is_foreign in (False, True) if self.rows else ():
-            start, stop = (_DAY.pack(is_foreign, x // DAY_MS) for x in (0, floors_ms[is_foreign]))
+        first_days = [x // DAY_MS for x in (*floors_ms, max(erasures_ms, min(floors_ms)))]
+        for account, first_day in enumerate(first_days if self.rows else ()):
+            start, stop = _DAY.pack(account, 0), _DAY.pack(account, first_day)
             for kind in _RUNS, _DAYS:
                 batch.delete_range(layout.RUNS, kind + start, kind + stop)
         self._database.write(batch)
         self.floors_ms = floors_ms
-        self.rows = Counter(
-            {x: n for x, n in self.rows.items() if x[1] >= floors_ms[x[0]] // DAY_MS}
-        )
+        self.rows = Counter({x: n for x, n in self.rows.items() if x[1] >= first_days[x[0]]})
         self.overflown = {each for each in self.overflown if each[0] in self.rows}
         self.tails, self._counted = {}, {}
+        with self._indexing:
+            self._indexes, self._indexed = {}, 0
 
     def is_crowded(self, day: RunDay) -> bool:
         """Return whether a day has too many runs to end each at the full hour."""
@@ -169,7 +196,9 @@ class RunTable:
         table, prefix = self._database.table(layout.RUNS), _prefix(series)
         if (key := table.last_key(prefix, layout.after(prefix), _RUNS)) is None:
             return None
-        return _RUNS + key, *_fields(table.get(_RUNS + key) or b"")
+        value = table.get(_RUNS + key) or b""
+        fields, rest = _fields(value), value[_VALUE.size :]
+        return _RUNS + key, *fields, Pause(*_PAUSE.unpack(rest)) if rest else None
 
     def runs(
         self, topic: bytes, day: int, start: bytes
@@ -178,8 +207,8 @@ class RunTable:
 
         A run keeps its position while it grows. Read `floors_ms` and `overflown` afterwards.
         """
-        for is_foreign in (False, True) if layout.RUNS in self._database.names else ():
-            first, prefix = bytes([is_foreign]), _DAY.pack(is_foreign, day) + topic
+        for account in (OWN, FOREIGN, ERASURES) if layout.RUNS in self._database.names else ():
+            first, prefix = bytes([account]), _DAY.pack(account, day) + topic
             if start[:1] > first:
                 continue
             begin, table = (
@@ -196,44 +225,67 @@ class RunTable:
 
     def of_lane(self, topic: bytes, day: int, lane: bytes) -> Iterator[SealedRun]:
         """Yield the runs and the rivals that seals list of a lane on a day."""
-        return (run for kind, run in self._of_lane(topic, day, lane) if kind < RunKind.DOUBT)
-
-    def _of_lane(self, topic: bytes, day: int, lane: bytes) -> Iterator[tuple[RunKind, SealedRun]]:
-        for start in b"\0" + lane, b"\1" + lane:
+        for start in bytes([OWN]) + lane, bytes([FOREIGN]) + lane:
             for position, kind, run in self.runs(topic, day, start):
                 if not position.startswith(start):
                     break
-                yield kind, run
+                if kind in LISTED_KINDS:
+                    yield run
 
     def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int) -> bool:
         """Return whether seals list a message's sequence at its time, or doubt that time."""
-
-        def has(row: tuple[RunKind, SealedRun]) -> bool:
-            kind, run = row
-            is_listed = kind < RunKind.DOUBT and run.first <= seq <= run.last
-            return (
-                is_listed or kind == RunKind.DOUBT
-            ) and run.oldest_ms <= timestamp <= run.newest_ms
-
-        day = timestamp // DAY_MS
-        is_overflown = any(((x, day), topic) in self.overflown for x in (False, True))
-        if is_overflown or timestamp < self.floors_ms[0]:
+        days = [(account, timestamp // DAY_MS) for account in (OWN, FOREIGN)]
+        if timestamp < self.floors_ms[OWN] or any((x, topic) in self.overflown for x in days):
             return True
-        if (found := self._covering.get(lane)) and has(found):
-            return True
-        if found := next(filter(has, self._of_lane(topic, day, lane)), None):
-            if len(self._covering) >= _COVERING_MAX:
-                self._covering = {}
-            self._covering[lane] = found
-        return found is not None
+        for day in days:
+            for kind in LISTED_KINDS:
+                found = self.rows_at((day, topic, lane, kind), seq)
+                if any(x.oldest_ms <= timestamp <= x.newest_ms for x in found):
+                    return True
+            if self.rows_at((day, topic, lane, RunKind.DOUBT), timestamp):
+                return True
+        return False
 
     def has_erased_only_others(self, topic: bytes, header: MsgHeader) -> bool:
         """Return whether a message is known to be none of those that were erased in its slot."""
-        rows = self._of_lane(topic, header.timestamp // DAY_MS, header.namespace_id)
-        erased = (x for kind, x in rows if kind == RunKind.ERASED)
-        digests = {x.digest for x in erased if x.first <= header.seq <= x.last}
+        series = (ERASURES, header.timestamp // DAY_MS), topic, header.namespace_id, RunKind.ERASED
+        digests = {each.digest for each in self.rows_at(series, header.seq)}
         own = chained(EMPTY_DIGEST, header.content_id)
         return bool(digests) and digests.isdisjoint((own, EMPTY_DIGEST))
+
+    def rows_at(self, series: RunSeries, number: int) -> list[SealedRun]:
+        """Return the rows of a series that have a sequence; of doubts, those that have a time.
+
+        A lane can have a row for each message, and a peer can offer a copy of each. So a long
+        series is read only once, and after that from its latest row on.
+        """
+        day, _, lane, kind = series
+        if not self.rows[day]:
+            return []
+        prefix, table = _prefix(series), self._database.table(layout.RUNS)
+        with self._indexing:
+            start, index = self._indexes.pop(series, None) or (prefix, RangeIndex())
+            self._indexed -= index.size
+            latest = b""
+            for key, value in table.scan(start, layout.after(prefix), _RUNS):
+                if latest:
+                    index.add(*_range_of(kind, latest), latest)
+                start, latest = key, value
+            if index.size >= _INDEXED_MIN:
+                if self._indexed + index.size > _INDEXED_MAX:
+                    self._indexes, self._indexed = {}, 0
+                self._indexes[series] = start, index
+                self._indexed += index.size
+            values = [*index.at(number)]
+        if latest:
+            low, high = _range_of(kind, latest)
+            values += [latest] * (low <= number <= high)
+        return [SealedRun(lane, *_fields(each)) for each in values]
+
+
+def _range_of(kind: int, value: bytes) -> tuple[int, int]:
+    _, first, last, oldest_ms, newest_ms, _ = _fields(value)
+    return (oldest_ms, newest_ms) if kind == RunKind.DOUBT else (first, last)
 
 
 def next_key(series: RunSeries, tail: Tail | None) -> bytes:
@@ -244,7 +296,8 @@ def next_key(series: RunSeries, tail: Tail | None) -> bytes:
 
 def run_row(tail: Tail) -> tuple[bytes, bytes]:
     """Return the key and the value of a run."""
-    return tail[0], _VALUE.pack(*tail[1:])
+    value, pause = _VALUE.pack(*tail[1:-1]), tail[-1]
+    return tail[0], value + _PAUSE.pack(*pause) if pause else value
 
 
 def day_key(day: RunDay, topic: bytes = b"") -> bytes:
@@ -258,6 +311,6 @@ def _prefix(series: RunSeries) -> bytes:
 
 
 def _fields(value: bytes) -> tuple[bytes, int, int, int, int, bytes]:
-    if len(value) != _VALUE.size:
+    if len(value) - _VALUE.size not in {0, _PAUSE.size}:
         raise StoreError("the row of a run cannot be read", code="store.corrupt")
-    return _VALUE.unpack(value)
+    return _VALUE.unpack_from(value)

@@ -3,13 +3,18 @@
 A message joins a run in the write that makes it whole. It extends the latest run of its lane if it
 has the next sequence and is not dated earlier; otherwise it begins one. A message that is stored
 twice, as after an eviction, is in two runs, which does no harm.
+
+After a pause of the time to live, a sender may have begun again at 1, and its new 3 may come first.
+A run of the old 1 and 2 and the new 3 could not be cut, and a verifier might give it an old 3. But
+most senders that pause just go on, and cannot each have a row for every message. So the run goes on
+with a `Pause`, and is split there if the lane begins another run at about that time.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container
-from itertools import islice
+from collections.abc import Container, Iterable, Iterator
+from itertools import islice, product
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
@@ -19,6 +24,11 @@ from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, cha
 from luxrelay.store import layout
 from luxrelay.store.rocks import RowBatch
 from luxrelay.store.sealing.table import (
+    ERASURES,
+    FOREIGN,
+    LISTED_KINDS,
+    OWN,
+    Pause,
     RunDay,
     RunKind,
     RunSeries,
@@ -35,8 +45,8 @@ _TAILS_MAX: Final = 32_768
 _BURST_MS: Final = 1000
 _RETRY, _RIVAL, _DOUBT = int(RunKind.RETRY), int(RunKind.RIVAL), int(RunKind.DOUBT)
 _ERASED: Final = int(RunKind.ERASED)
-_First = tuple[bytes, int, int, bytes]
-"""Sender, sequence, timestamp and digest with which a run begins."""
+_Fields = tuple[bytes, int, int, int, int, bytes]
+"""Sender, first and last sequence, oldest and newest timestamp, and digest of a row."""
 
 
 class Erased(NamedTuple):
@@ -86,19 +96,26 @@ class SealedWrite:
         series = (is_foreign, timestamp // DAY_MS), topic, lane, kind
         tail = self._tails.get(series) or self._table.tail(series)
         if tail is not None and not rival:
-            key, sender, first, last, oldest_ms, newest_ms, digest = tail
+            key, sender, first, last, oldest_ms, newest_ms, digest, pause = tail
             is_same_second = newest_ms // 1000 == timestamp // 1000
             if (
                 seq == last + 1 < first + RUN_MESSAGES_MAX
                 and newest_ms <= timestamp
-                and (is_same_second or self._may_span(series, newest_ms, timestamp))
+                and (is_same_second or self._may_span(series, tail, timestamp))
                 and (lane != topic or sender == header.sender_address)
             ):
+                if not is_same_second and timestamp - newest_ms > self._ttl_ms(series):
+                    pause = Pause(last, newest_ms, digest, timestamp, EMPTY_DIGEST)
+                if pause:
+                    later = chained(pause.later_digest, header.content_id)
+                    pause = pause._replace(later_digest=later)
                 digest = chained(digest, header.content_id)
-                self._tails[series] = key, sender, first, seq, oldest_ms, timestamp, digest
+                self._tails[series] = key, sender, first, seq, oldest_ms, timestamp, digest, pause
                 return
         digest = chained(EMPTY_DIGEST, header.content_id)
-        self._begin(series, tail, (header.sender_address, seq, timestamp, digest))
+        self._split_lane(series, timestamp)
+        first_row = header.sender_address, seq, seq, timestamp, timestamp, digest
+        self._begin(series, tail, first_row)
 
     def add_doubt(self, header: MsgHeader, topic: bytes, arrived_ms: int) -> None:
         """Record a message as `RunKind.DOUBT`. One row stands for all of a burst."""
@@ -107,51 +124,88 @@ class SealedWrite:
             return
         series = (is_foreign, timestamp // DAY_MS), topic, header.namespace_id, _DOUBT
         if tail := self._tails.get(series) or self._table.tail(series):
-            key, sender, first, last, oldest_ms, newest_ms, digest = tail
+            key, sender, first, last, oldest_ms, newest_ms, digest, _ = tail
             if oldest_ms - _BURST_MS <= timestamp <= newest_ms + _BURST_MS:
                 times = min(oldest_ms, timestamp), max(newest_ms, timestamp)
-                self._tails[series] = key, sender, first, last, *times, digest
+                self._tails[series] = key, sender, first, last, *times, digest, None
                 return
-        self._begin(series, tail, (b"", header.seq, timestamp, EMPTY_DIGEST))
+        self._split_lane(series, timestamp)
+        self._begin(series, tail, (b"", header.seq, header.seq, timestamp, timestamp, EMPTY_DIGEST))
 
     def add_erased(self, erased: Erased, *, is_named: bool) -> None:
         """Record a message as `RunKind.ERASED`; alone if an order names it, and else in a range."""
         topic, lane, seq, timestamp, content_id, arrived_ms = erased
-        is_foreign = lane in self._foreign
-        if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
+        if not min(self._table.floors_ms) <= timestamp <= arrived_ms + DAY_MS:
             return
-        series = (is_foreign, timestamp // DAY_MS), topic, lane, _ERASED
+        series = (ERASURES, timestamp // DAY_MS), topic, lane, _ERASED
         if tail := self._tails.get(series) or self._table.tail(series):
-            key, sender, first, last, oldest_ms, newest_ms, digest = tail
-            if first - 1 <= seq <= last + 1 and digest == EMPTY_DIGEST and not is_named:
+            key, sender, first, last, oldest_ms, newest_ms, digest, _ = tail
+            ttl_ms = self._ttl_ms(series)  # beyond it, the lane may have begun again
+            is_near = oldest_ms - ttl_ms <= timestamp <= newest_ms + ttl_ms
+            if is_near and first - 1 <= seq <= last + 1 and digest == EMPTY_DIGEST and not is_named:
                 seqs = min(first, seq), max(last, seq)
-                self._tails[series] = key, sender, *seqs, oldest_ms, newest_ms, digest
+                times = min(oldest_ms, timestamp), max(newest_ms, timestamp)
+                self._tails[series] = key, sender, *seqs, *times, digest, None
                 return
         digest = chained(EMPTY_DIGEST, content_id) if is_named else EMPTY_DIGEST
-        self._begin(series, tail, (b"", seq, timestamp, digest))
+        self._begin(series, tail, (b"", seq, seq, timestamp, timestamp, digest))
 
-    def _may_span(self, series: RunSeries, before_ms: int, timestamp: int) -> bool:
+    def _ttl_ms(self, series: RunSeries) -> int:
+        return self._table.config.ttl_ms_of(NamespaceId(series[1]))
+
+    def _may_span(self, series: RunSeries, tail: Tail, timestamp: int) -> bool:
         """Return whether a run goes on over a pause.
 
         It ends at the full hour, so that the export of a local day needs no other messages, except
-        on a day with many runs. It always ends where its lane may have begun again at 1: a run of
-        the old 1 and 2 and the new 3 would be given an old 3 or a new 2 by the verifier.
+        on a day with many runs. It also ends at a long pause if its lane's other rows show that the
+        sender may have begun again.
         """
-        day, topic, _, _ = series
-        if timestamp - before_ms > self._table.config.ttl_ms_of(NamespaceId(topic)):
+        _, _, _, last, oldest_ms, newest_ms, _, _ = tail
+        table = self._table
+        if newest_ms // _HOUR_MS != timestamp // _HOUR_MS and not table.is_crowded(series[0]):
             return False
-        return before_ms // _HOUR_MS == timestamp // _HOUR_MS or self._table.is_crowded(day)
+        if timestamp - newest_ms <= self._ttl_ms(series):
+            return True
+        times_ms = [each.newest_ms for each in table.rows_at(series, last + 1)]
+        for other, (*_, other_ms, _, _) in self._lane_tails(series, (*LISTED_KINDS, _DOUBT)):
+            times_ms += [other_ms] * (other != series)
+        return max(times_ms, default=-1) < oldest_ms
 
-    def _begin(self, series: RunSeries, before: Tail | None, first: _First) -> None:
+    def _lane_tails(
+        self, series: RunSeries, kinds: Iterable[int]
+    ) -> Iterator[tuple[RunSeries, Tail]]:
+        """Yield the latest rows of some kinds that the lane of a series has on that day."""
+        (_, day), topic, lane, _ = series
+        table = self._table
+        for kind, account in product(kinds, (OWN, FOREIGN)):
+            other = (account, day), topic, lane, kind
+            tail = self._tails.get(other)
+            if tail is None and table.rows[account, day]:
+                tail = table.tail(other)
+            if tail is not None:
+                yield other, tail
+
+    def _split_lane(self, series: RunSeries, timestamp: int) -> None:
+        """Split the runs of a lane that have resumed at about the time of a new row, or later."""
+        for other, tail in self._lane_tails(series, (0, _RETRY)):
+            key, sender, first, last, oldest_ms, newest_ms, _, pause = tail
+            if pause and timestamp <= pause.resumed_ms + self._ttl_ms(series):
+                earlier = sender, first, pause.last, oldest_ms, pause.newest_ms, pause.digest
+                later = sender, pause.last + 1, last, pause.resumed_ms, newest_ms
+                self._tails[other] = key, *earlier, None
+                self._begin(other, None, (*later, pause.later_digest))
+
+    def _begin(self, series: RunSeries, stored: Tail | None, fields: _Fields) -> None:
+        """Add a row after the latest of its series: that of this write, or else ``stored``."""
         account = series[:2]
         begun, room = self._begun.get(account) or (0, self._table.room(*account))
         self._begun[account] = begun + 1, room
         if begun >= room:
             return
-        if series in self._tails:
-            self._rows.append(run_row(self._tails[series]))
-        key, (sender, seq, timestamp, digest) = next_key(series, before), first
-        self._tails[series] = key, sender, seq, seq, timestamp, timestamp, digest
+        before = self._tails.get(series) or stored
+        if before and (series in self._tails or before[-1]):
+            self._rows.append(run_row((*before[:-1], None)))
+        self._tails[series] = next_key(series, before), *fields, None
 
     def stage(self, batch: RowBatch) -> None:
         """Put the rows into the batch that has the messages."""

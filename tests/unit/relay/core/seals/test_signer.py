@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack
 from dataclasses import replace
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -22,6 +23,7 @@ from luxrelay._relay.core.resolved.values import Sharing, SharingTerms
 from luxrelay._relay.core.seals.doubts import resolved_doubts, within
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, PossibleLoss, Resolution
 from luxrelay.bus._seals.seal import DAY_MS, DOUBTS_MAX, SealDoubt, SealPeriod, read_seal
 from luxrelay.node._health.seals import seal_problems
@@ -368,6 +370,92 @@ def test_a_run_of_a_crowded_day_ends_where_its_lane_may_begin_again(new_relay, c
     clock.now_ms += DAY_MS
 
     assert state_of(relay, held) == "verified"
+
+
+def test_an_erasure_takes_no_room_from_the_runs(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=3 * DAY_MS)
+    relay.offer(wages := scattered(450, clock.now_ms, PRIVATE))
+    clock.now_ms += DAY_MS
+    relay.offer(scattered(400, clock.now_ms))
+    orders = [Order(OrderScope.TOPIC, topic_namespace(SHARED), clock.now_ms)]
+    relay.store.eraser.enforce(orders), relay.store.eraser.sweep(orders)
+    clock.now_ms += HOUR_MS
+    relay.offer(later := [sent(2, 1, clock.now_ms)])
+    hour = SealPeriod(clock.now_ms, clock.now_ms + HOUR_MS)
+    clock.now_ms += 2 * HOUR_MS
+    relay.store.expire(clock.now_ms), relay.restart()
+
+    assert state_of(relay, wages, topic=PRIVATE) == state_of(relay, later, hour) == "verified"
+    assert SHARED not in warning_of(relay)
+
+
+def test_the_records_of_erasures_give_up_their_own_oldest_day(new_relay, clock):
+    relay, days = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS), {}
+    for day in SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
+        days[day] = [sent(day.day, seq, clock.now_ms) for seq in range(1, 121)]
+        relay.offer(days[day]), relay.erase(*(x.header.content_id for x in days[day]))
+        clock.now_ms += DAY_MS
+        relay.store.expire(clock.now_ms), relay.restart()
+    clock.now_ms += HOUR_MS
+
+    assert [bool(relay.erased(day)) for day in days] == [False, True, True]
+    assert {state_of(relay, held, day) for day, held in days.items()} == {"verified"}
+
+
+@pytest.mark.parametrize("blob", [b"x", RETRY])
+def test_a_sender_that_pauses_for_longer_than_messages_live_has_a_run_an_hour(
+    new_relay, clock, blob
+):
+    relay, held = new_relay(cold_store_ttl_ms=600_000), []
+    for seq in range(1, 13):
+        held.append(sent(1, seq, clock.now_ms, blob))
+        relay.offer(held[-1:])
+        clock.now_ms += HOUR_MS // 4
+        relay.store.expire(clock.now_ms)
+    clock.now_ms += DAY_MS
+
+    assert runs_of(relay) == [run(*held[at : at + 4]) for at in (0, 4, 8)]
+    assert state_of(relay, held) == "verified"
+
+
+@pytest.mark.parametrize("blob", [b"x", RETRY])
+@pytest.mark.parametrize("order", [(3, 4, 1, 2), (1, 2, 3, 4), (3, 6, 5, 4, 2, 1)])
+def test_no_run_has_messages_from_before_and_after_a_new_start(new_relay, clock, blob, order):
+    relay = new_relay(cold_store_ttl_ms=120_000)
+    relay.offer(old := [sent(1, seq, clock.now_ms + seq) for seq in (1, 2)])
+    clock.now_ms += 600_000
+    relay.store.expire(clock.now_ms)
+    period = SealPeriod(clock.now_ms, clock.now_ms + 1000)
+    new = [sent(1, seq, clock.now_ms + seq, blob if seq < 3 else b"x") for seq in order]
+    for each in new:
+        relay.offer([each]), relay.restart()
+    clock.now_ms += 60_000
+
+    assert run(*old) in runs_of(relay)
+    assert state_of(relay, new, period) == "verified"
+
+
+def test_copies_of_finished_jobs_read_each_run_about_once(new_relay, clock, monkeypatch):
+    relay = new_relay(queues=frozenset({topic_namespace(SHARED)}))
+    jobs = [sent(1, seq, clock.now_ms + seq, RETRY * (seq % 3 == 0)) for seq in range(1, 602)]
+    relay.offer(jobs[::2])
+    for each in jobs[1::2]:
+        relay.pass_finished(each)
+    copies, read, scan = Random(0).sample(jobs[1::2], 300), [], RocksTable.scan
+
+    def counted(table, start, stop, kind=b""):
+        for row in scan(table, start, stop, kind):
+            read.append(kind)
+            yield row
+
+    monkeypatch.setattr(RocksTable, "scan", counted)
+    for each in copies * 2:
+        relay.offer([each])
+
+    assert 0 < read.count(b"u") < 10 * len(jobs)
+    clock.now_ms += DAY_MS + 60_000
+    assert sum(x.last - x.first + 1 for x in runs_of(relay)) == len(jobs)
+    assert state_of(relay, jobs) == "verified"
 
 
 def test_a_second_erased_content_of_a_slot_is_not_taken_for_a_repeat(new_relay, clock):
