@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from struct import Struct
@@ -18,8 +18,9 @@ from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
 from luxrelay.bus._model.resolution import Resolution
 from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
-from luxrelay.bus._seals.lines import Content, ErasedRange, order_of
-from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
+from luxrelay.bus._seals.lines import Content, order_of
+from luxrelay.bus._seals.seal import SealedRun, SealPeriod
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client import Checks, RelayClient, calls
 from luxrelay.client._core.resolved import POLL_S, resolved_call
@@ -60,8 +61,9 @@ class RelayRecords:
         self.signers: dict[str, str] = {}
         """The relays that are asked for their seals, with their members; see `survey`."""
         self._failed: set[str] = set()
-        self._erased: dict[bytes, list[tuple[int, int]]] = {}
-        """By lane, what the relay has erased on the day of the last `seals`."""
+        self._erased = DatedErasures()
+        """What the relay has erased on the day of the last `seals`."""
+        self._erased_by_head: dict[bytes, SeqRanges] = {}
         self._until_ms = 0
         self._is_exact = is_exact
         client.name_topic(topic)
@@ -80,7 +82,7 @@ class RelayRecords:
 
     def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield the seal of each signer that gives one."""
-        self._erased = {}
+        self._erased, self._erased_by_head = DatedErasures(), {}
         for signer in [each for each in self.signers if each not in self._failed]:
             try:
                 yield from self._seal(SealRequest(self._topic, period, signer))
@@ -97,8 +99,8 @@ class RelayRecords:
             is_open = any(each.kind == "open" for each in first.doubts)
             if not (is_open and self._has_waited(request.period)):
                 answers = [answer, *(each for each, _, _ in parts)]
-                for x in (x for each in answers for x in each.erased):
-                    self._erased.setdefault(x.lane, []).append((x.first, x.last))
+                if erased := [x for each in answers for x in each.erased]:  # only with its own seal
+                    self._erased = DatedErasures(erased)
                 return [each.note for each in answers]
 
     def _has_waited(self, period: SealPeriod) -> bool:
@@ -145,10 +147,11 @@ class RelayRecords:
                     continue
             raise ClientRemoteError("the relay's pages of history do not advance")
 
-    def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
-        """Return what the relay has erased of some lanes; their heads add what it never had."""
-        heads = {lane: self._call(calls.head(NamespaceId(lane))) for lane in missing}
-        return {x: seq_ranges.union(heads[x].erased, self._erased.get(x, ())) for x in missing}
+    def erased(self, run: SealedRun) -> SeqRanges:
+        """Return what the relay has erased of a run; its lane's head adds what it never had."""
+        if run.lane not in self._erased_by_head:
+            self._erased_by_head[run.lane] = self._call(calls.head(NamespaceId(run.lane))).erased
+        return seq_ranges.union(self._erased_by_head[run.lane], self._erased.of(run))
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
@@ -179,7 +182,10 @@ def _answer(response: GatewayResponse) -> SealAnswer:
     found = json.loads(response.body)
     signers = {k: str(v) for k, v in found["signers"].items()}
     erased = [
-        ErasedRange(from_hex(x["namespaceId"]), int(x["first"]), int(x["last"]))
+        DatedErasure(
+            from_hex(x["namespaceId"]),
+            *(int(x[k]) for k in ("first", "last", "oldestMs", "newestMs")),
+        )
         for x in found.get("erased", ())  # a relay of 0.7.0 has only its heads
     ]
     return SealAnswer(str(found["note"]), signers, erased)

@@ -191,7 +191,6 @@ class _Auditor:
     ) -> Iterator[tuple[str, SeqRanges]]:
         whole, deleted = [(run.first, run.last)], "messages were erased, deleted or Ephemeral"
         yield deleted, self._deletions.of(topic, run)
-        yield deleted, self._deletions.named(run.lane, whole)
         if self._rules.passed_over(NamespaceId(run.lane), NamespaceId(topic)):
             yield deleted, whole
         times = run.oldest_ms - SKEW_MS, run.newest_ms + SKEW_MS

@@ -12,7 +12,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.bus import NamespaceId, seq_ranges
 from luxrelay.bus._erasure import OrderScope
-from luxrelay.bus._seals.seal import SealedRun
+from luxrelay.bus._seals.seal import EMPTY_DIGEST, SealedRun, chained
 from luxrelay.bus.header import message_id
 from luxrelay.bus.seq_ranges import SeqRanges
 
@@ -21,8 +21,7 @@ class ErasedTopics:
     """The topics that are erased by their id, or by an order up to a time."""
 
     def __init__(self, folder: ArchiveFolder) -> None:
-        self._erasures = erasures(folder)
-        self._orders = orders = self._erasures.until_ms
+        self._orders = orders = erasures(folder).until_ms
         self.until_ms = {
             topic: max(
                 orders[scope].get(topic, -1) for scope in (OrderScope.TOPIC, OrderScope.LANE)
@@ -40,6 +39,8 @@ class DeletedSequences(ErasedTopics):
 
     def __init__(self, folder: ArchiveFolder) -> None:
         super().__init__(folder)
+        self._alone = {chained(EMPTY_DIGEST, x) for x in self._orders[OrderScope.MESSAGE]}
+        """The digests of the runs that consist of one message which an order names."""
         self._floors, self._passed = (
             retired(folder),
             defaultdict[bytes, list[tuple[int, int]]](list),
@@ -54,21 +55,20 @@ class DeletedSequences(ErasedTopics):
             OrderScope.LANE: run.lane,
             OrderScope.SENDER: run.sender,
         }
-        if any(self._orders[x].get(y, -1) >= run.newest_ms for x, y in targets.items()):
+        if run.digest in self._alone or any(
+            self._orders[x].get(y, -1) >= run.newest_ms for x, y in targets.items()
+        ):
             return [(run.first, run.last)]
         passed = self._passed.get(run.lane, [])
         start = bisect_left(passed, run.first, key=itemgetter(1))
         near = passed[start : bisect_right(passed, run.last, key=itemgetter(0))]
-        deleted = seq_ranges.union(near, [(0, self._floors.get(run.lane, 0))])
+        deleted = seq_ranges.union(near, self._by_slot(run), [(0, self._floors.get(run.lane, 0))])
         return seq_ranges.within(deleted, run.first, run.last)
 
-    def named(self, lane: bytes, ranges: SeqRanges) -> SeqRanges:
-        """Return the sequences among some for which an order names a message.
-
-        One that relays have erased unread leaves no gap if another message has its sequence.
-        """
-        if not self._orders[OrderScope.MESSAGE]:
-            return []
-        seqs = (seq for first, last in ranges for seq in range(first, last + 1))
-        names_slot, name = self._erasures.names_slot, NamespaceId(lane)
-        return seq_ranges.of_seqs(seq for seq in seqs if names_slot(message_id(name, seq)))
+    def _by_slot(self, run: SealedRun) -> SeqRanges:
+        """Return the sequences of a run whose slots are erased up to its end."""
+        orders, lane = self._orders[OrderScope.MESSAGE], NamespaceId(run.lane)
+        seqs = range(run.first, run.last + 1) if orders else ()
+        return seq_ranges.of_seqs(
+            seq for seq in seqs if orders.get(message_id(lane, seq), -1) >= run.newest_ms
+        )

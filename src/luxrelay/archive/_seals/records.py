@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import pyarrow.compute as pc
@@ -17,10 +17,10 @@ from luxrelay.archive.rows.rules import lane_of
 from luxrelay.archive.rows.schema import EXCERPT, MESSAGES, SEALS, Row
 from luxrelay.archive.tables.delta import is_in, reading, scan_of
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.bus import MsgHeader, seq_ranges
+from luxrelay.bus import MsgHeader
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._seals.lines import Content
-from luxrelay.bus._seals.seal import SealPeriod, members_among, read_seal
+from luxrelay.bus._seals.seal import SealedRun, SealPeriod, members_among, read_seal
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import ArchiveError
 
@@ -47,7 +47,6 @@ class ArchivedTopic:
             self._messages = scan_of(folder, MESSAGES)
         self._deletions = DeletedSequences(folder)
         self._lanes: set[bytes] = set()
-        self._deleted: dict[bytes, list[tuple[int, int]]] = {}
         self._days = range(period.day, SealPeriod(period.until_ms - 1, 0).day + 1)
         rows = summaries(folder, is_in(SEALS, "topic", [topic])).sort_by("asked_at").to_pylist()
         self._first_day = min((row["day"] for row in rows), default=None)
@@ -113,7 +112,7 @@ class ArchivedTopic:
     def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield each signer's latest seal of the day, and the earlier ones that add to it."""
         subject = TopicDay(period.day, self._topic)
-        self._lanes, self._deleted = {self._topic}, defaultdict(list)
+        self._lanes = {self._topic}
         kept = seals_of(subject, self._seals.of([subject])[subject])
         if damaged := next((x for x in kept if x.notes and not x.content), None):
             where = str(self._folder.table(SEALS))
@@ -122,10 +121,7 @@ class ArchivedTopic:
         absent = _awaited(exported(kept)) - {each.member for each in kept if each.content}
         self.unsealed += ((member, period) for member in sorted(absent - self._required))
         for seal in exported(kept):
-            for run in seal.runs():
-                self._lanes.add(run.lane)
-                if deleted := self._deletions.of(self._topic, run):
-                    self._deleted[run.lane] += deleted
+            self._lanes.update(run.lane for run in seal.runs())
             yield from seal.notes
 
     def messages(self, period: SealPeriod) -> Iterator[tuple[MsgHeader, Content]]:
@@ -143,12 +139,9 @@ class ArchivedTopic:
             if header.namespace_id in {topic, lane_of(topic, header.sender_pub_key)}:
                 yield header, Excerpt.decode(header, rest[0]) if any(rest) else blob
 
-    def erased(self, missing: Mapping[bytes, SeqRanges]) -> dict[bytes, SeqRanges]:
-        """Return which of the day's sealed sequences the archive has deleted on purpose."""
-        return {
-            lane: seq_ranges.union(self._deleted.get(lane, ()), self._deletions.named(lane, ranges))
-            for lane, ranges in missing.items()
-        }
+    def erased(self, run: SealedRun) -> SeqRanges:
+        """Return which of a run's sequences the archive has deleted on purpose."""
+        return self._deletions.of(self._topic, run)
 
 
 def _awaited(seals: Iterable[KeptSeal]) -> set[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from luxrelay.bus._seals.lines import ErasedRange
+from luxrelay.bus._seals.erased import DatedErasure
 from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 from luxrelay.errors import ProofError
 
@@ -45,7 +45,7 @@ class SealAnswer(NamedTuple):
     signers: Mapping[str, str]
     """The peer ids of the relays of the cluster and of the members that share the topic, each with
     its member's name; that is empty without a consortium."""
-    erased: Sequence[ErasedRange] = ()
+    erased: Sequence[DatedErasure] = ()
     """With the relay's own seal: what it has erased of that day. All parts together have it all."""
 
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals import lines
+from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.lines import Content, ErasedRange, signed_part
-from luxrelay.bus._seals.seal import SealPeriod, read_seal
+from luxrelay.bus._seals.seal import SealedRun, SealPeriod, read_seal
 from luxrelay.bus._seals.tally import RunTally, share_rivals
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.seq_ranges import SeqRanges
+
+_ByLane = defaultdict[bytes, list[tuple[int, int]]]
 
 
 class TopicRecords(Protocol):
@@ -23,8 +27,8 @@ class TopicRecords(Protocol):
     def messages(self, period: SealPeriod) -> Iterable[tuple[MsgHeader, Content]]:
         """Yield each message once, the displaced ones too, ascending by `lines.order_of`."""
 
-    def erased(self, missing: Mapping[bytes, SeqRanges]) -> Mapping[bytes, SeqRanges]:
-        """Return which sequences were erased, at least among the missing ones of some lanes."""
+    def erased(self, run: SealedRun) -> SeqRanges:
+        """Return sequences of which those in a run of the last `seals` were erased."""
 
 
 def export_lines(
@@ -84,11 +88,19 @@ def _messages(
 
 
 def _erased(records: TopicRecords, tallies: list[RunTally]) -> Iterator[bytes]:
-    found: dict[bytes, list[tuple[int, int]]] = {}
-    for each in (x for tally in tallies for x in tally.mismatches()):
-        found.setdefault(each.run.lane, []).extend(each.missing or each.stand_ins)
-    missing = {lane: seq_ranges.union(ranges) for lane, ranges in sorted(found.items()) if ranges}
-    for lane, erased in (records.erased(missing) if missing else {}).items():
-        wanted = missing.get(lane, [])
-        for first, last in seq_ranges.minus(wanted, seq_ranges.minus(wanted, erased)):
+    mismatches = [x for tally in tallies for x in tally.mismatches() if x.missing or x.stand_ins]
+    found: list[DatedErasure] = []
+    for each in mismatches:
+        run, wanted = each.run, each.missing or each.stand_ins
+        ranges = seq_ranges.minus(wanted, seq_ranges.minus(wanted, records.erased(run)))
+        found += (DatedErasure(run.lane, *x, run.oldest_ms, run.newest_ms) for x in ranges)
+    # A line has no time, so it would also excuse the loss of another message with its sequence.
+    erasures, declared, lost = DatedErasures(found), _ByLane(list), _ByLane(list)
+    for x in found:
+        declared[x.lane].append((x.first, x.last))
+    for each in mismatches:
+        lost[each.run.lane] += seq_ranges.minus(each.missing, erasures.of(each.run))
+    for lane in sorted(declared):
+        erased = seq_ranges.union(declared[lane])
+        for first, last in seq_ranges.minus(erased, seq_ranges.union(lost[lane])):
             yield lines.erased_line(ErasedRange(lane, first, last))

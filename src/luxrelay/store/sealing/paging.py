@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._seals.lines import ErasedRange
+from luxrelay.bus._seals.erased import DatedErasure
 from luxrelay.bus._seals.seal import SealedRun, SealPeriod
 from luxrelay.store import layout
 from luxrelay.store.ledger import Ledger
@@ -50,7 +50,7 @@ class RunPage:
     """The times of the runs that are left out, because only a part of them is visible."""
     doubted: list[SealPeriod] = field(default_factory=list)
     """The times of the messages that are recorded as `RunKind.DOUBT`."""
-    erased: list[ErasedRange] = field(default_factory=list)
+    erased: list[DatedErasure] = field(default_factory=list)
     """Of the whole day; only for the firm's own readers."""
     omits_retries: bool = False
     floor_ms: int = 0
@@ -82,7 +82,8 @@ class RunPager:
                 if len(page.erased) >= _PAGE_ERASED:
                     page.stop = position
                     break
-                page.erased += [ErasedRange(run.lane, run.first, run.last)] * query.with_retries
+                erasure = DatedErasure(run.lane, run.first, run.last, run.oldest_ms, run.newest_ms)
+                page.erased += [erasure] * query.with_retries
             elif RunKind.RETRY in kind and not query.with_retries:
                 is_due = _meets(self._windows, run)
                 page.omits_retries = page.omits_retries or (is_due and self._parts(run) != [])

@@ -370,7 +370,8 @@ def test_every_erasure_makes_an_export_partial(world, kind):
     assert (world.prove(0, 1), world.prove(0.5, 1), world.audit().state) == (6, 0, "partial")
 
 
-def test_an_order_explains_an_unread_message_whose_sequence_has_another(world):
+@pytest.mark.parametrize("name", ["content_id", "message_id"])
+def test_an_order_explains_an_unread_message_whose_sequence_has_another(world, name):
     world.publish(ANN, 0.1)
     world.seqs.clear()
     erased = world.publish(ANN, 0.2, blob=b"other")
@@ -378,9 +379,19 @@ def test_an_order_explains_an_unread_message_whose_sequence_has_another(world):
     world.ingest(1.1)
     assert world.prove(0, 1) == 1
 
-    world.add(ERASURES, scope="message", target=erased.message_id, until_ms=0)
+    world.add(ERASURES, scope="message", target=getattr(erased, name), until_ms=at(0.3))
 
     assert (world.prove(0, 1), world.audit().state) == (6, "partial")
+
+
+def test_an_order_does_not_excuse_a_later_message_of_its_sequence(world):
+    lost = world.publish(ANN, 0.5)
+    world.ingest(1.1)
+    for target, until_ms in (bytes(32), at(0.1)), (lost.message_id, 0), (lost.message_id, at(0.1)):
+        world.add(ERASURES, scope="message", target=target, until_ms=until_ms)
+    world.delete(lost)
+
+    assert (world.prove(0, 1), world.audit().state) == (1, "differs")
 
 
 def test_an_export_has_the_rest_of_a_partly_erased_pack(world):

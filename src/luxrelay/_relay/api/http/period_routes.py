@@ -107,7 +107,13 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
     )
     found = await relay.queries(request.caller).seal(asked)
     erased = [
-        {"namespaceId": to_hex(each.lane), "first": each.first, "last": each.last}
+        {
+            "namespaceId": to_hex(each.lane),
+            "first": each.first,
+            "last": each.last,
+            "oldestMs": each.oldest_ms,
+            "newestMs": each.newest_ms,
+        }
         for each in found.erased
     ]
     answer = {"note": found.note, "signers": found.signers, "erased": erased}

@@ -231,7 +231,15 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "note": _TEXT,
             "signers": {"type": "object", "additionalProperties": _TEXT},
             "erased": list_of(
-                _object({"namespaceId": bytes_in_hex(20), "first": _U64, "last": _U64})
+                _object(
+                    {
+                        "namespaceId": bytes_in_hex(20),
+                        "first": _U64,
+                        "last": _U64,
+                        "oldestMs": _U64,
+                        "newestMs": _U64,
+                    }
+                )
             ),
         }
     ),

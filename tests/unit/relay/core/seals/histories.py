@@ -20,9 +20,10 @@ from random import Random
 
 from tests.support.sealed_exports import run
 
-from luxrelay.bus import seq_ranges, topic_namespace
+from luxrelay.bus import topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
 from luxrelay.bus._retry import is_private_retry
+from luxrelay.bus._seals.erased import DatedErasure
 from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 
 from . import world
@@ -390,7 +391,7 @@ class SealHistory:
                 victim.blob
             )
             changes.append([x for x in held if x.header.sender_pub_key != header.sender_pub_key])
-            erased = {header.namespace_id: seq_ranges.of_seqs([header.seq])}
+            erased = [DatedErasure(header.namespace_id, header.seq, header.seq, 0, 2**63)]
             state = verdict_of(period, Holdings(notes, others, erased), self.firms).state
             assert state == "partial", state
         for each in changes:

@@ -458,6 +458,21 @@ def test_copies_of_finished_jobs_read_each_run_about_once(new_relay, clock, monk
     assert state_of(relay, jobs) == "verified"
 
 
+@pytest.mark.parametrize("since_ms", [0, 300_000])
+def test_an_erasure_does_not_excuse_a_later_message_of_its_sequence(new_relay, clock, since_ms):
+    relay = new_relay(cold_store_ttl_ms=120_000)
+    relay.offer([old := sent(1, 1, clock.now_ms)]), erase(relay, old)
+    clock.now_ms += 600_000
+    relay.store.expire(clock.now_ms)
+    relay.offer([new := sent(1, 1, clock.now_ms)])
+    clock.now_ms += DAY_MS
+    period = SealPeriod(MIDNIGHT_MS + since_ms, DAY.until_ms)
+    notes, erased = seals_of(period, (relay, "")), relay.erased(period)
+
+    states = [verdict_of(period, Holdings(notes, x, erased), [[relay]]).state for x in ([], [new])]
+    assert states == ["failed", "verified" if since_ms else "partial"]
+
+
 def test_a_second_erased_content_of_a_slot_is_not_taken_for_a_repeat(new_relay, clock):
     relay = new_relay()
     held = steady(relay, clock)

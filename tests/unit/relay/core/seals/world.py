@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -18,10 +18,11 @@ from luxrelay._relay.core.resolved.values import (
     TopicCover,
 )
 from luxrelay._relay.core.seals.signer import SealSigner
-from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, seq_ranges, topic_namespace
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay.bus._seals.collect import SealRequest, seal_parts
+from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
@@ -165,13 +166,9 @@ class Relay:
         return [x for x, _, _ in seal_parts(partial(self.signer.sign, member=member), request)]
 
     def erased(self, period):
-        """Return what an export at this relay can declare, by lane."""
-        found = defaultdict(list)
-        for day in period.days():
-            for answer in self._answers(SealRequest(topic_namespace(SHARED), day)):
-                for each in answer.erased:
-                    found[each.lane].append((each.first, each.last))
-        return {name: seq_ranges.union(ranges) for name, ranges in found.items()}
+        """Return what an export at this relay can declare."""
+        requests = (SealRequest(topic_namespace(SHARED), day) for day in period.days())
+        return [x for each in requests for answer in self._answers(each) for x in answer.erased]
 
     def erase(self, *content_ids):
         orders = [Order(OrderScope.MESSAGE, x, self.clock_ms() + 60_000) for x in content_ids]
@@ -214,7 +211,7 @@ class Holdings:
     notes: dict[int, list[str]]
     """By day."""
     held: list[Sent]
-    declared: dict | None = None
+    declared: Sequence[DatedErasure] = ()
 
     def seals(self, period):
         return self.notes.get(period.day, ())
@@ -223,8 +220,8 @@ class Holdings:
         found = (x for x in self.held if period.meets(x.header.timestamp, x.header.timestamp))
         return [(x.header, x.blob) for x in sorted(set(found), key=lambda x: order_of(x.header))]
 
-    def erased(self, _):
-        return self.declared or {}
+    def erased(self, run):
+        return DatedErasures(self.declared).of(run)
 
 
 def seals_of(period: SealPeriod, *signers, topic=SHARED, **how):
