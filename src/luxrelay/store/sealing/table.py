@@ -9,7 +9,7 @@ kind  key                                          value
 ====  ===========================================  ================================================
 u     `RunDay` ‖ topic ‖ lane ‖ `RunKind` ‖ count  sender, first and last sequence, oldest and
                                                    newest timestamp, digest; the latest of a series
-                                                   may have a `Pause` too
+                                                   may have a `RunPause` too
 d     `RunDay`                                     the number of its runs
 d     `RunDay` ‖ topic                             empty; some of its messages have no run
 z                                                  both `RunTable.floors_ms`, the kind of signing
@@ -58,11 +58,11 @@ RunDay = tuple[int, int]
 """An account, and the UTC day of the messages."""
 RunSeries = tuple[RunDay, bytes, bytes, int]
 """With topic, lane and `RunKind`; only the latest run of a series can grow."""
-Tail = tuple[bytes, bytes, int, int, int, int, bytes, "Pause | None"]
+Tail = tuple[bytes, bytes, int, int, int, int, bytes, "RunPause | None"]
 """The key of that run, and the fields of its value."""
 
 
-class Pause(NamedTuple):
+class RunPause(NamedTuple):
     """What it takes to split a run at its last pause that was longer than the time to live."""
 
     last: int
@@ -198,7 +198,7 @@ class RunTable:
             return None
         value = table.get(_RUNS + key) or b""
         fields, rest = _fields(value), value[_VALUE.size :]
-        return _RUNS + key, *fields, Pause(*_PAUSE.unpack(rest)) if rest else None
+        return _RUNS + key, *fields, RunPause(*_PAUSE.unpack(rest)) if rest else None
 
     def runs(
         self, topic: bytes, day: int, start: bytes
@@ -264,7 +264,7 @@ class RunTable:
             return []
         prefix, table = _prefix(series), self._database.table(layout.RUNS)
         with self._indexing:
-            start, index = self._indexes.pop(series, None) or (prefix, RangeIndex())
+            start, index = self._indexes.pop(series, (prefix, RangeIndex()))
             self._indexed -= index.size
             latest = b""
             for key, value in table.scan(start, layout.after(prefix), _RUNS):

@@ -7,7 +7,7 @@ twice, as after an eviction, is in two runs, which does no harm.
 After a pause of the time to live, a sender may have begun again at 1, and its new 3 may come first.
 A run of the old 1 and 2 and the new 3 could not be cut, and a verifier might give it an old 3. But
 most senders that pause just go on, and cannot each have a row for every message. So the run goes on
-with a `Pause`, and is split there if the lane begins another run at about that time.
+with a `RunPause`, and is split there if the lane begins another run at about that time.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from luxrelay.store.sealing.table import (
     FOREIGN,
     LISTED_KINDS,
     OWN,
-    Pause,
     RunDay,
     RunKind,
+    RunPause,
     RunSeries,
     RunTable,
     Tail,
@@ -105,7 +105,7 @@ class SealedWrite:
                 and (lane != topic or sender == header.sender_address)
             ):
                 if not is_same_second and timestamp - newest_ms > self._ttl_ms(series):
-                    pause = Pause(last, newest_ms, digest, timestamp, EMPTY_DIGEST)
+                    pause = RunPause(last, newest_ms, digest, timestamp, EMPTY_DIGEST)
                 if pause:
                     later = chained(pause.later_digest, header.content_id)
                     pause = pause._replace(later_digest=later)
