@@ -111,6 +111,7 @@ test("a subscriber that an impaired relay serves is told so, and stays ready", a
   const network = networkWith();
   const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
   const well = { connected: true, disconnectedSince: undefined, reason: "", lagMs: 0 };
+  await eventually(async () => !(await subscriber.status(60_000)).lagMs); // until it is live, all may be unread
   assert.deepEqual(await subscriber.status(60_000), well);
   network.impaired.add(a);
   assert.deepEqual(await subscriber.status(60_000), { ...well, impaired: `${a.url}: ${entry.reason}` });

@@ -27,7 +27,15 @@ export const LANES_KEPT_SHARE = 0.99;
 /** No message as young as this is taken for one of a lane that was read and forgotten. */
 const RECENT_MS = 600_000;
 const NOTHING: Mark = { seq: 0, timestamp: 0 };
-export const UNREAD: LanePosition = { ...NOTHING, origin: NOTHING, gaps: [], quiet: [], doubt: undefined };
+export const UNREAD: LanePosition = {
+  ...NOTHING,
+  origin: NOTHING,
+  gaps: [],
+  quiet: [],
+  doubt: undefined,
+  former: [],
+  toldMs: 0,
+};
 
 export type Lane = { -readonly [Field in keyof LanePosition]: LanePosition[Field] } & {
   /** This run has found it without a position, and has delivered nothing of it. */
