@@ -1,5 +1,6 @@
 """When a sender signs a sequence twice, every reader gets both messages, and each once."""
 
+import base64
 import json
 import random
 from contextlib import closing
@@ -241,6 +242,28 @@ def test_an_ordered_view_has_the_winner_alone(stand):
     for ordered, count in (("true", 1), ("false", 2)):
         lines = map(json.loads, stand.fetch(path + ordered).body.splitlines())
         assert sum(each["type"] == "message" for each in lines) == count
+
+
+@ORDERS
+def test_an_event_stream_gets_the_message_that_came_while_it_was_away(stand, order):
+    def read(resume=""):
+        path = f"/v1/events?namespace={PARENT.hex()}&follow=false&resume={resume}"
+        lines = [*map(json.loads, stand.fetch(path).body.splitlines())]
+        blobs = [base64.b64decode(each["blob"]) for each in lines if each["type"] == "message"]
+        return blobs, [each["id"] for each in lines if "id" in each][-1]
+
+    slot = Slot(stand)
+    first, second = (getattr(slot, name) for name in order)
+    slot.bring(first)
+    blobs, resume = read()
+    slot.bring(second)
+    more, resume = read(resume)
+    assert (blobs, more) == ([first.blob], [second.blob])
+
+    slot.bring(LaneSigner(slot.key, PARENT, next_seq=2).sign(b"later", now_ms() + 20_000))
+    blobs, resume = read(resume)
+    assert b"later" in blobs
+    assert read(resume)[0] == []
 
 
 def test_publishing_a_kept_loser_again_counts_as_stored(stand):

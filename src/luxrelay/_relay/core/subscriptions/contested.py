@@ -8,6 +8,9 @@ The relay cannot know which content a client had from an earlier subscription or
 client that drops repeats says so with ``handled``, and gets every content that it has not named.
 Any other client gets what is new to this subscription: the losers of the slots that it reads, and
 what arrives while it is connected. Its positions stand for what was in the slots at its start.
+
+An event stream's id has no room for ``handled``. When one resumes, it gets both contents of the
+contests that are about as new as its last message of the lane, or newer: a repeat, and no loss.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ from luxrelay.store.displaced.rows import Displacement
 
 READ_MAX: Final = 128
 """Slots read at once."""
+_SPREAD_MS: Final = 10_000
+"""For a contest to reach the other relays, and for a sender's clock to be ahead of theirs."""
 
 
 class Contested(NamedTuple):
@@ -146,10 +151,13 @@ class ContestedCursor:
             return True
         last = record.last if isinstance(record, DisplacedLoss) else record.seq
         if lane in request.positions:
-            return request.handled is not None or last > request.positions[lane]
+            is_wanted = request.handled is not None or self._is_in_doubt(record)
+            return is_wanted or last > request.positions[lane]
         return request.after is not None and last > self.starts.get(lane, request.after)
 
     def _contents(self, entry: Displacement, now_ms: int, *, earlier: bool) -> list[Contested]:
+        if self._is_in_doubt(entry):
+            return self._unproven(entry, now_ms)
         if self._request.handled is None:
             wants_loser = not self._was_passed(entry)
             # A winner that was here before its loser has been sent in its place in the lane.
@@ -162,6 +170,24 @@ class ContestedCursor:
         if wants_winner and (winner := self._winner(entry, now_ms)):
             found.append(winner)
         return found
+
+    def _is_in_doubt(self, record: Displacement | DisplacedLoss) -> bool:
+        """Return whether a resumed event stream has passed a slot, and may lack either content."""
+        request, lane = self._request, record.namespace_id
+        if not request.resumed or request.handled is not None or isinstance(record, DisplacedLoss):
+            return False
+        is_recent = record.displaced_at + _SPREAD_MS >= request.timestamps.get(lane, 0)
+        return is_recent and record.seq <= request.positions.get(lane, 0)
+
+    def _unproven(self, entry: Displacement, now_ms: int) -> list[Contested]:
+        """Return a slot's contents, without the one that the request's timestamp singles out."""
+        row = self._store.losers.read(entry)
+        loser = row and Contested(row.message, entry.parent, winner=False)
+        both = [each for each in (loser, self._winner(entry, now_ms)) if each]
+        newest = self._request.timestamps.get(entry.namespace_id)
+        others = [each for each in both if each.message.header.timestamp != newest]
+        is_last = entry.seq == self._request.positions[entry.namespace_id]
+        return others if is_last and len(others) == len(both) - 1 == 1 else both
 
     def _was_passed(self, entry: Displacement) -> bool:
         """Return whether a loser had its slot at the start, and a named position covers it."""
