@@ -1,6 +1,6 @@
 # `make demo` and `make test` set up everything they need; tools/setup.mk has those rules.
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 OUT ?= demo-out
 SEEDS ?= 1
 # Tests that run at a time. Those with processes and sockets wait much, so twice as many of them run.

@@ -17,6 +17,7 @@ import pytest
 from forked import ForkedCommand, may_fork, run_command  # in tests/support
 from hypothesis import HealthCheck, settings
 
+import luxrelay._relay.net  # noqa: F401  libp2p loads only after this
 from luxrelay.node.folder import RuntimeInfo, read_runtime
 
 # Fixed examples by default, so that no run fails by chance; the nightly run draws new ones.

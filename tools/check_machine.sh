@@ -15,12 +15,12 @@ case $major in
 esac
 
 if [ "$2" = build ]; then
-    if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null; then
+    if "$python" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null; then
         "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
     else
         # Each release of Debian or Ubuntu packages only one version of Python.
-        lacks "Python 3.11 to 3.13 as $python" pipx pipx
-        afterwards='pipx run uv python install 3.12 && make PYTHON="$(pipx run uv python find 3.12)" ...'
+        lacks "Python 3.14 as $python" pipx pipx
+        afterwards='pipx run uv python install 3.14 && make PYTHON="$(pipx run uv python find 3.14)" ...'
     fi
 fi
 

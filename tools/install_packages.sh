@@ -26,7 +26,7 @@ links=$(printf '%s\n' "${PIP_FIND_LINKS:-$(setting find-links)}" | sed -E 's/(\\
 [ -z "$links" ] || export UV_FIND_LINKS="${UV_FIND_LINKS:+$UV_FIND_LINKS,}$links"
 
 uv=$(command -v uv) || uv=$folder/bin/uv
-[ -x "$uv" ] || "$python" -m pip install --quiet --only-binary :all: --target "$folder" uv==0.14.0
+[ -x "$uv" ] || "$python" -m pip install --quiet --only-binary :all: --target "$folder" uv==0.14.1
 
 [ -x "$uv" ] && "$uv" pip install --python "$python" "$@" && exit
 echo "uv did not install the packages, so pip does; that takes longer."

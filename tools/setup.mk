@@ -11,8 +11,8 @@ CRATE_FILES := $(wildcard $(CRATE)/Cargo.* $(CRATE)/*.toml $(CRATE)/*.pyi $(CRAT
 # Not empty when there is a Rust that can build luxrelay-speedups (1.88 or later); RUST= leaves them out.
 RUST ?= $(shell cargo --version 2>/dev/null | awk -F '[ .]' '$$2 > 1 || $$3 >= 88')
 CARGO_ENV := CARGO_TARGET_DIR='$(CURDIR)/build/cargo'
-# The relay needs coincurve, which has no wheel for Python 3.14.
-IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))'
+# The relay needs rocksdict, which has no build for Python 3.15.
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))'
 PIP_INSTALL := sh tools/install_packages.sh $(BIN)/python $(STAMPS)/uv
 INSTALL_SPEEDUPS := $(CARGO_ENV) $(PIP_INSTALL) --force-reinstall --no-deps ./$(CRATE) && touch $(STAMPS)/speedups
 CRATE_BUILT = $(and $(RUST),$(wildcard $(STAMPS)/speedups))
@@ -25,7 +25,7 @@ CRATE_BUILT = $(and $(RUST),$(wildcard $(STAMPS)/speedups))
 # The first has only what the demonstration runs; the second adds the tools of development.
 $(STAMPS)/product: pyproject.toml constraints.txt
 	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || $(PYTHON) $(IS_SUPPORTED) || { \
-	  echo "The relay needs Python 3.11, 3.12 or 3.13; name it: make PYTHON=python3.12 ..."; exit 1; }
+	  echo "The relay needs Python 3.14; name it: make PYTHON=python3.14 ..."; exit 1; }
 	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
 	@echo "Installing the relay and Spark into $(VENV), about 1.1 GB."
 	$(PIP_INSTALL) --constraint constraints.txt --editable '.[archive]'

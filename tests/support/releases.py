@@ -43,6 +43,9 @@ def _unpack(commit: str, target: Path) -> None:
     draft = Path(tempfile.mkdtemp(dir=target.parent))
     with tarfile.open(fileobj=BytesIO(archived.stdout)) as tree:
         tree.extractall(draft, filter="data")
+    # Its libp2p imports these, which Python 3.14 lacks, and uses them for no peer of the tests.
+    for library in "coincurve", "miniupnpc":
+        (draft / "src" / f"{library}.py").touch()
     imported = subprocess.check_output(
         [sys.executable, "-c", "import luxrelay; print(luxrelay.__file__)"],
         env={"PYTHONPATH": str(draft / "src")},

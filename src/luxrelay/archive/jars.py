@@ -27,7 +27,7 @@ from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
 
-DELTA_VERSION: Final = "4.4.0"
+DELTA_VERSION: Final = "4.5.0"
 """The release of Delta, which has one build for each minor version of Spark."""
 EXCLUDES: Final = "org.*:*,com.*:*,io.unitycatalog:*"
 """Ivy's exclusions, as globs: everything outside the group io.delta."""
@@ -83,6 +83,7 @@ _JAR_SETS: Final = {
     "4.0": JarSet("delta-spark_4.0_2.13", "3.4.1", "s3-4.0"),
     "4.1": JarSet("delta-spark_4.1_2.13", "3.4.2", "s3-4.1"),
     "4.2": JarSet("delta-spark_4.2_2.13", "3.5.0", "s3"),
+    "4.3": JarSet("delta-spark_4.3_2.13", "3.5.0", "s3"),
 }
 
 
