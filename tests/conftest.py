@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from forked import ForkedCommand, may_fork, run_command  # in tests/support
@@ -235,10 +235,7 @@ class NodeProcess:
             self.process.wait()
 
 
-Found = TypeVar("Found")
-
-
-def eventually(
+def eventually[Found](
     look: Callable[[], Found | None], seconds: float = 180.0, *, every_s: float = 0.02
 ) -> Found:
     """Return the first true value of ``look``; fail when none comes in time."""

@@ -242,7 +242,7 @@ def found_before(now: str, kept: Path = FOUND) -> set[str]:
     """Return the names of those that were found at a commit; none in a tree with changes."""
     try:
         said = json.loads(kept.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     whole = now != UNKNOWN and not now.endswith("-dirty")
     return set(said["found"]) if whole and said.get("commit") == now else set()

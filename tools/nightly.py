@@ -164,7 +164,7 @@ def commit() -> str:
     try:
         asked = ["git", "describe", "--always", "--dirty"]
         text = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return UNKNOWN
     return f"commit {text.stdout.strip()}"
 
@@ -178,7 +178,7 @@ def passed_before(name: str, settings: list[str], folder: Path) -> Result | None
     """Return a part's result if it last passed at this commit; none when the tree has changes."""
     try:
         at, words, seconds, began = json.loads((folder / f"{name}{PASSED}").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if at != commit() or at.endswith("-dirty") or at == UNKNOWN:
         return None

@@ -67,7 +67,7 @@ def _commit() -> str:
     asked = ["git", "describe", "--always", "--dirty"]
     try:
         done = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return done.stdout.strip()
 

@@ -15,7 +15,7 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from bench.netlab.links import LINK_FIELDS, RATE_FIELDS
 from luxrelay.errors import ScenarioError
@@ -30,7 +30,6 @@ SECONDS_MAX: Final = 3_600.0
 ACTIONS: Final = ("links", "rates", "address", "freeze", "thaw", "stop", "start", "clock", "mark")
 """What a step may do."""
 
-T = TypeVar("T")
 Numbers = Mapping[str, float]
 
 
@@ -326,7 +325,7 @@ def _section(item: tuple[str, Any]) -> tuple[str, Any]:
     return key, value
 
 
-def read_table(kind: type[T], table: object, where: str) -> T:
+def read_table[T](kind: type[T], table: object, where: str) -> T:
     """Return the dataclass that a TOML table describes; what it does not name has its default.
 
     Raises:

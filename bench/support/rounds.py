@@ -6,13 +6,12 @@ import json
 import os
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
-Figure = TypeVar("Figure")
 Row = dict[str, Any]
 
 
-def median_round(
+def median_round[Figure](
     rounds: Iterable[tuple[Figure, Figure]], value: Callable[[Figure], float] | None = None
 ) -> tuple[Figure, Figure]:
     """Return the pair (ours, theirs) whose ratio is the median; of two in the middle, the lower.

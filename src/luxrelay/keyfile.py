@@ -54,7 +54,7 @@ def encode_pem(key: SigningKey) -> bytes:
     """Return the PEM text of ``key``: one block, or two of a hybrid key."""
     if key.scheme is SignatureScheme.HYBRID_ED25519_ML_DSA_65:
         halves = (key.seed[:_HALF], key.seed[_HALF:])
-        return b"".join(map(_encode_block, _HYBRID_PARTS, halves))
+        return b"".join(map(_encode_block, _HYBRID_PARTS, halves, strict=False))
     return _encode_block(key.scheme, key.seed)
 
 
@@ -259,7 +259,7 @@ def read_shared_key(path: Path) -> bytes:
     try:
         if text.startswith(_SHARED):
             return from_hex(text.removeprefix(_SHARED).decode(), SHARED_KEY_BYTES)
-    except (UnicodeDecodeError, ValueError):
+    except UnicodeDecodeError, ValueError:
         pass
     raise KeyFileError(
         "not a shared key",

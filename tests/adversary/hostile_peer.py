@@ -177,7 +177,7 @@ class PeerAttack:
         """Frames that answer a question of the node's, falsely."""
         try:
             kind = StreamKind(question[0])
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return [END]
         frames = []
         for _ in range(rng.choice((0, 1, 1, 3, 20))):

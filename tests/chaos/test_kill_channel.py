@@ -194,7 +194,7 @@ async def connect(wire: Wire, stream: anyio.abc.SocketStream) -> None:
                     wire.accept("/t", held[4 : 4 + size], ephemeral=False, proof=b"")
                     held = held[4 + size :]
             tasks.cancel_scope.cancel()
-    except* (anyio.BrokenResourceError, anyio.ClosedResourceError, anyio.EndOfStream):
+    except* anyio.BrokenResourceError, anyio.ClosedResourceError, anyio.EndOfStream:
         pass
 
 

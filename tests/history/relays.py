@@ -134,7 +134,7 @@ class Relay:
         try:
             with _WEB.open(f"http://127.0.0.1:{self.ports[_MONITOR]}/metrics", timeout=2) as answer:
                 text = answer.read().decode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return {}
         return {name: float(value) for name, value in re.findall(r"(?m)^(\w+) (\S+)$", text)}
 

@@ -327,7 +327,7 @@ class World:
         """The sender has lost its position, and goes on behind the relay's head."""
         try:
             latest = (relay.http.head if by_http else relay.grpc.get_head)(lane).latest_seq
-        except (ClientRefusedError, SyncUnreachableError):
+        except ClientRefusedError, SyncUnreachableError:
             assert self._waits(relay), "no head although the relay has caught up"
             self.seen["heads withheld"] += 1
         else:

@@ -309,7 +309,7 @@ def sidecar(given: Answer) -> Answer:
     try:
         version, epoch, kind, size = struct.unpack_from(">BQBI", data)
         cipher, binding, proof_len = struct.unpack_from(f">{size}s32sH", data, 14)
-    except (struct.error, MemoryError):
+    except struct.error, MemoryError:
         return {"wellFormed": False}
     proof = data[14 + size + 34 :]
     if version != 1 or not 1 <= kind <= 10 or not size or len(proof) != proof_len:
@@ -346,7 +346,7 @@ def attributes(given: dict) -> Answer:
     try:
         marker, flags, delay, job_id = take("16s"), take("B"), take(">Q"), text("B")
         pairs = [[text("B"), text(">H")] for _ in range(take("B"))]
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return {"wellFormed": False}
     names = {name for name, _ in pairs}
     if (

@@ -260,7 +260,7 @@ class Relay:
         for lie in self.lies:
             try:
                 ALL_LIES[lie](call)
-            except (ValueError, AttributeError):  # an earlier lie has left nothing to build on
+            except ValueError, AttributeError:  # an earlier lie has left nothing to build on
                 raise CallFault(_CODES.INTERNAL, "it will not") from None
         if call.stalls:
             self._stall(timeout_s)

@@ -28,7 +28,7 @@ class Call:
     name: str
     request: object
     answers: list
-    port: "LyingSyncPort"
+    port: LyingSyncPort
     error: grpc.StatusCode | None = None
     stalls: bool = False
 

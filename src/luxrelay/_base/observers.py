@@ -9,12 +9,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Generic, TypeVarTuple
-
-_Event = TypeVarTuple("_Event")
 
 
-class Observers(Generic[*_Event]):
+class Observers[*Event]:
     """The subscribers of one kind of event; any thread may call it.
 
     They are called in the order of their subscription, in the thread that reports the event, and
@@ -23,24 +20,24 @@ class Observers(Generic[*_Event]):
 
     def __init__(self) -> None:
         # An ordered set: each of thousands of waiting clients may come and go for one event.
-        self._observers: dict[Callable[[*_Event], object], None] = {}
-        self._listed: tuple[Callable[[*_Event], object], ...] | None = ()
+        self._observers: dict[Callable[[*Event], object], None] = {}
+        self._listed: tuple[Callable[[*Event], object], ...] | None = ()
         """The same for `notify`; None after a change."""
         self._lock = threading.Lock()
 
-    def subscribe(self, observer: Callable[[*_Event], object]) -> None:
+    def subscribe(self, observer: Callable[[*Event], object]) -> None:
         """Call ``observer`` for every event from now on."""
         with self._lock:
             self._observers[observer] = self._listed = None
 
-    def unsubscribe(self, observer: Callable[[*_Event], object]) -> None:
+    def unsubscribe(self, observer: Callable[[*Event], object]) -> None:
         """Stop calling ``observer``, if it is subscribed."""
         with self._lock:
             self._observers.pop(observer, None)
             self._listed = None
 
     @contextmanager
-    def subscribed(self, observer: Callable[[*_Event], object]) -> Iterator[None]:
+    def subscribed(self, observer: Callable[[*Event], object]) -> Iterator[None]:
         """Subscribe for the length of a block; for tasks that may be restarted."""
         self.subscribe(observer)
         try:
@@ -48,7 +45,7 @@ class Observers(Generic[*_Event]):
         finally:
             self.unsubscribe(observer)
 
-    def notify(self, *event: *_Event) -> None:
+    def notify(self, *event: *Event) -> None:
         """Report an event; only the part that owns this object does."""
         if (observers := self._listed) is None:
             with self._lock:

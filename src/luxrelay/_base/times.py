@@ -94,7 +94,7 @@ def _exists_in(moment: datetime, zone: tzinfo) -> bool:
 def _zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
-    except (KeyError, OSError, ValueError):
+    except KeyError, OSError, ValueError:
         hint = "write it as in Europe/Oslo; without the system's zones, `pip install tzdata`"
         raise TimeZoneError(f"the time zone {name} is not known; {hint}") from None
 

@@ -6,12 +6,9 @@ Does no I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Generic, TypeVar
-
-JobT = TypeVar("JobT")
 
 
-class Timers(Generic[JobT]):
+class Timers[JobT]:
     """An interval counts from the end of a job, so a slow job always leaves time for batches.
 
     Args:

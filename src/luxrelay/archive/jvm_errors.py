@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay import errors
 from luxrelay.archive._secrets import without_secrets
@@ -40,10 +40,8 @@ _CAUSE_CHARS: Final = 400
 _TEXT_MAX: Final = 1_000
 """Characters of each part that travel."""
 
-ErrorT = TypeVar("ErrorT", bound=LuxRelayError)
 
-
-def carry(error: ErrorT) -> ErrorT:
+def carry[ErrorT: LuxRelayError](error: ErrorT) -> ErrorT:
     """Return ``error`` with a note that `recover` understands in its printed traceback."""
     parts = {
         "kind": type(error).__name__,
@@ -75,7 +73,7 @@ def recover(text: str) -> LuxRelayError | None:
         kind = getattr(errors, parts["kind"])
         what, where = without_secrets(parts["what"]), without_secrets(parts["where"])
         error = kind(what, where=where, hint=parts["hint"], code=parts["code"])
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return None
     return error if isinstance(error, LuxRelayError) else None
 

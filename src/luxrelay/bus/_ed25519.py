@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, TypeAlias
+from typing import Final
 
 from nacl import bindings
 from nacl.exceptions import CryptoError
 
-Signed: TypeAlias = tuple[bytes, bytes, bytes]
+type Signed = tuple[bytes, bytes, bytes]
 """Public key, message and signature."""
-VerifyBatch: TypeAlias = Callable[[Sequence[Signed]], list[bool]]
+type VerifyBatch = Callable[[Sequence[Signed]], list[bool]]
 
 SWITCH: Final = "LUXRELAY_SPEEDUPS"
 """The environment variable that selects libsodium when it is 0."""
@@ -80,6 +80,6 @@ def _libsodium(public: bytes, message: bytes, signature: bytes) -> bool:
         return False
     try:
         bindings.crypto_sign_open(signature + message, public)
-    except (CryptoError, ValueError, TypeError):
+    except CryptoError, ValueError, TypeError:
         return False
     return True

@@ -166,7 +166,7 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
             if name in attributes or not _is_name(name):
                 return None
             attributes[name], at = _read_text(data, at, 2)
-    except (struct.error, IndexError, ValueError):
+    except struct.error, IndexError, ValueError:
         return None
     # Other flags are ignored, so that a later release can define them.
     retry, pack = bool(flags & _RETRY), bool(flags & PACK_FLAG)

@@ -33,7 +33,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha3_256, sha256, shake_128
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus._envelope import MessageEnvelope, unwrap
@@ -66,7 +66,7 @@ class _Shown(NamedTuple):
     row: Row
 
 
-_Branch: TypeAlias = bytes | tuple[bytes | _Shown, ...]
+type _Branch = bytes | tuple[bytes | _Shown, ...]
 """Its hash if it shows no record; otherwise each record, or the leaf of an omitted one."""
 
 
@@ -93,7 +93,7 @@ class Excerpt:
             data = b64decode(value, validate=True)
         except ValueError:
             return None
-        records = list(map(_Shown, _salts(data[:SEED_BYTES], len(rows)), rows))
+        records = list(map(_Shown, _salts(data[:SEED_BYTES], len(rows)), rows, strict=False))
         branches = (tuple(records[at : at + _FAN_OUT]) for at in range(0, len(rows), _FAN_OUT))
         whole = cls(len(rows), data[SEED_BYTES:], tuple(branches))
         return whole if whole._is_signed(header) else None

@@ -21,7 +21,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 from luxrelay.bus._envelope import (
     MARKER,
@@ -38,7 +38,7 @@ PACK_BYTES_MAX: Final = 48 * 1024
 """The largest blob that gossip carries with its header. Each relay must ask its peers for a larger
 one, which costs many times as much."""
 
-Row: TypeAlias = tuple[bytes, bytes]
+type Row = tuple[bytes, bytes]
 """A record's payload, and its `encode_attributes`."""
 
 _COUNTS: Final = struct.Struct(">HB")

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import zip_longest
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from luxrelay._base.parsing.text import clean, is_text
 from luxrelay.errors import BusArgumentError
@@ -21,8 +21,6 @@ NAME_BYTES_MAX: Final = 512
 PATTERNS_MAX: Final = 16
 """Patterns in one request."""
 _AFTER_SLASH: Final = chr(ord("/") + 1)
-
-Value = TypeVar("Value", bound=Hashable)
 
 
 class Wildcard(Enum):
@@ -144,12 +142,12 @@ EVERY_NAME: Final = TopicPattern((Wildcard.REST,))
 
 
 @dataclass(slots=True)
-class _Node(Generic[Value]):
+class _Node[Value: Hashable]:
     children: dict[Part, _Node[Value]] = field(default_factory=dict)
     values: set[Value] = field(default_factory=set)
 
 
-class PatternIndex(Generic[Value]):
+class PatternIndex[Value: Hashable]:
     """Values by pattern, in a trie: a match visits only the branches that agree with the name."""
 
     def __init__(self) -> None:

@@ -59,7 +59,7 @@ class SavedChain:
                 if all(each.verify() for each in closures):
                     configured, rivals = _versions(value["configured"]), _versions(value["rivals"])
                     return SavedChain(self.versions, configured, rivals, closures)
-        except (ValueError, TypeError, KeyError, PolicyError):
+        except ValueError, TypeError, KeyError, PolicyError:
             pass
         # Going on without the file would admit writers that the owner has removed.
         raise error(

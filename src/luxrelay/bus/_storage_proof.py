@@ -29,11 +29,11 @@ class ProofTree:
     def __init__(self, leaves: Sequence[bytes], seed: bytes) -> None:
         random = _split(shake_256(seed).digest((len(leaves) + _DEPTH) * _HASH_BYTES))
         self._salts, fillers = random[_DEPTH:], random[:_DEPTH]
-        level = list(map(_node, leaves, self._salts))
+        level = list(map(_node, leaves, self._salts, strict=False))
         self._levels: list[list[bytes]] = []
         for filler in fillers:
             self._levels.append([*level, filler] if len(level) % 2 else level)
-            level = list(map(_node, self._levels[-1][::2], self._levels[-1][1::2]))
+            level = list(map(_node, self._levels[-1][::2], self._levels[-1][1::2], strict=False))
         (self.root,) = level
 
     def path(self, leaf: int) -> bytes:

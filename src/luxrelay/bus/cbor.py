@@ -14,14 +14,12 @@ Source: RFC 8949 §3, §4.2.1; LP-6410 §3, S21.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.errors import BusArgumentError, PolicyError
 
-CborValue: TypeAlias = (
-    "int | bytes | str | bool | Sequence[CborValue] | Mapping[str, CborValue] | None"
-)
+type CborValue = "int | bytes | str | bool | Sequence[CborValue] | Mapping[str, CborValue] | None"
 """The values that this CBOR profile can encode; decoding returns lists and dicts."""
 
 DEPTH_MAX: Final = 8

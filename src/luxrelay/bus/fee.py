@@ -26,7 +26,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
 from luxrelay._base.parsing.wire import ByteReader
 from luxrelay.bus import constants as c
@@ -251,7 +251,7 @@ class Stake:
         return node == self.root
 
 
-FeeBody: TypeAlias = Prepaid | OnChain | StateChannel | Stake
+type FeeBody = Prepaid | OnChain | StateChannel | Stake
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from luxrelay.bus.authorization import Access, identity_access
 from luxrelay.bus.constants import MAX_U64
@@ -33,7 +33,6 @@ from luxrelay.bus.quota import Charge, ReserveOutcome
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, ignore, reject
 from luxrelay.errors import FeeError
 
-_Body = TypeVar("_Body", Prepaid, OnChain, StateChannel, Stake)
 _SECTION: Final = "LP-6411 §2.9"
 _SHOWN: Final = 130
 """Hex digits of an owner that a reason shows: the longest key of a payer."""
@@ -426,6 +425,6 @@ def _invalid(what: str) -> Verdict:
     return reject(Code.FEE_TOO_LOW, f"{what} ({_SECTION})")
 
 
-def _body(proof: FeeProof, kind: type[_Body]) -> _Body:
+def _body[Body: (Prepaid, OnChain, StateChannel, Stake)](proof: FeeProof, kind: type[Body]) -> Body:
     assert isinstance(proof.body, kind)  # the table hands each verifier its own kind
     return proof.body

@@ -24,7 +24,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import json_text, parse_json
@@ -52,7 +52,6 @@ FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 _DAY_MS: Final = 86_400_000
 _LAST_DAY: Final = 2_932_896
 """9999-12-31, where an archive's days end."""
-_T = TypeVar("_T")
 TAG: Final = b"lux.archive.day.v1"
 DEPTH_MAX: Final = 64
 """Longest proof, nodes: a day has at most 2⁶⁴ messages."""
@@ -347,14 +346,14 @@ def _storage(value: dict[str, Any]) -> BatchReceipts:
         raise ProofError("the storage receipts are malformed", where="storage") from error
 
 
-def _member(value: object, name: str, kind: type[_T]) -> _T:
+def _member[T](value: object, name: str, kind: type[T]) -> T:
     found = value.get(name) if isinstance(value, dict) else None
     if not isinstance(found, kind) or isinstance(found, bool):
         raise ProofError(f"a member of type {kind.__name__} is missing", where=name)
     return found
 
 
-def _optional(value: dict[str, Any], name: str, kind: type[_T]) -> _T | None:
+def _optional[T](value: dict[str, Any], name: str, kind: type[T]) -> T | None:
     return None if value.get(name) is None else _member(value, name, kind)
 
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import mldsa
@@ -36,9 +36,9 @@ from luxrelay.errors import BusArgumentError, KeyFormatError
 if TYPE_CHECKING:
     from luxrelay.bus.header import MsgHeader
 
-Sign: TypeAlias = Callable[[bytes], bytes]
+type Sign = Callable[[bytes], bytes]
 """Message to detached signature."""
-Verify: TypeAlias = Callable[[bytes, bytes], bool]
+type Verify = Callable[[bytes, bytes], bool]
 """Message and signature of the exact length to True or False."""
 
 SECP256K1_KEYS_MAX: Final = 4096
@@ -111,8 +111,8 @@ def _secp256k1_verifier(public: bytes) -> Verify:
     return secp256k1.backend().verifier(public)
 
 
-_MlDsaPrivate: TypeAlias = type[mldsa.MLDSA65PrivateKey] | type[mldsa.MLDSA87PrivateKey]
-_MlDsaPublic: TypeAlias = type[mldsa.MLDSA65PublicKey] | type[mldsa.MLDSA87PublicKey]
+type _MlDsaPrivate = type[mldsa.MLDSA65PrivateKey | mldsa.MLDSA87PrivateKey]
+type _MlDsaPublic = type[mldsa.MLDSA65PublicKey | mldsa.MLDSA87PublicKey]
 
 
 def _ml_dsa(private_type: _MlDsaPrivate, public_type: _MlDsaPublic) -> Algorithm:
@@ -137,7 +137,7 @@ def _ml_dsa(private_type: _MlDsaPrivate, public_type: _MlDsaPublic) -> Algorithm
         def verify(message: bytes, signature: bytes) -> bool:
             try:
                 check(signature, message)
-            except (InvalidSignature, ValueError, TypeError, RuntimeError):
+            except InvalidSignature, ValueError, TypeError, RuntimeError:
                 return False
             return True
 

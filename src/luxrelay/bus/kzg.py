@@ -222,7 +222,7 @@ def verify_kzg(field: bytes, blob: bytes, received: KzgCommitment) -> bool:
             b"".join(received.proofs),
             setup,
         )
-    except (RuntimeError, ValueError):  # an invalid curve point
+    except RuntimeError, ValueError:  # an invalid curve point
         return False
     return holds is True
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus.cbor import CborValue
@@ -45,7 +45,6 @@ from luxrelay.bus.policy import (
 from luxrelay.bus.schemes import SCHEMES, SignatureScheme
 from luxrelay.errors import BusArgumentError, PolicyError
 
-_Choice = TypeVar("_Choice", bound=IntEnum)
 _ISSUER_TYPES: Final = frozenset(
     {bytes([SignatureScheme.ED25519]), bytes([SignatureScheme.SECP256K1])}
 )
@@ -278,9 +277,9 @@ def _bytes(value: object, where: str) -> bytes:
         raise PolicyError(str(error), where=where) from None
 
 
-def _choice(
-    kind: type[_Choice], obj: Mapping[str, object], key: str, default: str | None
-) -> _Choice:
+def _choice[Choice: IntEnum](
+    kind: type[Choice], obj: Mapping[str, object], key: str, default: str | None
+) -> Choice:
     value = obj.get(key, default)
     for choice in kind:
         if value == choice.name.lower():

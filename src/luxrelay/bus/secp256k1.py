@@ -1,6 +1,6 @@
 """ECDSA on secp256k1: by libsecp256k1 (coincurve) where it is installed, else by OpenSSL.
 
-A node has coincurve, which verifies many times faster; a client needs only `cryptography`. Both
+coincurve verifies many times faster, but has no build for Python 3.14 yet. Both libraries
 make the same signatures (RFC 6979 with SHA-256, the low s) and accept the same ones: r ‖ s in 64
 bytes with 1 <= r < n and 1 <= s <= n/2, over a digest of 32 bytes. A library is loaded on first
 use.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from luxrelay.errors import KeyFormatError
 
@@ -21,7 +21,6 @@ ORDER: Final = 0xFFFFFFFF_FFFFFFFF_FFFFFFFF_FFFFFFFE_BAAEDCE6_AF48A03B_BFD25E8C_
 _ORDER: Final = ORDER.to_bytes(32, "big")
 _HALF_ORDER: Final = (ORDER // 2).to_bytes(32, "big")
 _ZERO: Final = bytes(32)
-_Point = TypeVar("_Point")
 
 
 class CurveBackend(NamedTuple):
@@ -44,7 +43,7 @@ def backend() -> CurveBackend:
         return openssl()
 
 
-def _parsed(public: bytes, parse: Callable[[bytes], _Point]) -> _Point:
+def _parsed[Point](public: bytes, parse: Callable[[bytes], Point]) -> Point:
     """Return the point of a compressed key, or raise KeyFormatError."""
     # the libraries also take 65-byte keys with prefix 04, 06 or 07: one key, one encoding
     if len(public) != 33 or public[0] not in (2, 3):
@@ -67,7 +66,7 @@ def libsecp256k1() -> CurveBackend:
     from coincurve import PrivateKey, PublicKey  # noqa: PLC0415
 
     # coincurve's own verify takes DER only; these C functions take the 64 bytes a header carries
-    from coincurve._libsecp256k1 import ffi, lib  # type: ignore[import-not-found]  # noqa: PLC0415
+    from coincurve._libsecp256k1 import ffi, lib  # noqa: PLC0415
     from coincurve.context import GLOBAL_CONTEXT  # noqa: PLC0415
 
     context, signature_type = GLOBAL_CONTEXT.ctx, ffi.typeof("secp256k1_ecdsa_signature *")
@@ -100,7 +99,7 @@ def libsecp256k1() -> CurveBackend:
         return verify
 
     def coordinates(public: bytes) -> bytes:
-        return _parsed(public, PublicKey).format(compressed=False)[1:]
+        return bytes(_parsed(public, PublicKey).format(compressed=False)[1:])
 
     return CurveBackend(key_pair, verifier, coordinates)
 
@@ -136,7 +135,7 @@ def openssl() -> CurveBackend:
                 if len(signature) != 64 or not (0 < r < ORDER and 0 < s <= ORDER // 2):
                     return False
                 point.verify(utils.encode_dss_signature(r, s), digest, ecdsa)
-            except (InvalidSignature, ValueError, TypeError):
+            except InvalidSignature, ValueError, TypeError:
                 return False
             return True
 

@@ -508,7 +508,7 @@ def _digests(
         place = slice(first, first + BLOCK_ROWS)
         cut = _cut(data, starts[place], lengths[place])
         if heads:
-            cut = map(operator.add, heads[place], cut)
+            cut = map(operator.add, heads[place], cut, strict=False)
         made += [sha3(piece).digest() for piece in cut]
     return made
 

@@ -40,6 +40,6 @@ async def unreadable_history(client: AsyncRelayClient, topic: str, hook: Encrypt
 def _is_readable(payload: bytes, hook: Encryption | None) -> bool:
     try:
         SdsMessage.decode(payload if hook is None else hook.decrypt(payload))
-    except (ChannelWireError, CipherError):
+    except ChannelWireError, CipherError:
         return False
     return True

@@ -104,7 +104,7 @@ def payload_batches(*, raw: bool) -> Iterator[list[bytes]]:
 def _stdin_ready() -> bool:
     try:
         return bool(select.select([sys.stdin], [], [], 0)[0])
-    except (OSError, ValueError):  # Windows selects on sockets only
+    except OSError, ValueError:  # Windows selects on sockets only
         return False
 
 

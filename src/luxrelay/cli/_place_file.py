@@ -32,7 +32,7 @@ def convert_place_file(path: Path, topics: Sequence[NamespaceId]) -> None:
     """Replace a place file by a position file; leave any other file to the subscriber."""
     try:
         snapshot, _ = parse_log(read_bounded(path, POSITIONS_BYTES_MAX))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if not isinstance(snapshot, dict) or "namespace" in snapshot:
         return

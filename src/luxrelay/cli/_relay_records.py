@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from struct import Struct
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._base.parsing.wire import from_hex
@@ -28,7 +28,6 @@ from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, InputError, ProofError
 
-_Result = TypeVar("_Result")
 _PAGE_MESSAGES: Final = 1000
 _RATE_WAIT_S: Final = 120.0
 _LENGTHS: Final = Struct(">Ii?")
@@ -165,7 +164,7 @@ class RelayRecords:
             self._is_exact = False  # a relay of 0.7.0 does not have the parameter
         return self._call(Call(target=f"/v1/seals?{query}", read=_answer))
 
-    def _call(self, call: Call[_Result]) -> _Result:
+    def _call[Result](self, call: Call[Result]) -> Result:
         """Wait out the relay's limit on requests, which a long export reaches."""
         until = time.monotonic() + _RATE_WAIT_S
         while True:

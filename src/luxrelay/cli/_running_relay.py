@@ -21,5 +21,5 @@ def status_of(data_dir: Path) -> dict[str, Any] | None:
     try:
         with RelayClient(local_address(runtime.http)) as pages:
             return pages.described("/status")
-    except (ClientRefusedError, ClientRemoteError, ClientUnreachableError):
+    except ClientRefusedError, ClientRemoteError, ClientUnreachableError:
         return None

@@ -10,13 +10,12 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Final, TypeVar
+from typing import Final
 
 READER_CHECK_S: Final = 0.5
 """Seconds between two checks for the reader of standard output while nothing is written."""
 FINISH_S: Final = 5.0
 """Half of the time that Docker allows between SIGTERM and SIGKILL."""
-_Item = TypeVar("_Item")
 
 
 class Terminated(KeyboardInterrupt):
@@ -74,12 +73,12 @@ def reader_gone() -> bool:
     try:
         poller = select.poll()
         poller.register(sys.stdout, select.POLLOUT)
-    except (AttributeError, OSError, TypeError, ValueError):  # Windows, or no descriptor
+    except AttributeError, OSError, TypeError, ValueError:  # Windows, or no descriptor
         return False
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
 
 
-def while_read(items: Iterable[_Item]) -> Iterator[_Item]:
+def while_read[Item](items: Iterable[Item]) -> Iterator[Item]:
     """Yield items whose wait has no timeout, and end the process when `reader_gone`.
 
     It ends only during a wait, never while the caller handles an item, and without cleaning up.

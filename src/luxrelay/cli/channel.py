@@ -505,7 +505,7 @@ class _IncomingFiles:
         """Store a part; return the line to print once its file is complete, else empty."""
         try:
             part = _FilePart.decode(message)
-        except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, ArithmeticError, RecursionError:
             return ""
         key = (sender, part.id)
         if key not in self._open and len(self._open) >= self._open_max:

@@ -104,8 +104,7 @@ def _python() -> Iterator[Finding]:
     fits = sys.version_info[:2] >= (3, 11)
     remedy = "" if fits else "install Python 3.11, 3.12 or 3.13"
     yield Finding("python", "ok" if fits else "fail", version, remedy)
-    if sys.version_info[:2] >= (3, 14):
-        yield Finding("python 3.14", "note", "for clients only", "run a relay on 3.11 to 3.13")
+    yield Finding("python 3.14", "note", "for clients only", "run a relay on 3.11 to 3.13")
 
 
 def _libraries() -> Iterator[Finding]:

@@ -193,7 +193,7 @@ def _init(arguments: argparse.Namespace) -> int:
     try:
         folder = DataFolder(load_config(arguments.out).data_dir)
         peer_id = peer_id_of(folder.identity())
-    except (ConfigError, NodeError):
+    except ConfigError, NodeError:
         arguments.out.unlink()  # so that the command may be given again
         raise
     identity = folder.path / IDENTITY_FILE

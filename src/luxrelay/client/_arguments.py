@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeAlias
 
 from luxrelay.client._core.requests.caller import checked_timeout
 from luxrelay.errors import ClientArgumentError
 
-StateFiles: TypeAlias = Mapping[str, Path | str] | Mapping[bytes, Path | str]
+type StateFiles = Mapping[str, Path | str] | Mapping[bytes, Path | str]
 """The state file of each of some topics."""
 
 

@@ -20,7 +20,7 @@ from luxrelay.client._core.backoff import Retry
 from luxrelay.client._core.ports import BasicRuntime
 from luxrelay.client._core.relay_choice import FAULTS
 from luxrelay.client._core.subscriptions.reconnection import Lost, Reconnection
-from luxrelay.client._io.failover import Client, relays_of
+from luxrelay.client._io.failover import relays_of
 from luxrelay.client._io.no_loop import BlockingRuntime, iterate
 from luxrelay.client._io.runtime import AnyioRuntime
 from luxrelay.client._io.transport import AsyncLine, BlockingLine
@@ -30,7 +30,7 @@ from luxrelay.client.exchange import Exchanges, Steps
 from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.errors import ClientArgumentError, ClientRemoteError, ClientUnreachableError
 
-_Connect = Callable[
+type _Connect[Client] = Callable[
     [Client, Callable[[Exchanges], Steps[None]]],
     Awaitable[tuple[AsyncLine | BlockingLine, Exchanges, None]],
 ]
@@ -100,7 +100,7 @@ class _SeenBlocks:
         return True
 
 
-async def _follow(
+async def _follow[Client: RelayClient | AsyncRelayClient](
     runtime: BasicRuntime,
     connect: _Connect[Client],
     client: Client,
@@ -108,7 +108,7 @@ async def _follow(
     *,
     retry: Retry,
     lost: Lost | None,
-) -> AsyncGenerator[Block, None]:
+) -> AsyncGenerator[Block]:
     again, seen = Reconnection(relays_of(client), retry, lost, runtime), _SeenBlocks()
     query = urlencode({"state": wanted.state, "from_height": wanted.from_height})
     call = Call(target=f"{_PATH}?{query}", read=_event)
@@ -139,7 +139,7 @@ def subscribe_blocks(
     *,
     retry: Retry | None = None,
     lost: Lost | None = None,
-) -> Generator[Block, None, None]:
+) -> Generator[Block]:
     """Yield a relay's recent block announcements, then new ones, each verified and once.
 
     They come in the order of their arrival. Relays keep the last 1,024 in memory and do not catch
@@ -166,7 +166,7 @@ async def subscribe_blocks_async(
     *,
     retry: Retry | None = None,
     lost: Lost | None = None,
-) -> AsyncGenerator[Block, None]:
+) -> AsyncGenerator[Block]:
     """Yield what `subscribe_blocks` yields, on asyncio or trio; close it if you stop early."""
     runtime, wanted, retry = AnyioRuntime(), wanted or BlockFilter(), retry or Retry()
     blocks = _follow(runtime, open_line, client, wanted, retry=retry, lost=lost)

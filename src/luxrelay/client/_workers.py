@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import anyio
 import anyio.lowlevel
@@ -41,7 +41,6 @@ _SLOW_STOP_S: Final = 10.0
 ABANDONED_MAX: Final = 100
 """Threads that may still run a handler after its time limit; only the process's end frees them."""
 _FAILED: Final = "attempt %d of job %s of %s has failed"
-_Item = TypeVar("_Item")
 
 
 class StopFlag(Protocol):
@@ -346,7 +345,7 @@ def _reply_may_fail(topic: str) -> Iterator[None]:
 # In threads.
 
 
-def _called(handler: Callable[[_Item], Any], item: _Item, run: WorkerRun) -> Any:
+def _called[Item](handler: Callable[[Item], Any], item: Item, run: WorkerRun) -> Any:
     try:
         result = handler(item)
     except Exception:
@@ -463,7 +462,7 @@ class _Threads:
 # In tasks.
 
 
-async def _awaited(handler: Callable[[_Item], Any], item: _Item, run: WorkerRun) -> Any:
+async def _awaited[Item](handler: Callable[[Item], Any], item: Item, run: WorkerRun) -> Any:
     try:
         result = handler(item)
         result = await result if inspect.isawaitable(result) else result

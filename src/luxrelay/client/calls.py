@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from luxrelay.bus import MessageId, NamespaceId
@@ -40,7 +40,6 @@ JSON_TYPE: Final = "application/json"
 MESSAGES_TYPE: Final = "application/vnd.luxrelay.messages"
 RESUMES_MAX: Final = 8
 """Times that one reading of a blob is gone on with."""
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,7 @@ class GatewayResponse:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Call(Generic[Result]):
+class Call[Result]:
     """One call."""
 
     method: str = "GET"
@@ -95,7 +94,7 @@ class Call(Generic[Result]):
 def _json_object(answer: GatewayResponse) -> dict[str, Any]:
     try:
         parsed = json.loads(answer.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return parsed if isinstance(parsed, dict) else {}
 

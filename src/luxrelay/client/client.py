@@ -17,7 +17,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import anyio
 import anyio.lowlevel
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
     from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
 
 Relays = Connection | str | Sequence[str] | Tokens | None
-_Blocking = TypeVar("_Blocking", bound=BlockingForm[Any])
 
 
 def _connection(relays: Relays, token: str | TokenCallback | None) -> Connection:
@@ -923,7 +922,9 @@ class Client(BlockingForm[AsyncClient]):
         self._call(anyio.lowlevel.checkpoint)  # raises if it is closed, or this is its own thread
         return inner
 
-    def _adopt(self, kind: type[_Blocking], inner: ClientPart) -> _Blocking:
+    def _adopt[Blocking: BlockingForm[Any]](
+        self, kind: type[Blocking], inner: ClientPart
+    ) -> Blocking:
         """Open a part on this client's thread, and return its blocking form."""
         part = kind(inner, self._thread)
         for closed in [each for each in list(self._parts) if not each._open]:  # noqa: SLF001

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from luxrelay._base.os.files import locked, make_folder, write_whole
 from luxrelay._base.parsing.text import parse_json
@@ -30,12 +30,7 @@ from luxrelay.client._core.firms import ListedFirms
 from luxrelay.client._core.network import ChosenChecks
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.credentials import RenewedToken, TokenCallback, checked_endpoint
-from luxrelay.client._io.failover import (
-    AsyncFailoverClient,
-    Client,
-    FailoverClient,
-    described_limits,
-)
+from luxrelay.client._io.failover import AsyncFailoverClient, FailoverClient, described_limits
 from luxrelay.client._io.waiting import StallLimit
 from luxrelay.client._state.known_relays import KnownRelays
 from luxrelay.client._state.used_topics import UsedTopics
@@ -56,7 +51,7 @@ _FILE_BYTES_MAX: Final = 1024 * 1024
 _SEPARATOR: Final = re.compile(r",\s*(?=https?://|[^/,]+:[0-9]+(?:[/,]|$))")
 """A comma before an address; any other may be part of a URL's path."""
 
-Tokens: TypeAlias = Mapping[str, str | TokenCallback]
+type Tokens = Mapping[str, str | TokenCallback]
 """The token of each address."""
 
 
@@ -112,7 +107,9 @@ class Connection:
             return AsyncFailoverClient(self._choice(AsyncRelayClient))
         return self._client(AsyncRelayClient, self.url, self.timeout_s)
 
-    def _client(self, kind: type[Client], url: str, timeout_s: float) -> Client:
+    def _client[Client: RelayClient | AsyncRelayClient](
+        self, kind: type[Client], url: str, timeout_s: float
+    ) -> Client:
         token = self.tokens.get(url, self.token)
         client = kind(
             url,
@@ -126,7 +123,9 @@ class Connection:
             client.checks = ChosenChecks(bound_network=self.bound_network)
         return client
 
-    def _choice(self, kind: type[Client]) -> RelayChoice[Client]:
+    def _choice[Client: RelayClient | AsyncRelayClient](
+        self, kind: type[Client]
+    ) -> RelayChoice[Client]:
         clients = [self._client(kind, url, self.timeout_s) for url in self.urls]
         probes = [self._client(kind, url, self.failover_s) for url in self.urls]
         stalls = [

@@ -12,7 +12,7 @@ from base64 import b64encode
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha1
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 import h11
@@ -28,8 +28,7 @@ from luxrelay.errors import (
     ClientUnreachableError,
 )
 
-Result = TypeVar("Result")
-Steps = Generator[bytes | None, bytes, Result]
+type Steps[Result] = Generator[bytes | None, bytes, Result]
 """Yields what to send, or None to receive."""
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -175,7 +174,7 @@ class Exchanges:
         """True when another request may follow."""
         return self._http.our_state is h11.IDLE and not self._bypassing
 
-    def request(self, call: Call[Result]) -> Steps[Result]:
+    def request[Result](self, call: Call[Result]) -> Steps[Result]:
         """Make one call.
 
         Raises:

@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._storage_receipt import TIMEOUT_MS
@@ -43,7 +43,6 @@ from luxrelay.client.values import (
 )
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
-Result = TypeVar("Result")
 LINES_MAX: Final = 8
 """Connections that an asynchronous client keeps for later calls."""
 TIMEOUT_S: Final = 30.0
@@ -127,7 +126,7 @@ class RelayClient:
         """
         return Line.open(self.endpoint, self._timeout_s, self._tls, stall=self._stall)
 
-    def call(self, call: Call[Result]) -> Result:
+    def call[Result](self, call: Call[Result]) -> Result:
         """Return the result of a call.
 
         Raises:
@@ -137,7 +136,7 @@ class RelayClient:
         """
         return self._credentials.run(partial(self._call, call))
 
-    def _call(self, call: Call[Result]) -> Result:
+    def _call[Result](self, call: Call[Result]) -> Result:
         with self._lock():
             while True:
                 fresh = not self._idle
@@ -398,11 +397,11 @@ class AsyncRelayClient:
         timeout_s = timeout_s or self._timeout_s
         return await AsyncLine.open(self.endpoint, timeout_s, self._tls, stall=self._stall)
 
-    async def call(self, call: Call[Result]) -> Result:
+    async def call[Result](self, call: Call[Result]) -> Result:
         """Return the result of a call; errors are those of `RelayClient.call`."""
         return await self._credentials.run_async(partial(self._call, call))
 
-    async def _call(self, call: Call[Result]) -> Result:
+    async def _call[Result](self, call: Call[Result]) -> Result:
         if self._headers:
             call = replace(call, headers={**call.headers, **self._headers})
         while True:
@@ -426,7 +425,7 @@ class AsyncRelayClient:
                     await line.aclose()
             return result
 
-    async def _dial(self, call: Call[Result]) -> tuple[AsyncLine, Exchanges]:
+    async def _dial[Result](self, call: Call[Result]) -> tuple[AsyncLine, Exchanges]:
         try:
             line = await AsyncLine.open(
                 self.endpoint, self._timeout_s, self._tls, for_calls=True, stall=self._stall
@@ -463,7 +462,7 @@ class AsyncRelayClient:
         """Return one page of a namespace, or of all namespaces in timestamp order."""
         return await self.call(calls.query(query, self.checks))
 
-    async def messages(self, query: Query | Search) -> AsyncGenerator[Message, None]:
+    async def messages(self, query: Query | Search) -> AsyncGenerator[Message]:
         """Yield every message of a query, page by page."""
         while True:
             page = await self.page(query)
@@ -477,7 +476,7 @@ class AsyncRelayClient:
         """Return the head of a namespace."""
         return await self.call(calls.head(namespace_id))
 
-    async def heads(self, parent: NamespaceId | None = None) -> AsyncGenerator[Head, None]:
+    async def heads(self, parent: NamespaceId | None = None) -> AsyncGenerator[Head]:
         """Yield the heads of a namespace and its lanes, or of all namespaces."""
         cursor = ""
         while True:

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 from enum import IntEnum, auto
 from types import TracebackType
-from typing import ClassVar, Final, NoReturn, Self, TypeVar
+from typing import ClassVar, Final, NoReturn, Self
 
 import anyio
 import anyio.lowlevel
@@ -32,8 +32,6 @@ from luxrelay.client._io.tasks import running_loop, running_task, spawn
 from luxrelay.client.connection import Connection, connect
 from luxrelay.errors import ClientArgumentError, LuxRelayError
 
-Result = TypeVar("Result")
-End = TypeVar("End")
 _IN_USE_S: Final = 1.0
 """Seconds between two checks of a client that was dropped while it was in use."""
 
@@ -295,7 +293,7 @@ class AsyncForm(ABC):
         while self._entered and not self._ended:
             await self._changes.wait()
 
-    async def _receive(
+    async def _receive[Result, End](
         self,
         take: Callable[[float | None, Receiving], Awaitable[Result | None]],
         timeout_s: float | None,

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 import anyio.from_thread
 
@@ -51,7 +51,6 @@ from luxrelay.errors import ClientArgumentError
 _TOPICS_SHOWN: Final = 5
 _TURN_S: Final = 0.001
 """How long a task takes the records of a pack before other tasks get a turn."""
-_Taken = TypeVar("_Taken", bound=TopicMessage | None)
 
 
 def _reader(
@@ -219,9 +218,9 @@ class AsyncSubscriber(ClientPart):
         pack = self._own_pack()
         return (pack.take(RETURNED) if pack else None) or await self._next(timeout_s, lambda: None)
 
-    def _next(
-        self, timeout_s: float | None, otherwise: Callable[[], _Taken]
-    ) -> Awaitable[TopicMessage | _Taken]:
+    def _next[Taken: TopicMessage | None](
+        self, timeout_s: float | None, otherwise: Callable[[], Taken]
+    ) -> Awaitable[TopicMessage | Taken]:
         return self._receive(self._take_in_task, timeout_s, otherwise)
 
     def _own_pack(self) -> OpenPack | None:
@@ -393,9 +392,9 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         pack = None if delivery is None else delivery.open_pack
         return pack if pack and self._taker is THIS_THREAD.token else None
 
-    def _next(
-        self, timeout_s: float | None, otherwise: Callable[[], _Taken]
-    ) -> TopicMessage | _Taken:
+    def _next[Taken: TopicMessage | None](
+        self, timeout_s: float | None, otherwise: Callable[[], Taken]
+    ) -> TopicMessage | Taken:
         inner = self._inner
         self._taker = THIS_THREAD.token
         take, take_here = inner._take_batch, inner._reader.take_here  # noqa: SLF001
@@ -407,7 +406,7 @@ class Subscriber(BlockingForm[AsyncSubscriber]):
         self._last = threading.local()
         await super()._dropped()
 
-    def _noted(self, job: _Taken) -> _Taken:
+    def _noted[Taken: TopicMessage | None](self, job: Taken) -> Taken:
         self._last.job = job or getattr(self._last, "job", None)
         return job
 

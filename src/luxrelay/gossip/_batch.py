@@ -14,15 +14,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.bus.constants import FIXED_BYTES
 from luxrelay.errors import EnvelopeError
 from luxrelay.gossip._peer_ids import PeerId, peer_id_of
 from luxrelay.gossip.envelope import VERSION, MessageType, RelayMessage
-
-T = TypeVar("T")
 
 Entry = tuple[bytes, bytes]
 """An encoded header and its blob; the blob is empty where none travels with it."""
@@ -103,7 +101,7 @@ def sign_batch(
     return envelope.signed_by(key).encode()
 
 
-def split(items: Iterable[T], entry_of: Callable[[T], Entry]) -> Iterator[list[T]]:
+def split[T](items: Iterable[T], entry_of: Callable[[T], Entry]) -> Iterator[list[T]]:
     """Yield the items in order, in runs that each fit one batch."""
     run: list[T] = []
     filled = 0

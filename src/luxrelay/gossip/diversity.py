@@ -31,15 +31,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, fields
 from math import inf
-from typing import TypeVar
 
 from luxrelay._base.settings.field import SECONDS, setting
 from luxrelay._base.settings.units import HOUR_MS
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip._peer_ids import PeerId
 from luxrelay.gossip.location import UNKNOWN, Location, PeerLocation, PlaceResolver, locate
-
-_Key = TypeVar("_Key", int, str)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -201,7 +198,7 @@ class Diversity:
             _add(self._outbound, slot.location.group, step)
 
 
-def _add(counter: Counter[_Key], key: _Key, step: int) -> None:
+def _add[Key: (int, str)](counter: Counter[Key], key: Key, step: int) -> None:
     counter[key] += step
     if not counter[key]:
         del counter[key]

@@ -171,7 +171,7 @@ def _lone_message(data: bytes) -> tuple[str, bytes] | None:
         if not size or name_at + size != len(data):
             return None
         return data[name_at:].decode("ascii"), data[at:end]
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         return None
 
 

@@ -273,7 +273,7 @@ class Scores:
         counters = self._counters(ledgers[0], topic)
         params = counters.params
         counters.first = min(counters.first + 1, params.first_deliveries_cap)
-        watched = () if not _watches(params) else (topic,)
+        watched: tuple[str, ...] = () if not _watches(params) else (topic,)
         if beside and _watches(self.params.headers_global):
             watched, params = (*watched, beside), self.params.headers_global
         if watched:

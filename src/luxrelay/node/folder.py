@@ -226,7 +226,7 @@ def topic_names(data_dir: Path) -> TopicNames:
     """Return the topics that the relay of a data folder carried last."""
     try:
         return TopicNames(parse_json(read_bounded(data_dir / TOPICS_FILE, _TOPICS_BYTES_MAX)))
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return TopicNames()
 
 
@@ -321,5 +321,5 @@ def read_runtime(data_dir: Path) -> RuntimeInfo | None:
             grpc=str(loaded.get("grpc", "")),
             grpc_admin=str(loaded.get("grpc_admin", "")),
         )
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

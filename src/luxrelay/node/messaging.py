@@ -223,7 +223,7 @@ class NodeMessaging:
 
     async def _payloads(
         self, parent: NamespaceId, since_ms: int | None, notes: _UnreadNotices
-    ) -> AsyncGenerator[Envelope, None]:
+    ) -> AsyncGenerator[Envelope]:
         if since_ms is not None:
             held = await trio.to_thread.run_sync(partial(self._history, parent, since_ms))
             for message in held:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -32,7 +32,6 @@ from luxrelay.node.config import NodeConfig
 from luxrelay.node.observe import ObserverStats, Views
 from luxrelay.store import RelayStore
 
-_Read = TypeVar("_Read")
 _OF_THE_DISK: Final = frozenset({"data-folder", "disk-stalled", "disk-full", "disk-failed"})
 
 
@@ -199,11 +198,11 @@ def _standing(config: NodeConfig, parts: Parts) -> Standing:
     )
 
 
-def _from_loop(read: Callable[[], _Read]) -> Callable[[], _Read]:
+def _from_loop[Read](read: Callable[[], Read]) -> Callable[[], Read]:
     """Return a reader that may be called from any thread: the loop owns what it reads."""
     token = trio.lowlevel.current_trio_token()
 
-    def call() -> _Read:
+    def call() -> Read:
         return trio.from_thread.run_sync(read, trio_token=token)
 
     return call

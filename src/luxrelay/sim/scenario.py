@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from importlib import resources
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay._base.parsing.textfile import chunks_of, read_stream
 from luxrelay._base.settings.field import setting
@@ -24,8 +24,6 @@ from luxrelay.sim.traffic import TrafficPlan, ValidationPlan
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 """Largest scenario file that is read."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +143,7 @@ class Scenario:
         )
 
 
-def _overridden(kind: type[T], table: Mapping[str, float], where: str) -> T:
+def _overridden[T](kind: type[T], table: Mapping[str, float], where: str) -> T:
     """Return the parameters of a kind with what a table changes."""
     known = {each.name for each in fields(kind)}  # type: ignore[arg-type]
     for name in table:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from luxrelay._base.settings.field import Setting, settings_of
 from luxrelay.errors import ScenarioError
 
-T = TypeVar("T")
 
-
-def read_table(kind: type[T], table: object, where: str) -> T:
+def read_table[T](kind: type[T], table: object, where: str) -> T:
     """Return the dataclass that a TOML table describes; what it does not name has its default.
 
     Args:

@@ -157,7 +157,7 @@ def _examine(data: bytes) -> tuple[VerdictKind, NamespaceId, int]:
     try:
         announcement, blob = decode_header_with_blob(RelayMessage.decode(data).payload)
         header = MsgHeader.decode(announcement.header_bytes)
-    except (EnvelopeError, HeaderError):
+    except EnvelopeError, HeaderError:
         return VerdictKind.REJECT, NAMESPACE, 0
     genuine = (
         header.signature == stand_in(header)

@@ -36,7 +36,7 @@ class DeletedTimes(NamedTuple):
 
 def widen(table: dict[DeletedKey, DeletedTimes], key: DeletedKey, times: DeletedTimes) -> None:
     """Raise the times of one row."""
-    table[key] = DeletedTimes(*map(max, table.get(key, times), times))
+    table[key] = DeletedTimes(*map(max, table.get(key, times), times, strict=False))
 
 
 class Deletions:

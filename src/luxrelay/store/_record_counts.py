@@ -29,7 +29,7 @@ def further_records(where: Slice, row: MessageRow, unwritten: bytes | None = Non
         blob = row.inline_blob
         if row.place is BlobLocation.APART:
             blob = unwritten or where.get(layout.BLOBS, row.commitment) or b""
-    except (HeaderError, StoreError):  # a count must not keep a damaged message from deletion
+    except HeaderError, StoreError:  # a count must not keep a damaged message from deletion
         return 0
     return record_count(blob[: layout.blob_len_of(row.header)]) - 1
 

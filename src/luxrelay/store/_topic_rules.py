@@ -176,7 +176,7 @@ class TopicRules:
                 frozenset(NamespaceId(bytes.fromhex(each)) for each in exempt),
             )
             return rules if rules._index else cls()
-        except (ValueError, TypeError, BusArgumentError):
+        except ValueError, TypeError, BusArgumentError:
             return cls()
 
 

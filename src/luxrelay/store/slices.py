@@ -29,7 +29,7 @@ import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
@@ -46,7 +46,6 @@ NEVER: Final = 2**64
 """Later than every expires_at."""
 _NAME: Final = "slice-"
 _NO_TREES: Final[Mapping[int, MerkleTree]] = {}
-_Item = TypeVar("_Item", bytes, tuple[bytes, bytes])
 
 
 def expiry_of(
@@ -409,23 +408,23 @@ def _first_of(each: Slice) -> int:
     return each.first_ms
 
 
-def _merged(
+def _merged[Item: (bytes, tuple[bytes, bytes])](
     sources: list[tuple[bytes, Slice]],
-    opened: Callable[[Slice], Iterator[_Item]],
+    opened: Callable[[Slice], Iterator[Item]],
     bound: Callable[[bytes], Any],
-) -> Iterator[_Item]:
+) -> Iterator[Item]:
     """Merge the sources in order, opening each only when its lowest key is reached."""
     if len(sources) == 1:
         return opened(sources[0][1])
     return _merge(sources, opened, bound)
 
 
-def _merge(
+def _merge[Item: (bytes, tuple[bytes, bytes])](
     sources: list[tuple[bytes, Slice]],
-    opened: Callable[[Slice], Iterator[_Item]],
+    opened: Callable[[Slice], Iterator[Item]],
     bound: Callable[[bytes], Any],
-) -> Iterator[_Item]:
-    heads: list[tuple[_Item, int, Iterator[_Item]]] = []
+) -> Iterator[Item]:
+    heads: list[tuple[Item, int, Iterator[Item]]] = []
     waiting = [(bound(key), number, each) for number, (key, each) in enumerate(sources)]
     waiting.reverse()
     while heads or waiting:

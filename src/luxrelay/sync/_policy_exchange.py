@@ -116,7 +116,7 @@ def openings(chains: Chains) -> Iterator[list[PolicyState]]:
     """Yield the first request for each group of namespaces."""
     group: list[PolicyState] = []
     size = 0
-    for state in map(_state, chains, chains.values()):
+    for state in map(_state, chains, chains.values(), strict=False):
         size += len(state.others) + len(state.wanted)
         if len(group) == NAMESPACES_MAX or size > _DOCUMENT_BYTES:
             yield group

@@ -36,7 +36,7 @@ class BlobAnswer:
 
     total: int
     """Bytes of the whole blob, as the relay says."""
-    parts: Generator[bytes, None, None]
+    parts: Generator[bytes]
     """The requested bytes as they arrive; close the generator to cancel the call."""
     later_s: float = 0.0
     """If not 0, the relay is sending the blob to another peer and sends nothing now; ask again

@@ -247,7 +247,7 @@ def foreign_answers(command: str) -> Answers:
 def _parse(reply: str, number: int, command: str) -> dict[str, Any]:
     try:
         answer = json.loads(reply)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         answer = None
     if not isinstance(answer, dict):
         raise VectorError(f"line {number} is not a JSON object", where=command)

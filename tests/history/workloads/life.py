@@ -133,7 +133,7 @@ class Life(Workload):
 
     def _sample(self, metrics: list[dict[str, float]]) -> None:
         largest: dict[str, int] = {}
-        for rows in map(rows_at, self.run.cluster.relays, metrics):
+        for rows in map(rows_at, self.run.cluster.relays, metrics, strict=False):
             largest |= {table: max(count, largest.get(table, 0)) for table, count in rows.items()}
         self.sizes.add(largest | self.rows_of_clients())
 

@@ -349,7 +349,7 @@ def test_columns_that_options_name_become_the_envelope(relay, topic, caplog, arr
     given = [*bad, (bytes(2**21), None, "7", 0), (b"x", None, None, 10**6), *good]
     if arrow:
         types = pa.binary(), pa.map_(pa.string(), pa.string()), pa.string(), pa.int64()
-        arrays = list(map(pa.array, zip(*given, strict=True), types))
+        arrays = list(map(pa.array, zip(*given, strict=True), types, strict=False))
         given = [pa.record_batch(arrays, names=columns.names)]
     names = {"attributesColumn": "headers", "idColumn": "ID", "delayColumn": "wait"}
     writer = batch(relay, columns, topic=topic, skipInvalidRows="true", **names)

@@ -49,7 +49,7 @@ def files_with_secret(relays):
     def has(path):
         try:
             return SECRET in path.read_bytes()
-        except (FileNotFoundError, IsADirectoryError):
+        except FileNotFoundError, IsADirectoryError:
             return False
 
     return [path for path in relays.folder.glob("relay-*/data/**/*") if has(path)]

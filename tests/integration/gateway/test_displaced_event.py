@@ -21,7 +21,7 @@ from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 
-Events = Generator[Any, None, None]
+Events = Generator[Any]
 
 
 class Rivals:

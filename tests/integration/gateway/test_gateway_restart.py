@@ -43,7 +43,7 @@ class Writer(threading.Thread):
                 while True:
                     try:
                         (receipt,) = self._client.publish([message])
-                    except (ClientUnreachableError, ClientRefusedError):
+                    except ClientUnreachableError, ClientRefusedError:
                         time.sleep(0.05)  # the node is away
                         continue
                     if receipt.stored:

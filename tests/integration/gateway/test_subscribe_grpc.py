@@ -53,7 +53,7 @@ def served(stand: RunningGateway, **bounds: Any) -> Iterator[RelaySyncClient]:
         server.stop(0.0)
 
 
-def until(events: Generator[FollowEvent, None, None], count: int) -> list[FollowEvent]:
+def until(events: Generator[FollowEvent], count: int) -> list[FollowEvent]:
     """Return the events up to the ``count``-th message."""
     found: list[FollowEvent] = []
     for event in events:
@@ -147,7 +147,7 @@ def test_a_gap_is_waited_for_then_told_and_filled_late(stand: RunningGateway) ->
 
 
 def until_new(
-    events: Generator[FollowEvent, None, None], stand: RunningGateway, signer: LaneSigner
+    events: Generator[FollowEvent], stand: RunningGateway, signer: LaneSigner
 ) -> list[FollowEvent]:
     """Return the events up to a message that is published once the first one is here."""
     found = [next(events)]

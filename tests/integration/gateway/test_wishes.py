@@ -23,10 +23,10 @@ from .test_subscribe_grpc import served
 
 pytestmark = pytest.mark.slow
 Shown = tuple[int, bytes | None, bool]
-Door = Callable[..., Generator[Shown, None, None]]
+Door = Callable[..., Generator[Shown]]
 
 
-def ws(stand: RunningGateway, **wish: Any) -> Generator[Shown, None, None]:
+def ws(stand: RunningGateway, **wish: Any) -> Generator[Shown]:
     """Yield sequence, payload and whether it completes, over WebSocket."""
     with stand.client() as client:
         for event in subscribe(client, Subscribe(namespaces=[PARENT], **wish)):
@@ -34,7 +34,7 @@ def ws(stand: RunningGateway, **wish: Any) -> Generator[Shown, None, None]:
                 yield event.header.seq, event.blob, event.completes
 
 
-def grpc(stand: RunningGateway, **wish: Any) -> Generator[Shown, None, None]:
+def grpc(stand: RunningGateway, **wish: Any) -> Generator[Shown]:
     """Yield the same over gRPC, where a payload that is not there is empty."""
     wanted = SubscribeWanted(namespaces=[PARENT], **wish)
     with served(stand) as client, closing(client.subscribe(wanted)) as events:

@@ -351,7 +351,7 @@ class Proxy:
                 if not data:
                     break
                 await target.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         scope.cancel()
 

@@ -31,7 +31,7 @@ async def asking(*, named_only=False, named=False):
             stream = await peer.open_stream(relay.peer_id, POLICIES)
             await stream.send_all(data)
             return bool(await read_frame(stream, FRAME_BYTES_MAX))
-        except (FrameError, NetError, trio.BrokenResourceError):
+        except FrameError, NetError, trio.BrokenResourceError:
             return False
 
     with trio.fail_after(60):

@@ -352,7 +352,7 @@ def shaken(address: str, suites: str, newest: ssl.TLSVersion) -> str:
             context.wrap_socket(raw) as stream,
         ):
             return (stream.cipher() or ("",))[0]
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return ""
 
 

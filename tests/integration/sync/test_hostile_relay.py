@@ -75,7 +75,7 @@ class Mutator:
             else:
                 old = getattr(message, field.name)
                 setattr(message, field.name, self._value(field, old))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             pass  # a number that the member cannot take
 
     def _nested(self, message: Any, field: Any, depth: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import pytest
 
@@ -20,7 +19,6 @@ from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 PARENT = NamespaceId(b"p" * 20)
 CONFIG = CatchUpConfig(page_messages=10, call_lanes=1)
-_Kind = TypeVar("_Kind")
 
 
 def ns(index: int = 0) -> NamespaceId:
@@ -56,7 +54,7 @@ class Play:
         """Begin with what we hold."""
         self.machine.start(own, gaps or {}, self.now)
 
-    def take(self, kind: type[_Kind]) -> list[_Kind]:
+    def take[Kind](self, kind: type[Kind]) -> list[Kind]:
         """Return the new actions of a kind; others stay for later."""
         self.log += self.machine.drain()
         found = [action for action in self.log if isinstance(action, kind)]

@@ -185,5 +185,5 @@ def _nonblocking(stream: trio.SocketStream) -> Iterator[socket.socket]:
 def _peer(stream: trio.SocketStream) -> str:
     try:
         return str(stream.socket.getpeername()[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""

@@ -22,7 +22,7 @@ from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay._base.settings.checks import Check, boolean, one_of, whole
@@ -35,7 +35,6 @@ MICROSECONDS: Final = Fraction(1, 1000)
 """The scale of a field in microseconds whose key is in milliseconds."""
 
 _HIGH: Final = 10**12
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,8 +111,8 @@ class Setting:
         return value if self.scale is None else float(value / self.scale)
 
 
-def setting(
-    default: _T,
+def setting[T](
+    default: T,
     *,
     key: str = "",
     unit: str = "",
@@ -122,7 +121,7 @@ def setting(
     check: Check | None = None,
     scale: Fraction | None = None,
     reloadable: bool = False,
-) -> _T:
+) -> T:
     """Return a dataclass field that a file can set.
 
     Args:
@@ -146,7 +145,7 @@ def setting(
         scale=scale,
         reloadable=reloadable,
     )
-    return cast("_T", _field(declared))
+    return cast("T", _field(declared))
 
 
 def setting_of(component: type, name: str, *, default: Any = MISSING) -> Any:

@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -60,7 +60,6 @@ from luxrelay.sync.messages import PublishReceipt, QuotaUse
 LIMIT_DEFAULT: Final = 100
 """Entries of a page whose request names no limit, or 0."""
 
-Encoded = TypeVar("Encoded")
 WithParent = tuple[StoredMessage, NamespaceId]
 
 
@@ -182,7 +181,7 @@ class Queries:
         await self.require([namespace_id])
         return False
 
-    async def page(
+    async def page[Encoded](
         self,
         query: NamespaceQuery,
         limit: int,
@@ -224,7 +223,7 @@ class Queries:
 
         return await self._history.page(query, finish)
 
-    async def search(
+    async def search[Encoded](
         self,
         encode: Callable[[Found], Encoded],
         *,
@@ -259,7 +258,7 @@ class Queries:
 
         return await self._history.search(query, finish)
 
-    async def history(
+    async def history[Encoded](
         self,
         topic: NamespaceId,
         limit: int,
@@ -298,7 +297,7 @@ class Queries:
         self._store.mark_regressed(messages)
         return [(each, self._store.head(each.namespace_id).parent) for each in messages]
 
-    async def slot(
+    async def slot[Encoded](
         self, message_id: MessageId, encode: Callable[[list[WithParent]], Encoded]
     ) -> Encoded:
         """Return every candidate of a slot."""
@@ -307,7 +306,7 @@ class Queries:
             raise _absent("no message is stored under this id", message_id)
         return await self._work.run(lambda: encode(self.with_parents(found)))
 
-    async def displacements(
+    async def displacements[Encoded](
         self, after: bytes, limit: int, encode: Callable[[list[Displacement], bool], Encoded]
     ) -> Encoded:
         """Return a page of displaced messages in the order of digests, and whether more follow."""
@@ -321,7 +320,7 @@ class Queries:
 
         return await self._work.run(read)
 
-    async def displaced(
+    async def displaced[Encoded](
         self, digest: bytes, encode: Callable[[StoredMessage, NamespaceId], Encoded]
     ) -> Encoded:
         """Return a message that lost its slot."""
@@ -335,7 +334,7 @@ class Queries:
 
         return await self._work.run(read)
 
-    async def heads(
+    async def heads[Encoded](
         self,
         parent: NamespaceId | None,
         limit: int,
@@ -358,7 +357,7 @@ class Queries:
 
         return await self._work.run(read)
 
-    async def topics(
+    async def topics[Encoded](
         self,
         wanted: TopicPattern | NamespaceId,
         limit: int,
@@ -403,7 +402,7 @@ class Queries:
             raise _absent("this relay signs no seals", request.topic)
         return await self._work.run(partial(seals.answer, request, await seals.fetched(request)))
 
-    async def pattern_heads(
+    async def pattern_heads[Encoded](
         self,
         pattern: TopicPattern,
         limit: int,
@@ -420,7 +419,7 @@ class Queries:
 
         return await self._work.run(read)
 
-    async def changes(
+    async def changes[Encoded](
         self, wanted: Wanted, limit: int, cursor: bytes, encode: Callable[[ChangedLanes], Encoded]
     ) -> Encoded:
         """Return the lanes of some topics, or of a pattern, that have changed after a cursor."""
@@ -433,7 +432,7 @@ class Queries:
         await self.await_catch_up()
         return await self._work.run(partial(self._sender_head, namespace_id))
 
-    async def lanes(
+    async def lanes[Encoded](
         self,
         lanes: Sequence[tuple[NamespaceId, NamespaceId]],
         encode: Callable[[Sequence[LaneState | GatewayError]], Encoded],

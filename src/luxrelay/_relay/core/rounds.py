@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -237,12 +237,9 @@ class Rounds:
             await abandoned_on_cancel(cut, self._limiter)
 
 
-_T = TypeVar("_T")
-
-
-async def abandoned_on_cancel(
-    work: Callable[[], _T], limiter: trio.CapacityLimiter | None = None
-) -> _T:
+async def abandoned_on_cancel[T](
+    work: Callable[[], T], limiter: trio.CapacityLimiter | None = None
+) -> T:
     """Do the work in a thread; when this is cancelled, the thread is left to itself."""
     return await trio.to_thread.run_sync(  # type: ignore[call-arg]  # the installed stubs are older
         work, abandon_on_cancel=True, limiter=limiter

@@ -109,7 +109,7 @@ class AddressUpdates:
         try:
             with trio.fail_after(self._config.hello_timeout_s):
                 record = await read_frame(stream, RECORD_MAX)
-        except (trio.TooSlowError, trio.BrokenResourceError):
+        except trio.TooSlowError, trio.BrokenResourceError:
             return
         except FrameError:
             self.counters.refused += 1

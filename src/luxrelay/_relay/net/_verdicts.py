@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -16,7 +16,6 @@ from luxrelay.gossip import (
     Validate,
 )
 
-T = TypeVar("T")
 Validator = Callable[[list[Validate]], Awaitable[list[VerdictKind]]]
 """Gives one verdict for each message, in order: `Validate.count` for each item."""
 
@@ -78,7 +77,7 @@ class VerdictInbox:
         return [(item, list(islice(each, item.count))) for item in batch]
 
 
-def slices(
+def slices[T](
     items: Sequence[T], count_max: int, size: Callable[[T], int], *, bytes_max: int = FED_BYTES
 ) -> Iterator[Sequence[T]]:
     """Yield the items in order, in slices of at most ``count_max`` and about ``bytes_max``."""

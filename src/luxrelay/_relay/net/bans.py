@@ -111,7 +111,7 @@ class BanList:
             bans = _parse(data, self._path, now_ms, self._wall_ms())
         except FileNotFoundError:
             return
-        except (ValueError, TypeError, KeyError, AddressError):
+        except ValueError, TypeError, KeyError, AddressError:
             self._put_aside(self._path)
             return
         except OSError as error:

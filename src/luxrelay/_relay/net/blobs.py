@@ -177,7 +177,7 @@ class BlobExchange:
                 if not part:
                     break
                 parts.append(part)
-        except (FrameError, trio.TooSlowError):
+        except FrameError, trio.TooSlowError:
             return BlobStatus.FAILED, b""
         finally:
             await answer.close()

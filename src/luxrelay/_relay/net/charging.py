@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -40,7 +40,6 @@ _POLL_MAX_S: Final = 0.25
 """The longest pause before a paused connection checks again; it may have earned a refund."""
 _POLL_MIN_S: Final = 0.05
 """The shortest such pause, in seconds."""
-_Result = TypeVar("_Result")
 _ACCOUNT: ContextVar[Account | None] = ContextVar("luxrelay_account", default=None)
 
 
@@ -156,15 +155,15 @@ class Charges(trio.abc.Instrument):
         """Charge the running task to the peer's inbound connection from now on."""
         _ACCOUNT.set(self._of_peer.get(peer))
 
-    async def look_up(
-        self, peer: bytes, host: str, work: Callable[[], _Result], limiter: trio.CapacityLimiter
-    ) -> _Result | None:
+    async def look_up[Result](
+        self, peer: bytes, host: str, work: Callable[[], Result], limiter: trio.CapacityLimiter
+    ) -> Result | None:
         """Run a peer's request in a worker thread at its cost; None if the peer is in debt."""
         meter, payer = self.meter, peer_payer(peer, host)
         if meter is not None and meter.take(payer, Price.REQUEST):
             return None
 
-        def measured() -> _Result:
+        def measured() -> Result:
             began = self._clock()
             try:
                 return work()

@@ -183,7 +183,7 @@ class PeerFinder:
                     with trio.fail_after(timeout_s):
                         await stream.send_all(encode_frame(answer))
                     self.counters.answered += 1
-        except (trio.TooSlowError, trio.BrokenResourceError):
+        except trio.TooSlowError, trio.BrokenResourceError:
             return
         except FrameError:
             self.counters.refused += 1
@@ -326,7 +326,7 @@ class _LookupHost:
                     await self._host.dial(
                         f"{address.text}/p2p/{peer_text(record.peer)}", chosen=False
                     )
-                except (NetError, AddressError):
+                except NetError, AddressError:
                     continue
                 return
         raise NetError("The peer cannot be reached", where=str(peer_id))

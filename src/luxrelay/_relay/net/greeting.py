@@ -245,7 +245,7 @@ class Greeter:
                 await stream.send_eof()
                 while await stream.receive_some(HELLO_MAX):
                     pass  # wait until the peer has read it, because returning resets the stream
-        except (trio.TooSlowError, trio.BrokenResourceError, FrameError, HelloError):
+        except trio.TooSlowError, trio.BrokenResourceError, FrameError, HelloError:
             return
 
     def _same(self, peer: PeerId, known: Sequence[INetConn]) -> bool:

@@ -21,7 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import PurePath
-from typing import Final, TypeVarTuple
+from typing import Final
 
 import trio
 
@@ -30,7 +30,6 @@ from luxrelay._base.foreign import describe
 from luxrelay._base.pause import doubled
 
 _TEXT_MAX: Final = 200
-_Args = TypeVarTuple("_Args")
 
 
 class Faults:
@@ -84,8 +83,8 @@ class Faults:
             if rest is not None:
                 raise _alone(rest) from None
 
-    async def run(
-        self, kind: str, work: Callable[[*_Args], Awaitable[object]], *args: *_Args
+    async def run[*Args](
+        self, kind: str, work: Callable[[*Args], Awaitable[object]], *args: *Args
     ) -> bool:
         """Run ``work``; return False if it raised, which is recorded and suppressed."""
         with self.contained(kind):
@@ -93,12 +92,12 @@ class Faults:
             return True
         return False
 
-    def start(
+    def start[*Args](
         self,
         nursery: trio.Nursery,
         kind: str,
-        work: Callable[[*_Args], Awaitable[object]],
-        *args: *_Args,
+        work: Callable[[*Args], Awaitable[object]],
+        *args: *Args,
     ) -> None:
         """Start work in the nursery; its failure is recorded and does not cancel the others."""
         nursery.start_soon(self.run, kind, work, *args)

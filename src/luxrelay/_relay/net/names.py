@@ -64,7 +64,7 @@ def name_objection(name: str) -> str:
     """Why no resolver takes the name; empty when one may. One dot may end it."""
     try:
         wire = name.removesuffix(".").encode("idna").decode("ascii")
-    except (UnicodeError, IndexError):
+    except UnicodeError, IndexError:
         return "a name with an empty label, one above 63 characters, or one that IDNA does not take"
     if not 0 < len(wire) <= NAME_MAX:
         return f"a name of {len(wire)} characters"

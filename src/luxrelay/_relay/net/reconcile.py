@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Itera
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -49,7 +49,6 @@ PIECE_BYTES: Final = 16 * 1024
 _READ_BYTES: Final = 262_144
 _NO_STREAM: Final = "the stream is gone"
 _PART: Final = b"\x00"
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,7 +234,7 @@ class ReconcileStreams:
     async def _answer(self, stream: RelayStream, session: AnsweringStream) -> None:
         try:
             await self._questions(stream, session)
-        except (FrameError, trio.BrokenResourceError, trio.TooSlowError):
+        except FrameError, trio.BrokenResourceError, trio.TooSlowError:
             self.counters.cut += 1
 
     async def _questions(self, stream: RelayStream, session: AnsweringStream) -> None:
@@ -358,7 +357,7 @@ class _Carrier:
         except trio.RunFinishedError:
             return  # the host is closed, and its streams with it
 
-    def _run(self, work: Callable[..., Awaitable[_Result]], *values: object) -> _Result:
+    def _run[Result](self, work: Callable[..., Awaitable[Result]], *values: object) -> Result:
         try:
             return trio.from_thread.run(work, *values, trio_token=self._token)
         except trio.TooSlowError:
@@ -367,7 +366,7 @@ class _Carrier:
             raise CarrierError(str(error) or _NO_STREAM) from None
         except FrameError as error:
             raise CarrierError(str(error), unusable=True) from None
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             raise CarrierError("this node is stopping") from None
 
     async def _send(self, question: bytes, timeout_s: float) -> None:

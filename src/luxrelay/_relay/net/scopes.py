@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
-T_contra = TypeVar("T_contra", contravariant=True)
 
-
-class ReadyReport(Protocol[T_contra]):
+class ReadyReport[T](Protocol):
     """The ``task_status`` of `trio.Nursery.start`: a task calls it once, when it is ready."""
 
-    def started(self, value: T_contra) -> None:
+    def started(self, value: T) -> None:
         """Report that the task is ready, and pass ``value`` to its starter."""
         ...
 

@@ -97,7 +97,7 @@ class RelayStream:
                 return await muxed.read(max_bytes)
         try:
             return await self._stream.read(max_bytes)
-        except (StreamEOF, BaseLibp2pError):
+        except StreamEOF, BaseLibp2pError:
             return b""
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -146,7 +146,7 @@ class RelayStream:
         with shielded(FAREWELL_S):
             try:
                 await self._stream.close()
-            except (BaseLibp2pError, KeyError):
+            except BaseLibp2pError, KeyError:
                 await self._stream.reset()
 
 
@@ -507,7 +507,7 @@ class PeerWriter:
             with trio.move_on_after(self._config.write_stall_s) as self._write_scope:
                 try:
                     await self._stream.send_all(chunk)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     return WriterEnd.LOST
             if self._write_scope.cancelled_caught:
                 return self._why_cut()

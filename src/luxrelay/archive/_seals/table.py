@@ -47,7 +47,9 @@ def summaries(folder: ArchiveFolder, condition: pc.Expression) -> pa.Table:
 def subjects_of(rows: pa.Table) -> set[TopicDay]:
     """Return the days and topics of some `summaries`."""
     distinct = rows.group_by(["day", "topic"]).aggregate([])
-    return set(map(TopicDay, distinct["day"].to_pylist(), distinct["topic"].to_pylist()))
+    return set(
+        map(TopicDay, distinct["day"].to_pylist(), distinct["topic"].to_pylist(), strict=False)
+    )
 
 
 class SealTable:

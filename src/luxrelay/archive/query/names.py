@@ -144,7 +144,7 @@ def address_of(text: str) -> bytes:
         if len(value) == ADDRESS_BYTES:
             return value
         VerifyKey.from_field(value)
-    except (ValueError, KeyFormatError):
+    except ValueError, KeyFormatError:
         raise ArchiveArgumentError(
             "neither an address of 40 hex digits nor a key field",
             where=text[:80],

@@ -451,7 +451,7 @@ def _hash_to_another(blobs: pa.Array, heads: _Heads, rows: Indices) -> Mask:
     blobs = _as(blobs, pa.binary())
     _, offsets, data = blobs.buffers()
     ends = np.frombuffer(offsets, np.int32, len(blobs) + 1, 4 * blobs.offset)
-    parts = [*map(slice, ends[rows].tolist(), ends[rows + 1].tolist())]
+    parts = [*map(slice, ends[rows].tolist(), ends[rows + 1].tolist(), strict=False)]
     if not heads.alone:
         _, first, again = np.unique(places, return_index=True, return_inverse=True)
         copies = np.flatnonzero(first[again] != own)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.errors import SyncUnreachableError
 
@@ -13,8 +13,6 @@ _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 2.0
 FINAL_REFUSAL: Final = "give a token that the relay accepts, with the scope read for these topics"
 """The hint of an error that no wait can end."""
-
-ResultT = TypeVar("ResultT")
 
 
 class Outage:
@@ -74,7 +72,7 @@ class Outage:
         """Note an answer: the next failure begins a new outage."""
         self._began = None
 
-    def outlast(self, call: Callable[[], ResultT]) -> ResultT:
+    def outlast[ResultT](self, call: Callable[[], ResultT]) -> ResultT:
         """Return what ``call`` returns once the relays answer; raises as `pause`."""
         while True:
             try:

@@ -438,7 +438,7 @@ def _namespace(option: str, text: str) -> bytes:
 def _topic(option: str, name: str) -> bytes:
     try:
         return topic_namespace(name)
-    except (BusArgumentError, UnicodeEncodeError):
+    except BusArgumentError, UnicodeEncodeError:
         raise _wrong(option, name, f"a topic of 1 to {MAX_PATH_BYTES} bytes") from None
 
 
@@ -554,7 +554,7 @@ def _owners(option: str, value: str) -> dict[str, object]:
         raise _wrong(option, value, expected)
     try:
         return {"owners": tuple((x, from_hex(y, c.ADDRESS_BYTES)) for x, y in given.items())}
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise _wrong(option, value, expected) from None
 
 

@@ -134,6 +134,6 @@ def _sections(environ: Mapping[str, str], variable: str, file: str) -> dict[str,
     parser = configparser.RawConfigParser(strict=False)
     try:
         parser.read(path, encoding="utf-8-sig")  # passes over a file that is absent
-    except (configparser.Error, ValueError):  # its text would quote a line of the file
+    except configparser.Error, ValueError:  # its text would quote a line of the file
         raise ArchiveArgumentError("this is not a file of AWS profiles", where=str(path)) from None
     return {" ".join(x.replace('"', "").split()): dict(parser[x]) for x in parser.sections()}

@@ -118,7 +118,7 @@ def _whole(folder: Location, name: str, lines: int = 1) -> bool:
         data = (folder / name).read_bytes()
         found = data.splitlines()
         values = [json.loads(line) for line in (found[1:] if lines > 1 else found)]
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
     if len(found) != lines or not all(isinstance(value, dict) for value in values):
         return False

@@ -68,7 +68,7 @@ class Committer:
         for left in reversed(range(attempts)):
             try:
                 change(properties)
-            except (OSError, DeltaError):
+            except OSError, DeltaError:
                 if self._is_stored(version, txn_id):
                     return
                 if not left:
@@ -82,7 +82,7 @@ class Committer:
         place = self.folder.table(self.table)
         try:
             entry = (place / "_delta_log" / f"{version:020}.json").read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError as error:
             raise ArchiveError(

@@ -116,7 +116,7 @@ def _on_driver(paths: Iterable[Location]) -> pa.Table | None:
     for path in paths:
         try:
             parts.append(pq.ParquetFile(pa.BufferReader(path.read_bytes())).read(use_threads=False))
-        except (OSError, pa.ArrowException):  # Spark tries again, and its error names the file
+        except OSError, pa.ArrowException:  # Spark tries again, and its error names the file
             return None
         # A staged file may lack a column, which Spark reads as null.
         if (room := room - parts[-1].nbytes) < 0 or parts[-1].schema != SERVED.arrow():

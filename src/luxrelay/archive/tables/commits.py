@@ -306,7 +306,8 @@ def change_rows(run: Run, table: Table, before: Iterable[Row], after: Iterable[R
     """
     key = itemgetter(*table.key)
     old, new = ({key(row): row for row in rows} for rows in (before, after))
-    changes = [row | {"gone": False} for name, row in new.items() if old.get(name) != row]
+    changes: list[dict[str, Any]] = []
+    changes += [row | {"gone": False} for name, row in new.items() if old.get(name) != row]
     changes += [row | {"gone": True} for name, row in old.items() if name not in new]
     if not changes:
         return

@@ -159,7 +159,7 @@ def open_folder(root: Root) -> ArchiveFolder:
     with reaching(path):
         try:
             return ArchiveFolder(path, _marker((path / MARKER).read_bytes(), path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise ArchiveError(
                 "this is not a LuxRelay archive",
                 where=str(path),

@@ -278,7 +278,7 @@ def _bucket(path: S3Path) -> Iterator[S3Store]:
     settings = frozenset(_aws.client_settings(os.environ).items())
     try:
         yield _client(path.bucket, settings, in_clear=_aws.in_clear(os.environ))
-    except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
+    except exceptions.AlreadyExistsError, exceptions.PreconditionError:
         raise FileExistsError(0, "another process has written it", str(path)) from None
     except (FileNotFoundError, exceptions.BaseError) as error:
         text = " ".join(without_secrets(str(error)).partition("\n\nDebug source")[0].split())

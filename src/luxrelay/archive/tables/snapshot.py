@@ -65,7 +65,7 @@ class TableSnapshot:
         """Days that have messages."""
         self.files = len(actions)
         """Files of the table."""
-        self.last_seq: int = max(highest, default=0) if known else MAX_I64
+        self.last_seq: int = max(filter(None, highest), default=0) if known else MAX_I64
         """No sequence is above it."""
         return True
 

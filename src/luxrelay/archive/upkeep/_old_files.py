@@ -167,7 +167,7 @@ def _not_in_commits(
     def named(commit: str) -> set[str]:
         try:
             actions = [*map(json.loads, filter(None, (place / commit).read_bytes().splitlines()))]
-        except (FileNotFoundError, ValueError):  # its version cannot be read any more
+        except FileNotFoundError, ValueError:  # its version cannot be read any more
             return set()
         return _relative(x[y]["path"] for x in actions for y in _FILE_ACTIONS if x.get(y))
 

@@ -458,7 +458,7 @@ def _missed(folder: ArchiveFolder, position: Position) -> tuple[tuple[int, int],
     rows = all_rows(folder, RUNS, pc.match_substring(pc.field("details"), '"missed":'))
     found = [*(json.loads(row["details"]).get("missed") for row in rows), position.missed]
     found += TokenTopics.read(folder).missed
-    return tuple(dict(sorted(map(tuple, filter(None, found)))).items())
+    return tuple(dict(sorted((since, until) for since, until in filter(None, found))).items())
 
 
 def _named(

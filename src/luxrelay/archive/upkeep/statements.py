@@ -140,7 +140,7 @@ def settle_finality(run: Run, statements: Statements) -> FinalityReport:
         if known.get(key) != state or key[:2] in contested
     }
     summaries = rows(NAMESPACES, ("date", "namespace_id", "first_seq", "last_seq"))
-    after = [
+    after: list[Row] = [
         row | {"finality": int(latest_states[_named(row)])} for row in _meant(run, new, summaries)
     ]
     changed = [

@@ -77,6 +77,6 @@ class Block:
             )
             signed = len(topic).to_bytes(2) + topic + len(payload).to_bytes(4) + payload
             signer = VerifyKey.from_field(bytes([SignatureScheme.ED25519]) + key)
-        except (ValueError, OverflowError, struct.error, LuxRelayError):
+        except ValueError, OverflowError, struct.error, LuxRelayError:
             return False
         return signer.verify(_ENVELOPE_START + signed, self.signature)

@@ -19,9 +19,7 @@ import heapq
 import math
 from collections import deque
 from itertools import count
-from typing import Final, Generic, NamedTuple, TypeVar
-
-Item = TypeVar("Item")
+from typing import Final, NamedTuple
 
 MIN_BYTES_PER_S: Final = 8 * 1024
 """The slowest rate that counts as progress."""
@@ -150,7 +148,7 @@ class SendWindow:
         return self._queued and now - self._round_trip_at > _ROUND_TRIP_FRESH_S
 
 
-class FairOrder(Generic[Item]):
+class FairOrder[Item]:
     """Items in the order in which they would end if all shared the link (fair queueing).
 
     So a small one passes the large ones, and none waits for ever. The caller bounds their number.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus._model.groups import WINDOW_MAX
@@ -13,22 +13,20 @@ _LEAST_BYTES: Final = 48 * 1024
 PACKS_KEPT_BYTES: Final = WINDOW_MAX * _LEAST_BYTES
 """What a member is expected to keep. In an ordered group each of its jobs is of another pack."""
 
-_Value = TypeVar("_Value")
 
-
-class RecentPacks(Generic[_Value]):
+class RecentPacks[Value]:
     """A value for each pack; beyond ``bytes_max`` of blobs, the first that was put goes."""
 
     def __init__(self, bytes_max: int = PACKS_KEPT_BYTES) -> None:
         self._room_bytes = bytes_max
-        self._packs: OrderedDict[ContentId, tuple[_Value, int]] = OrderedDict()
+        self._packs: OrderedDict[ContentId, tuple[Value, int]] = OrderedDict()
 
-    def get(self, header: MsgHeader) -> _Value | None:
+    def get(self, header: MsgHeader) -> Value | None:
         """Return the value of a pack, if it is kept."""
         found = self._packs.get(header.content_id)
         return None if found is None else found[0]
 
-    def put(self, header: MsgHeader, value: _Value) -> None:
+    def put(self, header: MsgHeader, value: Value) -> None:
         """Keep a pack as the newest."""
         size_bytes = max(header.blob_len, _LEAST_BYTES)
         if self._packs.pop(header.content_id, None) is None:

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from luxrelay._base import times
 from luxrelay._base.os.formats import check_version
@@ -44,7 +44,7 @@ _SAVED_AGAIN: Final = (
     "get it again, as an attachment or compressed"
 )
 
-Content: TypeAlias = bytes | Excerpt | None
+type Content = bytes | Excerpt | None
 """A message's payload, what erasures have left of its pack, or nothing."""
 
 

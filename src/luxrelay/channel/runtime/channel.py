@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import anyio.lowlevel
@@ -42,7 +42,6 @@ from luxrelay.channel.state import RowStore
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 
 _LOG: Final = logging.getLogger("luxrelay.channel")
-Result = TypeVar("Result")
 Input = Callable[[float, int], None]
 """An input for the session; called with the monotonic seconds and the Unix milliseconds."""
 
@@ -454,7 +453,7 @@ class ReliableChannel:
                 self._rows.commit(self._session.changes())
         self._rows.close()
 
-    async def _call(self, act: Callable[[], Result]) -> Result:
+    async def _call[Result](self, act: Callable[[], Result]) -> Result:
         """Call something of the persistence, in a thread when it blocks; not cut short."""
         if self._blocking:
             return await anyio.to_thread.run_sync(act)

@@ -45,7 +45,7 @@ async def subscription(
 
 async def _envelopes(
     messages: AsyncIterator[TopicMessage], own_key: bytes
-) -> AsyncGenerator[Envelope, None]:
+) -> AsyncGenerator[Envelope]:
     try:
         async for message in messages:
             # A ciphertext may begin like attributes, which the subscriber has split off.

@@ -186,7 +186,7 @@ class Attack:
             async with raw_pubsub_peer(self._address, seed, topics=[self._rogue.topic]) as peer:
                 name = peer_text(peer.host.peer_id)
                 await self._send(peer, name)
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # the relay has ended the connection
         except* LuxRelayError as group:
             error = _first(group)

@@ -175,7 +175,7 @@ class RelayProcess:
             ) as answer:
                 loaded: dict[str, Any] = json.load(answer)
                 return loaded
-        except (OSError, ValueError, urllib.error.URLError):
+        except OSError, ValueError, urllib.error.URLError:
             return None
 
     def _new_token(self) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from luxrelay.client._blocking.loop_thread import LoopBlockedError, LoopEndedError, LoopThread
 from luxrelay.client._blocking.process_exit import ExitHooks
@@ -19,10 +19,9 @@ from luxrelay.client._core.activity import Disconnection, ProgramEnd, Receiving
 from luxrelay.client._core.backoff import WAIT_S
 from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, status_of
 from luxrelay.client._io.references import alias, when_unreferenced
-from luxrelay.client.running import AsyncForm, End, Result, forked_error
+from luxrelay.client.running import AsyncForm, forked_error
 from luxrelay.errors import ClientArgumentError, PublishError
 
-Inner = TypeVar("Inner", bound=AsyncForm)
 FORKED_SEND_S: Final = 10.0
 """Long enough for a failover, and well below the 30 s after which gunicorn kills a worker."""
 _BLOCKED_MIN_S: Final = 3.0
@@ -31,7 +30,7 @@ _BLOCKED: Final = "the client's thread is blocked"
 _BLOCKED_HINT: Final = "a callback such as on_event must not wait, also for a logging handler"
 
 
-class BlockingForm(Generic[Inner]):
+class BlockingForm[Inner: AsyncForm]:
     """Runs an asynchronous object in a thread; open at once, closed at exit at the latest.
 
     Args:
@@ -162,7 +161,7 @@ class BlockingForm(Generic[Inner]):
         under_gunicorn = "gunicorn.arbiter" in sys.modules
         return FORKED_SEND_S if under_gunicorn and wait_s == WAIT_S else wait_s
 
-    def _receive(
+    def _receive[Result, End](
         self,
         take: Callable[[float | None, Receiving], Awaitable[Result | None]],
         timeout_s: float | None,
@@ -189,7 +188,7 @@ class BlockingForm(Generic[Inner]):
             receiving.raised = True
             raise
 
-    def _call(
+    def _call[Result](
         self, call: Callable[..., Awaitable[Result]], *values: object, publish_s: float = math.inf
     ) -> Result:
         """Return its result; a call that publishes gives its timeout, for a blocked loop."""

@@ -27,7 +27,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import anyio
 
@@ -41,7 +41,6 @@ from luxrelay.client._blocking.threads import (
 from luxrelay.client._io.flags import AsyncioFlag
 from luxrelay.client._io.tasks import choose_asyncio, spawn
 
-Result = TypeVar("Result")
 POLL_S: Final = 0.5
 """A wait without a timeout does not notice Ctrl-C on Windows."""
 _STOP_S: Final = 30.0
@@ -105,7 +104,7 @@ def _end_loops_under_gevent() -> None:
             loop._end(switch=False)  # noqa: SLF001  another greenlet could start a further one
 
 
-class _Call(Generic[Result]):
+class _Call[Result]:
     """One call; only the loop's thread changes it."""
 
     def __init__(self, function: Callable[[], Awaitable[Result]]) -> None:
@@ -171,7 +170,7 @@ class LoopThread:
         """Whether the caller runs in the loop's thread, where `call` could never return."""
         return _BY_THREAD.get(_this_thread()) is self
 
-    def call(
+    def call[Result](
         self,
         function: Callable[[], Awaitable[Result]],
         blocked_s: float = math.inf,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from luxrelay._base.pause import doubled, jittered
-from luxrelay.client._core.ports import BasicRuntime, Job, Result
+from luxrelay.client._core.ports import BasicRuntime, Job
 from luxrelay.errors import ClientRefusedError
 
 WAIT_S: Final = 60.0
@@ -48,7 +48,7 @@ def opening_s(connect_s: float, error: Exception) -> float:
     return max(connect_s, WAIT_S) if limited else connect_s
 
 
-async def patiently(runtime: BasicRuntime, call: Job[Result]) -> Result:
+async def patiently[Result](runtime: BasicRuntime, call: Job[Result]) -> Result:
     """Return the result of one request, waiting out a rate for `WAIT_S`.
 
     Work of several requests that began again at each refusal would never end under a low rate.

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 from luxrelay.bus._model.fitness import Service
@@ -35,7 +35,7 @@ from luxrelay.client._core.network import (
     majority,
 )
 from luxrelay.client._core.owners.presence import RelayPresence
-from luxrelay.client._core.ports import Job, LaneRelay, Limits, Result, Runtime
+from luxrelay.client._core.ports import Job, LaneRelay, Limits, Runtime
 from luxrelay.client._core.relay_choice import FAULTS, RelayChoice, Round, may_retry
 from luxrelay.client._core.witnesses.turns import Witnesses
 from luxrelay.client.values import Checks
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from luxrelay.bus import NamespaceId
     from luxrelay.client._core.owners.watch import PolicyWatch
 
-Port = TypeVar("Port", bound=LaneRelay)
 _LIMITS_FRESH_S: Final = 5.0
 """So long, one answer serves all lanes that begin at a relay."""
 _OTHER_CLOCKS_S: Final = 2.0
@@ -72,7 +71,7 @@ class _Known:
     asking: bool = False
 
 
-class ClientCore(Generic[Port]):
+class ClientCore[Port: LaneRelay]:
     """The relays of one client.
 
     Args:
@@ -339,7 +338,7 @@ class ClientCore(Generic[Port]):
         """Return the pause after so many failures in a row."""
         return RETRY.pause_s(failures, self.runtime.rng)
 
-    async def any_relay(
+    async def any_relay[Result](
         self,
         relays: RelayChoice[Port],
         ask: Callable[[Port], Awaitable[Result]],
@@ -352,7 +351,7 @@ class ClientCore(Generic[Port]):
             await leave_if_impaired(relays, attempts.next_relay())
         return await attempts.first_answer(ask)
 
-    async def first(self, call: Job[Result]) -> Result:
+    async def first[Result](self, call: Job[Result]) -> Result:
         """Return the result of a call at opening; a busy relay has longer than an absent one."""
         began, failures = self.runtime.now(), 0
         busy: LuxRelayError | None = None

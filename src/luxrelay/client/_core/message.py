@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Generator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus._envelope import unwrap
@@ -171,9 +171,6 @@ class BoundMessage(TopicMessage):
         return TopicMessage, (self.payload, self.header), state
 
 
-_Kind = TypeVar("_Kind", bound=TopicMessage)
-
-
 class MessageSource:
     """A verified message as it travelled; any thread may make the application's messages of it.
 
@@ -243,9 +240,9 @@ class MessageSource:
     def message(self, index: int) -> TopicMessage: ...
 
     @overload
-    def message(
-        self, index: int, kind: type[_Kind], late: bool = False, attempt: int = 1
-    ) -> _Kind: ...
+    def message[Kind: TopicMessage](
+        self, index: int, kind: type[Kind], late: bool = False, attempt: int = 1
+    ) -> Kind: ...
 
     def message(
         self,
@@ -302,7 +299,7 @@ class _Done:
     whose job is already acknowledged.
     """
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
     def __bool__(self) -> bool:

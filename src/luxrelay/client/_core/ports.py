@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, Self, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, Self, runtime_checkable
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.topics import ChangedLanes
@@ -20,8 +20,7 @@ from luxrelay.client._wire.fitness import Impairments
 from luxrelay.client.calls import Query
 from luxrelay.client.values import Checks, Outgoing, Page
 
-Result = TypeVar("Result")
-Job = Callable[[], Awaitable[Result]]
+type Job[Result] = Callable[[], Awaitable[Result]]
 
 
 class Flag(Protocol):
@@ -89,10 +88,10 @@ class Runtime(BasicRuntime, Protocol):
     async def together(self, jobs: Sequence[Job[None]]) -> None:
         """Return when all jobs have; the first error cancels the others and is raised."""
 
-    async def race(self, jobs: Sequence[Job[Result]]) -> Result:
+    async def race[Result](self, jobs: Sequence[Job[Result]]) -> Result:
         """Return or raise what the first job to end does, and cancel the others."""
 
-    async def compute(self, work: Callable[[], Result]) -> Result:
+    async def compute[Result](self, work: Callable[[], Result]) -> Result:
         """Return the result of work that would hold up the other tasks."""
 
     def from_any_thread(self, callback: Callable[[], None]) -> Callable[[], None]:

@@ -23,7 +23,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from luxrelay._base.pause import doubled
 from luxrelay.bus import topic_namespace
@@ -38,9 +38,6 @@ if TYPE_CHECKING:
     from luxrelay.client._io.waiting import StallLimit
     from luxrelay.client._wire.fitness import Impairments
 
-Client = TypeVar("Client")
-Other = TypeVar("Other")
-Result = TypeVar("Result")
 Fault = ClientUnreachableError | ClientRefusedError | ClientRemoteError
 FAULTS: Final = (ClientUnreachableError, ClientRefusedError, ClientRemoteError)
 _LOG: Final = logging.getLogger("luxrelay.client")
@@ -138,7 +135,7 @@ class _Choice:
         return self.reports[index][1] if index in self.reports else {}
 
 
-class RelayChoice(Generic[Client]):
+class RelayChoice[Client]:
     """The clients of several relays, one of which is current.
 
     Args:
@@ -189,7 +186,7 @@ class RelayChoice(Generic[Client]):
         self._stalls = stalls
         self._choice = _Choice(clock)
 
-    def map(
+    def map[Other](
         self,
         convert: Callable[[Client], Other],
         service: Service | None = None,
@@ -311,7 +308,7 @@ class RelayChoice(Generic[Client]):
                 _LOG.warning(words, self.places[left[0]], left[1], self.place(relay))
 
 
-class Round(Generic[Client]):
+class Round[Client]:
     """One operation's failures since its last success; it pauses once each relay has failed.
 
     With ``doubts``, one relay cannot end the operation by calling the request wrong or the user
@@ -334,7 +331,7 @@ class Round(Generic[Client]):
                 relays.leave(current, "no answer in time", to=best)
         return relays.current
 
-    async def first_answer(self, ask: Callable[[Client], Awaitable[Result]]) -> Result:
+    async def first_answer[Result](self, ask: Callable[[Client], Awaitable[Result]]) -> Result:
         """Ask one relay after another until one answers; raise the round's error if none does."""
         while True:
             relay = self.next_relay()

@@ -7,12 +7,10 @@ atomic.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar, cast
-
-Item = TypeVar("Item")
+from typing import cast
 
 
-class SealableList(Generic[Item]):
+class SealableList[Item]:
     """Items are distinct objects, and never None."""
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ def addresses(given: Any, where: str) -> list[bytes]:
     try:
         listed = [given] if isinstance(given, bytes | str) else list(given)
         found = [from_hex(each) if isinstance(each, str) else each for each in listed]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         found = []
     if not found or not all(isinstance(x, bytes) and len(x) == ADDRESS_BYTES for x in found):
         raise ClientArgumentError(

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import anyio
@@ -32,8 +32,7 @@ from luxrelay.errors import (
     LuxRelayError,
 )
 
-TokenCallback: TypeAlias = Callable[[], str | Awaitable[str | None] | None]
-Result = TypeVar("Result")
+type TokenCallback = Callable[[], str | Awaitable[str | None] | None]
 
 
 def checked_endpoint(address: str, token: str | TokenCallback, *, token_in_clear: bool) -> Endpoint:
@@ -97,7 +96,7 @@ class ClientCredentials:
             found.append(("Authorization", f"Bearer {self._renewed.current}"))
         return found
 
-    def run(self, request: Callable[[], Result]) -> Result:
+    def run[Result](self, request: Callable[[], Result]) -> Result:
         """Make a request, and once more with a new token if the relay refuses the present one."""
         token = self._renewed
         before = token.current if token else ""
@@ -109,7 +108,7 @@ class ClientCredentials:
         self._revoked = ""
         return result
 
-    async def run_async(self, request: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_async[Result](self, request: Callable[[], Awaitable[Result]]) -> Result:
         """Do as `run` does, on asyncio or trio."""
         token = self._renewed
         before = token.current if token else ""
@@ -132,7 +131,7 @@ class ClientCredentials:
         if self.on_refusal is not None and is_about_token(error) and not error.unsent:
             self.on_refusal(error)
 
-    def _run(self, token: RenewedToken, request: Callable[[], Result]) -> Result:
+    def _run[Result](self, token: RenewedToken, request: Callable[[], Result]) -> Result:
         refusal = None
         if sent := token.current:
             try:
@@ -144,7 +143,7 @@ class ClientCredentials:
         token.require_another(sent, refusal)
         return request()
 
-    async def _run_async(
+    async def _run_async[Result](
         self, token: RenewedToken, request: Callable[[], Awaitable[Result]]
     ) -> Result:
         refusal = None

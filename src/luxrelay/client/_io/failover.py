@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._model.fitness import Service
@@ -24,13 +24,11 @@ from luxrelay.client.http import AsyncRelayClient, RelayClient
 from luxrelay.client.values import Checks, Message, Outgoing
 from luxrelay.errors import ClientUnreachableError
 
-Result = TypeVar("Result")
-Client = TypeVar("Client", bound=RelayClient | AsyncRelayClient)
 _NAMES_MAX: Final = 4096
 """The last names of topics that are kept; a request carries fewer."""
 
 
-class _Several(Generic[Client]):
+class _Several[Client: RelayClient | AsyncRelayClient]:
     """The attributes of a client, for one that stands for several."""
 
     def __init__(self, relays: RelayChoice[Client]) -> None:
@@ -74,7 +72,7 @@ class _Several(Generic[Client]):
             names = [name for topic, name in [*self._names.items()] if topic in parents]
             await listed[0].require_within_limits(listed[1], names, publishes=True)
 
-    async def _first_answer(
+    async def _first_answer[Result](
         self, ask: Callable[[Client], Awaitable[Result]], *, posts: bool = False
     ) -> Result:
         """Return the answer of the first relay that gives one.
@@ -128,7 +126,7 @@ class FailoverClient(_Several[RelayClient], RelayClient):  # type: ignore[overri
         """Open a separate connection to the current relay."""
         return self.relays.current.connect()
 
-    def call(self, call: Call[Result]) -> Result:
+    def call[Result](self, call: Call[Result]) -> Result:
         """Return the result of the first relay that answers; each is tried once."""
         return self._first(lambda relay: relay.call(call), posts=call.method == "POST")
 
@@ -156,7 +154,9 @@ class FailoverClient(_Several[RelayClient], RelayClient):  # type: ignore[overri
         while not listing.ended:
             yield from listing.take(self._first(lambda relay: relay.call(listing.call(relay))))
 
-    def _first(self, ask: Callable[[RelayClient], Result], *, posts: bool = False) -> Result:
+    def _first[Result](
+        self, ask: Callable[[RelayClient], Result], *, posts: bool = False
+    ) -> Result:
         async def blocking(relay: RelayClient) -> Result:
             return ask(relay)
 
@@ -175,7 +175,7 @@ class AsyncFailoverClient(_Several[AsyncRelayClient], AsyncRelayClient):  # type
         """Open a separate connection to the current relay."""
         return await self.relays.current.connect()
 
-    async def call(self, call: Call[Result]) -> Result:
+    async def call[Result](self, call: Call[Result]) -> Result:
         """Return the result of the first relay that answers; each is tried once."""
         return await self._first_answer(lambda relay: relay.call(call), posts=call.method == "POST")
 
@@ -189,7 +189,7 @@ class AsyncFailoverClient(_Several[AsyncRelayClient], AsyncRelayClient):  # type
         await leave_impaired_async(self._publishing)
         return await self._first_answer(publish, posts=True)
 
-    async def messages(self, query: Query | Search) -> AsyncGenerator[Message, None]:
+    async def messages(self, query: Query | Search) -> AsyncGenerator[Message]:
         """Yield every message of a query once, also if the relay changes between two pages."""
         listing = MessageListing(query, self.checks)
         await leave_impaired_async(self.relays)
@@ -198,7 +198,7 @@ class AsyncFailoverClient(_Several[AsyncRelayClient], AsyncRelayClient):  # type
             for message in listing.take(page):
                 yield message
 
-    async def heads(self, parent: NamespaceId | None = None) -> AsyncGenerator[Head, None]:
+    async def heads(self, parent: NamespaceId | None = None) -> AsyncGenerator[Head]:
         """Yield each head once, also if the relay changes between two pages."""
         listing = HeadListing(parent)
         await leave_impaired_async(self.relays)
@@ -216,7 +216,7 @@ async def described_limits(
     return client.call(call) if isinstance(client, RelayClient) else await client.call(call)
 
 
-async def ask_first_firm(
+async def ask_first_firm[Result](
     client: AsyncRelayClient, call: Call[Result], is_lacking: Callable[[Result], bool]
 ) -> dict[str, Result]:
     """Return by address the answer of a relay of the first one's firm.
@@ -238,7 +238,7 @@ async def ask_first_firm(
     return answers
 
 
-def relays_of(client: Client) -> RelayChoice[Client]:
+def relays_of[Client: RelayClient | AsyncRelayClient](client: Client) -> RelayChoice[Client]:
     """Return the relays of any client; that of a single relay has no choice."""
     relays: RelayChoice[Client] | None = getattr(client, "relays", None)
     return relays or RelayChoice([client], [client.endpoint.place])

@@ -28,7 +28,6 @@ from luxrelay.client._core.ports import (
     Limits,
     RelayHead,
     ReplicaRequirement,
-    Result,
     Runtime,
 )
 from luxrelay.client._core.relay_choice import FAULTS
@@ -118,11 +117,11 @@ class HttpRelay(HttpProbe):
                 listed[1], topics, self._in_slot, publishes=publishes
             )
 
-    async def _in_turn(self, request: Job[Result]) -> Result:
+    async def _in_turn[Result](self, request: Job[Result]) -> Result:
         await self._require_within_limits()
         return await self._in_slot(request)
 
-    async def _in_slot(self, request: Job[Result]) -> Result:
+    async def _in_slot[Result](self, request: Job[Result]) -> Result:
         began, stall = anyio.current_time(), self._shared._stall  # noqa: SLF001
         await self._slots.acquire()
         with self._slots.releasing():
@@ -140,7 +139,7 @@ class HttpRelay(HttpProbe):
                     await self._shared.aclose()  # a balancer may give the next one to another relay
                 raise
 
-    async def _call(self, call: Call[Result]) -> Result:
+    async def _call[Result](self, call: Call[Result]) -> Result:
         return await self._in_turn(partial(self._client.call, call))
 
     async def limits(self) -> Limits:
@@ -222,7 +221,9 @@ class HttpRelay(HttpProbe):
                 raise
         return blob
 
-    async def _elsewhere(self, ask: Job[Result], suits: Callable[[Result], bool]) -> Result | None:
+    async def _elsewhere[Result](
+        self, ask: Job[Result], suits: Callable[[Result], bool]
+    ) -> Result | None:
         """Repeat a call on new connections, which a balancer may give to other relays."""
         further = self._further
         if further.is_possible and self._runtime.now() >= further.due_at:

@@ -13,10 +13,8 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from contextlib import suppress
 
-from luxrelay.client._core.ports import Result
 
-
-def result_of(steps: Awaitable[Result]) -> Result:
+def result_of[Result](steps: Awaitable[Result]) -> Result:
     """Run a coroutine that never suspends."""
     try:
         steps.__await__().send(None)
@@ -25,7 +23,7 @@ def result_of(steps: Awaitable[Result]) -> Result:
     raise AssertionError
 
 
-def iterate(items: AsyncGenerator[Result, None]) -> Generator[Result, None, None]:
+def iterate[Result](items: AsyncGenerator[Result]) -> Generator[Result]:
     """Yield what an asynchronous generator yields that never suspends, and close it at the end."""
     # An event loop that runs in this thread would adopt the generator, and close it when it ends.
     hooks = sys.get_asyncgen_hooks()

@@ -11,7 +11,7 @@ from luxrelay.bus._model.topics import ChangedLanes
 from luxrelay.bus.answers import Head
 from luxrelay.client import calls
 from luxrelay.client._core.moving import leave_if_impaired
-from luxrelay.client._core.ports import Result, Stream
+from luxrelay.client._core.ports import Stream
 from luxrelay.client._core.relay_choice import RelayChoice
 from luxrelay.client._io.no_loop import result_of
 from luxrelay.client._wire import directory, lanes
@@ -37,7 +37,7 @@ class HttpProbe(ABC):
         """Do nothing."""
 
     @abstractmethod
-    async def _call(self, call: Call[Result]) -> Result:
+    async def _call[Result](self, call: Call[Result]) -> Result:
         """Return the result of a call to the relay."""
 
     async def impairments(self) -> Impairments:
@@ -65,7 +65,7 @@ class _BlockingProbe(HttpProbe):
     def __init__(self, client: RelayClient) -> None:
         self._client = client
 
-    async def _call(self, call: Call[Result]) -> Result:
+    async def _call[Result](self, call: Call[Result]) -> Result:
         return self._client.call(call)
 
 
@@ -73,7 +73,7 @@ class _AsyncProbe(HttpProbe):
     def __init__(self, client: AsyncRelayClient) -> None:
         self._client = client
 
-    async def _call(self, call: Call[Result]) -> Result:
+    async def _call[Result](self, call: Call[Result]) -> Result:
         return await self._client.call(call)
 
 

@@ -8,12 +8,9 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
-
-_Value = TypeVar("_Value")
 
 
-def alias(value: _Value) -> _Value:
+def alias[Value](value: Value) -> Value:
     """Return a second object with the very same attributes, which does not keep the first alive."""
     other = object.__new__(type(value))
     other.__dict__ = value.__dict__

@@ -17,7 +17,7 @@ import anyio
 import anyio.lowlevel
 import anyio.to_thread
 
-from luxrelay.client._core.ports import Flag, Job, Result
+from luxrelay.client._core.ports import Flag, Job
 from luxrelay.client._io.flags import AsyncioFlag, new_flag, share_loop
 from luxrelay.client._io.tasks import LIBRARY, running_trio, spawn
 
@@ -101,11 +101,11 @@ class AnyioRuntime:
         """Run jobs in a task group."""
         await _first_ends(jobs, also_results=False)
 
-    async def race(self, jobs: Sequence[Job[Result]]) -> Result:
+    async def race[Result](self, jobs: Sequence[Job[Result]]) -> Result:
         """Run jobs in a task group until one ends; a result goes before a simultaneous error."""
         return (await _first_ends(jobs, also_results=True))[0]
 
-    async def compute(self, work: Callable[[], Result]) -> Result:
+    async def compute[Result](self, work: Callable[[], Result]) -> Result:
         """Use a worker thread."""
         return await anyio.to_thread.run_sync(work)
 
@@ -123,7 +123,7 @@ class AnyioRuntime:
         return call
 
 
-async def _first_ends(jobs: Sequence[Job[Result]], *, also_results: bool) -> list[Result]:
+async def _first_ends[Result](jobs: Sequence[Job[Result]], *, also_results: bool) -> list[Result]:
     results: list[Result] = []
     errors: list[Exception] = []
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from luxrelay.client._io.asyncio_stream import AsyncioStream
 
-Result = TypeVar("Result")
 _RECEIVE_BYTES: Final = 64 * 1024
 _CA_BYTES_MAX: Final = 1024 * 1024
 
@@ -118,7 +117,7 @@ class Line:
         """Whether an idle connection is of no more use: ended by the peer, or another process's."""
         return self._pid != os.getpid() or _readable(self._stream.fileno())
 
-    def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
+    def run[Result](self, steps: Steps[Result], least_s: float = 0.0) -> Result:
         """Return what the steps return; they have the timeout, or ``least_s`` if that is longer.
 
         Raises:
@@ -186,7 +185,7 @@ class BlockingLine:
     def __init__(self, line: Line) -> None:
         self._line = line
 
-    async def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
+    async def run[Result](self, steps: Steps[Result], least_s: float = 0.0) -> Result:
         """See `Line.run`."""
         return self._line.run(steps, least_s)
 
@@ -287,7 +286,7 @@ class AsyncLine:
             raise
         return cls(stream, where, patience)
 
-    async def run(self, steps: Steps[Result], least_s: float = 0.0) -> Result:
+    async def run[Result](self, steps: Steps[Result], least_s: float = 0.0) -> Result:
         """Return what the steps return; errors are those of `Line.run`."""
         self.patience.begin("the answer", least_s)
         try:
@@ -397,7 +396,7 @@ async def _dialled_async(endpoint: Endpoint, patience: Patience) -> ByteStream:
     return await dial_async(found, patience.waits())
 
 
-async def in_background(call: Callable[..., Result], *values: Any) -> Result:
+async def in_background[Result](call: Callable[..., Result], *values: Any) -> Result:
     """Return what a blocking call returns; a thread of its own does it, a daemon.
 
     Whoever is cancelled leaves the call to itself, and it does not hold the end of the program, as

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from luxrelay.client._core.ports import Result
 from luxrelay.client._io.transport import AsyncLine, BlockingLine
 from luxrelay.client._io.waiting import Patience
 from luxrelay.client.exchange import Exchanges, Steps
@@ -33,7 +32,7 @@ class Upgraded(NamedTuple):
     """The callback's token that was sent; empty without a callback."""
 
 
-async def open_line(
+async def open_line[Result](
     client: AsyncRelayClient,
     handshake: Callable[[Exchanges], Steps[Result]],
     timeout_s: float | None = None,
@@ -55,7 +54,7 @@ async def open_line(
     return await client._credentials.run_async(attempt)  # noqa: SLF001
 
 
-async def open_blocking_line(
+async def open_blocking_line[Result](
     client: RelayClient, handshake: Callable[[Exchanges], Steps[Result]]
 ) -> tuple[BlockingLine, Exchanges, Result]:
     """Do as `open_line` does; it blocks and never suspends."""

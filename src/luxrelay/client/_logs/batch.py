@@ -43,7 +43,7 @@ def saved_end(segment: SpoolSegment) -> int:
     try:
         state = parse_json(read_bounded(segment.folder / _FILE, STATE_BYTES_MAX))
         return int(state["ends"][segment.name][0])
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
+    except FileNotFoundError, ValueError, LookupError, TypeError:
         return 0
 
 
@@ -72,7 +72,7 @@ class SpoolBatch:
             }
         except FileNotFoundError:
             return None
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             report(f"{folder / _FILE} is damaged: its log records may be stored twice")
             (folder / _FILE).unlink()
             return None

@@ -62,7 +62,9 @@ def _standard_parts(level: str, logger: str, second: int) -> tuple[bytes, bytes]
     """Return the three standard attributes, as the bytes before and after the microseconds."""
     moment = datetime.fromtimestamp(second, UTC).isoformat(timespec="microseconds")
     values = {"level": level, "logger": logger, "time": moment}
-    before, _, after = b"".join(map(_attribute, values, values.values())).rpartition(b"000000")
+    before, _, after = b"".join(map(_attribute, values, values.values(), strict=False)).rpartition(
+        b"000000"
+    )
     return before, after
 
 

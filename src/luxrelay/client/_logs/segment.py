@@ -29,7 +29,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from luxrelay._base.os.system import open_file
 from luxrelay.bus._pack import Row
@@ -63,7 +63,7 @@ class SegmentPosition(NamedTuple):
         return self.offset >= other.offset and self.drops >= other.drops
 
 
-Frame: TypeAlias = tuple[int, int, Row | None]
+type Frame = tuple[int, int, Row | None]
 """Its time in nanoseconds, the offset of its end, and its record; None stands for damage."""
 
 

@@ -29,7 +29,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from luxrelay._base.os.files import DISK
 from luxrelay._base.os.system import FileLock, is_locked, open_file, open_to_others
@@ -60,9 +60,9 @@ _IDLE_S: Final = 86_400
 _TEMPORARY: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO, errno.ESTALE})
 """After these errors the folder may have records; after others it is missing or another user's."""
 
-Positions: TypeAlias = dict[str, SegmentPosition]
+type Positions = dict[str, SegmentPosition]
 """By the name of the segment."""
-_Entry: TypeAlias = tuple[int, Row, str, tuple[int, int]]
+type _Entry = tuple[int, Row, str, tuple[int, int]]
 """A record's time, the record, its segment's name and the position that follows it."""
 
 
@@ -239,7 +239,7 @@ class LogSpool:
     def _known_slots(self) -> dict[int, list[SpoolSegment]] | None:
         try:
             return self.slots()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return {}
         except OSError as error:
             # For a folder that was never listed, the writer reports the error.

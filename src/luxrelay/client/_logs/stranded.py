@@ -57,7 +57,7 @@ def spools_of_all_users(own: Path, key_file: str = "") -> Iterator[LogSpool]:
         if USER_FOLDER.fullmatch(folder.name):
             try:
                 yield from spools_in(folder, of_any_user=True)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError:
                 if folder == own or not os.path.exists(empty_marker(folder)):  # noqa: PTH110  it may be unreadable

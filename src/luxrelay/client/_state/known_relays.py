@@ -44,7 +44,7 @@ class KnownRelays:
         """Return what the relay has said last, or an empty text."""
         try:
             return self._path_of(address).read_bytes().decode()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def remember(self, address: str, said: str) -> None:

@@ -129,7 +129,7 @@ class LogAppender:
                 line = cell_line(self._seed, os.fstat(self._handle).st_size)
                 if self._write(line):
                     self._cell = self._cell_at(line)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._may_have_cell = False
         return self._cell
 

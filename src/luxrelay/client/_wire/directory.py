@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -23,8 +23,6 @@ TOPICS_MAX: Final = 2_000_000
 """Topics in one listing."""
 _PAGE: Final = 1000
 
-Result = TypeVar("Result")
-
 
 def checked_pattern(text: object) -> TopicPattern:
     """Return a pattern; raise `ClientArgumentError` for anything else."""
@@ -34,7 +32,9 @@ def checked_pattern(text: object) -> TopicPattern:
         raise ClientArgumentError(error.what, where="pattern", hint=error.hint) from None
 
 
-def _get(path: str, read: Callable[[Any], Result], fields: Mapping[str, object]) -> Call[Result]:
+def _get[Result](
+    path: str, read: Callable[[Any], Result], fields: Mapping[str, object]
+) -> Call[Result]:
     return Call(target=f"{path}?{urlencode(fields)}", read=lambda x: read(json.loads(x.body)))
 
 

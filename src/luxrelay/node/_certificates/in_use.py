@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import trio
 
@@ -36,7 +36,6 @@ _GATEWAY: Final = "gateway.tls_certificate"
 _SYNC: Final = "sync.tls_certificate"
 _END: Final = re.compile(rb"-----END [^-\n]+-----")
 _RENEW: Final = "run `luxrelay cluster renew`, or replace the file; no restart is needed"
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,9 +161,9 @@ class Certificates:
         self.peers = self._current(lambda loaded: loaded.peers)
         self.gateway = self._current(lambda loaded: loaded.gateway)
 
-    def _current(self, part: Callable[[_LoadedCredentials], _T | None]) -> Callable[[], _T] | None:
+    def _current[T](self, part: Callable[[_LoadedCredentials], T | None]) -> Callable[[], T] | None:
         files = next((each for each in self._sets if part(each.loaded) is not None), None)
-        return None if files is None else lambda: cast("_T", part(files.loaded))
+        return None if files is None else lambda: cast("T", part(files.loaded))
 
     async def keep(self) -> None:
         """Follow the files until cancelled."""

@@ -135,7 +135,7 @@ def certificates_in(pem: bytes) -> list[x509.Certificate]:
     """Return the certificates of a PEM text; none if it cannot be parsed."""
     try:
         return x509.load_pem_x509_certificates(pem)
-    except (ValueError, x509.InvalidVersion):  # OpenSSL serves some that are refused here
+    except ValueError, x509.InvalidVersion:  # OpenSSL serves some that are refused here
         return []
 
 
@@ -143,7 +143,7 @@ def is_issuer(authority: x509.Certificate, certificate: x509.Certificate) -> boo
     """Return whether the key of ``authority`` has signed a certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
@@ -186,7 +186,7 @@ def _validity(
 ) -> ValidityPeriod:
     try:
         subject, key = certificate.subject.rfc4514_string(), key_fingerprint(certificate)
-    except (ValueError, UnsupportedAlgorithm):  # one odd entry must not hide the rest of a bundle
+    except ValueError, UnsupportedAlgorithm:  # one odd entry must not hide the rest of a bundle
         subject = key = f"{certificate.serial_number:x}"
     return ValidityPeriod(
         subject=repr(subject[:100]),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from luxrelay._base.limits.fairness import LIMITS
 from luxrelay._base.parsing.wire import from_hex
@@ -33,7 +33,6 @@ from luxrelay.node._parts.peering import gossip_params_of, net_config_of, score_
 from luxrelay.node._parts.subscription_config import global_topics_of
 from luxrelay.node.settings import SECTIONS
 
-_T = TypeVar("_T")
 _BLOB_RATES: Final = ("gossip.blob_bytes_per_s", "gossip.blob_requests_per_s")
 
 
@@ -41,7 +40,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
     """Return the configuration; whatever is invalid is among the document's problems."""
     values = {key: value for name in SECTIONS for key, value in document.section(name).items()}
 
-    def build(owner: type[_T], **given: Any) -> _T:
+    def build[T](owner: type[T], **given: Any) -> T:
         return owner(**arguments_for(owner, values, base) | given)
 
     complete_store(values, document, base)
@@ -137,7 +136,7 @@ def _key_fields(
         try:
             field = from_hex(text)
             VerifyKey.from_field(field)
-        except (ValueError, KeyFormatError):
+        except ValueError, KeyFormatError:
             document.report(_bad_key_field(text, document.where(section, name)))
         else:
             fields.append(field)

@@ -127,7 +127,7 @@ def _loaded(saved: Pem) -> tuple[x509.Certificate, _Key]:
 def _usable(pem: bytes) -> _Key | None:
     try:
         key = load_pem_private_key(pem, None)
-    except (TypeError, ValueError, UnsupportedAlgorithm):
+    except TypeError, ValueError, UnsupportedAlgorithm:
         return None
     return key if isinstance(key, _Key) else None
 

@@ -278,6 +278,6 @@ def _identity(path: Path) -> tuple[int, int] | None:
     """Return a file's device and inode; None if it does not exist."""
     try:
         found = path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return found.st_dev, found.st_ino

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -31,7 +31,7 @@ from luxrelay.errors import NodeError
 
 log = field_log(logging.getLogger("luxrelay.node.modules"))
 
-Run: TypeAlias = Callable[[ReadyReport[None]], Awaitable[None]]
+type Run = Callable[[ReadyReport[None]], Awaitable[None]]
 """Starts, calls ``started`` of what it is given, and runs until it is cancelled."""
 
 

@@ -96,7 +96,7 @@ def read_report(data_dir: Path) -> RepairReport | None:
     """Return what the relay has written last; None if nothing."""
     try:
         return RepairReport(**parse_json(read_bounded(data_dir / REPORT_FILE, _REPORT_BYTES_MAX)))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

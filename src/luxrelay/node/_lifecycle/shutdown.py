@@ -94,7 +94,7 @@ def _flush() -> None:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError, RuntimeError):
+        except OSError, ValueError, RuntimeError:
             continue  # it has no reader, or a signal handler interrupted its write
 
 

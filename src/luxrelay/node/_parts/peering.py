@@ -37,7 +37,8 @@ def net_config_of(config: NodeConfig) -> NetConfig:
     outbound, peering = outbound_max(config), config.peering
     # The roster changes while the relay runs, and nobody else can take these slots.
     partners = ADDRESSES_MAX if config.consortium.roster else 0
-    arguments = arguments_for(NetConfig, values_in(config, peering)) | dict(peering.bounds)
+    arguments = arguments_for(NetConfig, values_in(config, peering))
+    arguments.update(peering.bounds)
     # Peers forward signed envelopes as they are. A node that refused what others send by default
     # would penalise them all.
     arguments["inline_blob_max"] = max(config.inline_blob_max, INLINE_BLOB_MAX)

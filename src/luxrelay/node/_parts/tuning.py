@@ -6,7 +6,7 @@ import errno
 from collections.abc import Iterable, Sequence
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay._base.parsing.textfile import read_text
 from luxrelay.errors import ConfigError, GossipArgumentError
@@ -31,7 +31,6 @@ _ELSEWHERE: Final = frozenset(
     }
 )
 """Numbers of the router that have keys of their own."""
-_P = TypeVar("_P", bound="DataclassInstance")
 
 
 def tuned_mesh(base: GossipParams, changes: Sequence[str]) -> GossipParams:
@@ -54,7 +53,9 @@ def tuned_scores(changes: Sequence[str]) -> ScoreParams:
     return _tuned(ScoreParams(), changes, "scores", without=frozenset())
 
 
-def _tuned(base: _P, changes: Sequence[str], where: str, *, without: frozenset[str]) -> _P:
+def _tuned[P: DataclassInstance](
+    base: P, changes: Sequence[str], where: str, *, without: frozenset[str]
+) -> P:
     """Return ``base`` with every change at once, because single ones may not fit."""
     values: dict[str, Any] = {}
     inner: dict[str, list[str]] = {}

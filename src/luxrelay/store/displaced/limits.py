@@ -13,7 +13,7 @@ A displaced message is dropped only if validators have finalized the winner, or 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.store.displaced.rows import Displacement
@@ -25,7 +25,6 @@ MESSAGES_MAX: Final = 100_000
 LOSSES_MAX: Final = 16_384
 """Lanes whose dropped messages are on record; the records that expire first make room."""
 
-_Key = TypeVar("_Key")
 _Size = Callable[[Displacement], int]
 
 
@@ -60,9 +59,9 @@ def _oldest_beyond(
             yield entry
 
 
-def _shares(sizes: Mapping[_Key, int], size_bytes: int) -> Iterator[tuple[_Key, int]]:
+def _shares[Key](sizes: Mapping[Key, int], size_bytes: int) -> Iterator[tuple[Key, int]]:
     """Yield the max-min fair share of each key that needs more than it."""
-    ranked: Sequence[_Key] = sorted(sizes, key=sizes.__getitem__)
+    ranked: Sequence[Key] = sorted(sizes, key=sizes.__getitem__)
     for index, key in enumerate(ranked):
         share = min(sizes[key], size_bytes // (len(ranked) - index))
         size_bytes -= share

@@ -136,7 +136,7 @@ def read(folder: Path) -> HighWaterMark | Loss | None:
     """
     try:
         return HighWaterMark.decode(read_bounded(folder / MARK, MARK_BYTES_MAX))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         if error.errno != errno.EFBIG:

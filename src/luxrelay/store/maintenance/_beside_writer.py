@@ -12,15 +12,14 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.errors import StoreError
 
 ATTEMPTS: Final = 8
-_T = TypeVar("_T")
 
 
-def open_beside_writer(database: Path, attempt: Callable[[], _T]) -> _T:
+def open_beside_writer[T](database: Path, attempt: Callable[[], T]) -> T:
     """Return the result of the first attempt that succeeds.
 
     Raises:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay._base.settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId
@@ -31,7 +31,6 @@ from luxrelay.store.rocks import Database
 
 _SHOWN_MAX: Final = 3
 """Topics that a warning names."""
-_Answer = TypeVar("_Answer")
 
 
 def early_deletions(
@@ -81,13 +80,13 @@ def crowding_topics(
     return _ask(path, config, configured, _Forecast.crowding)
 
 
-def _ask(
+def _ask[Answer](
     path: Path,
     config: RelayStoreConfig,
     configured: Mapping[NamespaceId, str],
-    question: Callable[[_Forecast], _Answer],
-) -> _Answer:
-    def attempt() -> _Answer:
+    question: Callable[[_Forecast], Answer],
+) -> Answer:
+    def attempt() -> Answer:
         folder, database = open_for_reading(path, config)
         try:
             return question(_Forecast(database, config, configured))

@@ -222,7 +222,7 @@ def _shares(where: Slice) -> Iterator[str]:
         try:
             row = layout.decode_row(value)
             senders[layout.sender_key(row.header)] += 1
-        except (StoreError, BusArgumentError):
+        except StoreError, BusArgumentError:
             continue  # the message itself is reported
         namespace, seq = layout.split_slot(key)
         known = shares.get(namespace, SliceShare(first=seq))

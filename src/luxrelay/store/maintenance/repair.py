@@ -265,7 +265,7 @@ def _proven(
             expires_at=row.expires_at,
             excerpt=excerpt,
         )
-    except (StoreError, StoreArgumentError, HeaderError):
+    except StoreError, StoreArgumentError, HeaderError:
         result.refused += 1
         return None
 

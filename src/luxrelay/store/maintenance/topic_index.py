@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.bus import constants as c
 from luxrelay.store import layout
@@ -18,7 +18,6 @@ from luxrelay.store.rocks import Database
 from luxrelay.store.slices import slice_tables
 
 ROWS_PER_BATCH: Final = 10_000
-_Row = TypeVar("_Row")
 
 
 def complete_topic_index(database: Database) -> None:
@@ -50,6 +49,6 @@ def complete_topic_index(database: Database) -> None:
     database.create(layout.INDEXED)
 
 
-def _batches(rows: Iterator[_Row]) -> Iterator[list[_Row]]:
+def _batches[Row](rows: Iterator[Row]) -> Iterator[list[Row]]:
     while some := list(islice(rows, ROWS_PER_BATCH)):
         yield some

@@ -149,7 +149,9 @@ class RunTable:
             if day < first_day or totals[account] > self.rows_max[account]:
                 floors_ms[account] = floors_ms[account] or (day + 1) * DAY_MS
         if any(floors_ms):
-            self._set_floors(list(map(max, floors_ms, self.floors_ms)), floors_ms[ERASURES])
+            self._set_floors(
+                list(map(max, floors_ms, self.floors_ms, strict=False)), floors_ms[ERASURES]
+            )
         return any(floors_ms)
 
     def _set_floors(self, floors_ms: list[int], erasures_ms: int = 0) -> None:

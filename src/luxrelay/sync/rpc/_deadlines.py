@@ -22,14 +22,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
-from typing import Any, Final, NoReturn, Self, TypeVar
+from typing import Any, Final, NoReturn, Self
 
 import grpc
 
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync.rpc.faults import CallFault
 
-_Call = TypeVar("_Call")
 MARGIN_S: Final = 1.0
 """Seconds that we wait after gRPC's own deadline, because its error is more informative."""
 CLOSE_S: Final = 1.0
@@ -261,7 +260,7 @@ class _DirectPump(_Pump):
         return True
 
 
-def with_idle_timeout(call: _Call, silence_s: float | None) -> _Call:
+def with_idle_timeout[Call](call: Call, silence_s: float | None) -> Call:
     """Give a stream an idle timeout of ``silence_s`` seconds; None for no timeout."""
     if silence_s is not None and isinstance(call, _Pump):
         call.silence_s = silence_s

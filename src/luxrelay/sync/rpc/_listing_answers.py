@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay.bus.header import NamespaceId
@@ -13,8 +13,6 @@ from luxrelay.sync.rpc.backing import StoreHead, SyncStore
 from luxrelay.sync.rpc.calls import ServedCall
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.stats import SyncCounters
-
-_Entry = TypeVar("_Entry", pb.NamespaceHeadResponse, pb.HeldNamespace)
 
 _UNBATCHED_READ: Final = 64
 """Heads read at a time for a caller without batches. A page can end only after a read, so this
@@ -28,17 +26,17 @@ class ListingAnswers:
         self._config = config
         self._counters = counters
 
-    def frames(
+    def frames[Entry: (pb.NamespaceHeadResponse, pb.HeldNamespace)](
         self,
         request: pb.ListHeadsRequest | pb.ListHeldRequest,
         store: SyncStore,
         call: ServedCall,
-        entry_of: Callable[[StoreHead], _Entry],
-        size_of: Callable[[_Entry], int],
-    ) -> Iterator[_Entry]:
+        entry_of: Callable[[StoreHead], Entry],
+        size_of: Callable[[Entry], int],
+    ) -> Iterator[Entry]:
         """Yield one page, with an entry for each head; ``size_of`` gives the bytes read for one."""
 
-        def unpaced() -> Iterator[_Entry]:
+        def unpaced() -> Iterator[Entry]:
             parent = NamespaceId(request.parent_id) if request.parent_id else None
             seal = CursorSeal.of_heads(store.cursor_key, request.parent_id)
             cursor, sent, most = seal.open(request.cursor), 0, self._config.heads_read

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
-
-_Entry = TypeVar("_Entry", pb.NamespaceHeadResponse, pb.HeldNamespace)
 
 _FRAME_BYTES: Final = 32 * 1024
 """A frame takes no further entry from this size on."""
 
 
-def listing_frames(entries: Sequence[_Entry], *, batched: bool) -> Iterator[_Entry]:
+def listing_frames[Entry: (pb.NamespaceHeadResponse, pb.HeldNamespace)](
+    entries: Sequence[Entry], *, batched: bool
+) -> Iterator[Entry]:
     """Yield the frames of some entries: the entries themselves unless the caller takes batches."""
     if not batched:
         yield from entries
@@ -26,7 +26,9 @@ def listing_frames(entries: Sequence[_Entry], *, batched: bool) -> Iterator[_Ent
             start, size = end, 0
 
 
-def listing_entries(frames: Iterable[_Entry]) -> Iterator[_Entry]:
+def listing_entries[Entry: (pb.NamespaceHeadResponse, pb.HeldNamespace)](
+    frames: Iterable[Entry],
+) -> Iterator[Entry]:
     """Yield the entries of frames of either form."""
     for frame in frames:
         yield from frame.batch or (frame,)

@@ -58,7 +58,9 @@ def get_resolved(resolver: Resolver, request: pb.ResolvedRequest) -> pb.Resolved
         raise SyncArgumentError(error.what, where="ResolvedRequest", hint=error.hint) from None
     # By the addresses a reader recognises a listed relay that is down as one of this cluster.
     found = replace(found, cluster=(*found.cluster, *resolver.sync_peers))
-    return pb.Resolved(**asdict(found) | {"added_ms": dict(found.added_ms)})
+    fields = asdict(found)
+    fields["added_ms"] = dict(found.added_ms)
+    return pb.Resolved(**fields)
 
 
 def _visible(patterns: list[TopicPattern]) -> list[TopicPattern]:

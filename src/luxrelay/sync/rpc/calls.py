@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Final, Never, TypeVar
+from typing import Final, Never
 
 import grpc
 
@@ -34,8 +34,6 @@ from luxrelay.sync.rpc._error_counter import ErrorCounter
 from luxrelay.sync.rpc._identity_proof import proven_peer
 from luxrelay.sync.rpc.pages import PageTurn, at_once
 from luxrelay.sync.rpc.stats import SyncCounters
-
-_Frame = TypeVar("_Frame")
 
 _ROSTER_S: Final = 2.0
 """How long a call waits for its relay's roster, which at a start arrives at about the same time."""
@@ -215,7 +213,7 @@ class ServedCall:
                     return
                 self.ended.wait(min(wait_s, _AFFORD_S))
 
-    def streamed(self, frames: Iterable[_Frame]) -> Iterator[_Frame]:
+    def streamed[Frame](self, frames: Iterable[Frame]) -> Iterator[Frame]:
         """Yield the frames of a response at the pace that the caller's budget allows.
 
         Once it is `too_slow`, what has been read is sent at once and leaves a debt.

@@ -427,7 +427,7 @@ class RelaySyncClient(
 
     def subscribe(
         self, wanted: SubscribeWanted, *, gaps: ToldGaps | None = None
-    ) -> Generator[FollowEvent, None, None]:
+    ) -> Generator[FollowEvent]:
         """Yield the stored messages after the start position, then new ones, until closed.
 
         The node may not deliver a message that fills a reported gap, if the subscriber was away or
@@ -528,7 +528,7 @@ class RelaySyncClient(
         *,
         deadline_s: float | None = None,
         scope: CallScope | None = None,
-    ) -> Generator[PeerHead, None, None]:
+    ) -> Generator[PeerHead]:
         """Yield the heads of a parent namespace and its lanes, or of every namespace.
 
         Close the generator to end the call before its end.

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 import grpc
 
@@ -101,14 +101,12 @@ def with_token(channel: grpc.Channel, token: str | Callable[[], str]) -> grpc.Ch
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
 _TOKEN: Final = re.compile(r"[!-~]{0,8192}", re.ASCII)
 """As long as the longest JWT that a gateway takes."""
-_Answer = TypeVar("_Answer")
-_Answer_co = TypeVar("_Answer_co", covariant=True)
 
 
-class Streaming(Protocol[_Answer_co]):
+class Streaming[AnswerT](Protocol):
     """What gRPC returns for a streaming call."""
 
-    def __iter__(self) -> Iterator[_Answer_co]: ...
+    def __iter__(self) -> Iterator[AnswerT]: ...
 
     def cancel(self) -> bool:
         """End the call."""
@@ -298,7 +296,7 @@ class RelayConnection:
             ("grpc.enable_http_proxy", 0),  # a relay is dialled, never fetched through a proxy
         ]
 
-    def _unary(self, call: Callable[[grpc.Channel], _Answer]) -> _Answer:
+    def _unary[Answer](self, call: Callable[[grpc.Channel], Answer]) -> Answer:
         until: float | None = None
         while True:
             channel = self._connect()
@@ -314,13 +312,13 @@ class RelayConnection:
                 raise unreachable("the client was closed", self.address) from None
             until = self._waited(fault, until, None)
 
-    def _stream(
+    def _stream[Answer](
         self,
-        start: Callable[[grpc.Channel], Streaming[_Answer]],
+        start: Callable[[grpc.Channel], Streaming[Answer]],
         scope: CallScope | None,
         *,
         again: bool = True,
-    ) -> Generator[_Answer, None, None]:
+    ) -> Generator[Answer]:
         """Yield the frames of a stream; the call ends with the iteration, however that ends.
 
         ``again`` says that ``start`` may be called again after a refusal before the first frame.

@@ -67,7 +67,7 @@ def read_page_frame(data: bytes) -> pb.StoredMessage | list[WireMessage]:
         return pb.StoredMessage.FromString(data)
     blobs, *numbers = (each[:] for each in fields)
     columns = (blobs or repeat(b""), *(each or repeat(0) for each in numbers))
-    return [*map(WireMessage, batch.header[:], *columns)]
+    return [*map(WireMessage, batch.header[:], *columns, strict=False)]
 
 
 @dataclass(slots=True)

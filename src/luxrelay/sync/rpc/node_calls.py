@@ -128,7 +128,7 @@ class NodeCalls(RelayConnection):
             raise worst
         return receipts
 
-    def _follow(self, wanted: SubscribeWanted) -> Generator[FollowEvent, None, None]:
+    def _follow(self, wanted: SubscribeWanted) -> Generator[FollowEvent]:
         """Yield the node's events, as `RelaySyncClient.subscribe` does without filling gaps."""
         request = from_wanted(wanted)
         silence_s = self.config.silence_s

@@ -39,7 +39,7 @@ RESUMED_BYTES: Final = 64 * 1024
 BARREN_MAX: Final = 3
 """Askings in a row that may bring nothing once an answer has begun: the one that was cut before
 gRPC handed anything out, and those that began on its connection before that was known as lost."""
-_Parts = Generator[bytes, None, None]
+_Parts = Generator[bytes]
 
 
 def _nothing() -> _Parts:
@@ -54,7 +54,7 @@ class SetCalls(RelayConnection):
 
     def list_held(
         self, parent: bytes | None = None, *, scope: CallScope | None = None
-    ) -> Generator[HeldLane, None, None]:
+    ) -> Generator[HeldLane]:
         """Yield which sequences the relay holds, for a parent and its lanes or every namespace.
 
         Raises (while iterating):
@@ -407,7 +407,7 @@ class SetCalls(RelayConnection):
             raise self._bad(f"a blob of {first.total} bytes")
         return BlobAnswer(first.total, self._parts(frames, left))
 
-    def _parts(self, frames: Generator[pb.BlobPart, None, None], left: int) -> _Parts:
+    def _parts(self, frames: Generator[pb.BlobPart], left: int) -> _Parts:
         try:
             while left:
                 frame = next(frames, None)

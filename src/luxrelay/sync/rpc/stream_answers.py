@@ -172,7 +172,7 @@ class AnsweringStream:
         try:
             kind = StreamKind(question[0])
             request = REQUESTS[kind].FromString(question[1:])
-        except (IndexError, ValueError, DecodeError):
+        except IndexError, ValueError, DecodeError:
             yield refusal(grpc.StatusCode.INVALID_ARGUMENT, "the question cannot be read")
             return
         if kind is StreamKind.RECONCILE:

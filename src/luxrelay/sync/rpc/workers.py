@@ -14,13 +14,11 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 CLOSE_S: Final = 5.0
 """The default number of seconds that `Workers.close` waits for running work."""
 _Work = Callable[[], object]
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Workers:
@@ -57,13 +55,15 @@ class Workers:
             threading.Thread(target=self._run, name=self._name, daemon=True).start()
         return True
 
-    def map(self, work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+    def map[Item, Result](
+        self, work: Callable[[Item], Result], items: Sequence[Item]
+    ) -> list[Result]:
         """Return what the work makes of each item, in order; raises what the first one raised.
 
         Waits as long as the work does: each has a deadline of its own.
         """
         ends: SimpleQueue[None] = SimpleQueue()
-        found: list[_Result | None] = [None] * len(items)
+        found: list[Result | None] = [None] * len(items)
         errors: list[BaseException] = []
 
         def one(number: int) -> None:

@@ -151,5 +151,5 @@ def answer(given: Json) -> Json:
     (name,) = _ANSWERS.keys() & given.keys()
     try:
         return {"wellFormed": True, **_ANSWERS[name](given)}
-    except (SegmentError, ChannelWireError, CipherError):
+    except SegmentError, ChannelWireError, CipherError:
         return dict(_REFUSED)

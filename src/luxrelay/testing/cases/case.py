@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 """A JSON object; byte strings in it are 0x hex in lower case."""
 
 

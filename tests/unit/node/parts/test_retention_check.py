@@ -68,7 +68,7 @@ def test_check_warns_of_a_change_that_would_delete_messages(tmp_path, capsys, ol
         assert main(["node", "check", "--config", str(path), "--json"]) == 0
     doubts = json.loads(capsys.readouterr().out)["doubts"]
     assert len(doubts) == len(expected), doubts
-    assert all(map(str.__contains__, doubts, expected)), doubts
+    assert all(map(str.__contains__, doubts, expected, strict=False)), doubts
 
 
 def test_a_cluster_prints_both_bounds_and_one_topic_cannot_fill_its_store(tmp_path, capsys):

@@ -20,7 +20,7 @@ def read(monkeypatch: pytest.MonkeyPatch, *bring: int) -> bytes | None:
     left = list(bring)
 
     def asked(_: RelaySyncClient, __: bytes, offset: int, *___: Any, **____: Any) -> BlobAnswer:
-        def parts(count: int) -> Generator[bytes, None, None]:
+        def parts(count: int) -> Generator[bytes]:
             if count:
                 yield BLOB[offset : offset + count]
             if left:

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Never, Protocol, TypeAlias, cast
+from typing import Any, Final, Never, Protocol, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -49,8 +49,8 @@ _SCOPES: Final = {
 """Scope by service or method; every other method of ours needs ``admin``."""
 
 _NO_MESSAGE: Final = "the request cannot be decoded for this method"
-_Behaviour: TypeAlias = Callable[[Any, grpc.ServicerContext], Any]
-_Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+type _Behaviour = Callable[[Any, grpc.ServicerContext], Any]
+type _Handler = "grpc.RpcMethodHandler[Any, Any]"
 
 
 class AuthorizedCaller(Protocol):
@@ -190,15 +190,11 @@ class _GuardedCall:
             "client-streaming methods with a unary response are not supported"
         )
 
-        def answer(
-            requests: Iterator[Any], context: grpc.ServicerContext
-        ) -> Generator[Any, None, None]:
+        def answer(requests: Iterator[Any], context: grpc.ServicerContext) -> Generator[Any]:
             with self._contained(context):
                 yield from guarded(requests, context)
 
-        def guarded(
-            requests: Iterator[Any], context: grpc.ServicerContext
-        ) -> Generator[Any, None, None]:
+        def guarded(requests: Iterator[Any], context: grpc.ServicerContext) -> Generator[Any]:
             caller = self._authorize(context)
             if self.meter is not None:
                 why = self.meter.wait_turn(caller_of(context).payer, Price.CALL, threading.Event())

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from luxrelay.errors import GatewayError
-
-_Result = TypeVar("_Result")
 
 
 class LoopBridge:
@@ -22,14 +20,14 @@ class LoopBridge:
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
 
-    def call(self, function: Callable[..., _Result], *args: Any) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *args: Any) -> Result:
         """Return the result of a plain function."""
         try:
             return trio.from_thread.run_sync(function, *args, trio_token=self._token)
         except trio.RunFinishedError as error:
             raise stopping() from error
 
-    def run(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
+    def run[Result](self, function: Callable[..., Awaitable[Result]], *args: Any) -> Result:
         """Return the result of an async function."""
         try:
             return trio.from_thread.run(function, *args, trio_token=self._token)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import grpc
 
@@ -34,9 +34,6 @@ from luxrelay.sync.rpc.frames import (
 )
 from luxrelay.sync.rpc.set_answers import check_length
 from luxrelay.sync.rpc.subscription_frames import KNOWS, from_events, to_wanted
-
-_Request = TypeVar("_Request", pb.PublishRequest, pb.ReplicatedRequest)
-_Answer = TypeVar("_Answer")
 
 
 @runtime_checkable
@@ -108,12 +105,12 @@ class NodeServicer(RelayNodeServicer):
 
         return self._answer_each(request_iterator, context, answer)
 
-    def _answer_each(
+    def _answer_each[Request: (pb.PublishRequest, pb.ReplicatedRequest), Answer](
         self,
-        requests: Iterator[_Request],
+        requests: Iterator[Request],
         context: grpc.ServicerContext,
-        answer: Callable[[PublishDoor, _Request, ServedCall], _Answer],
-    ) -> Iterator[_Answer]:
+        answer: Callable[[PublishDoor, Request, ServedCall], Answer],
+    ) -> Iterator[Answer]:
         with self._calls.call("Publish", context, stream=True, weigh=None) as call:
             if self._publisher is None:
                 call.refuse(

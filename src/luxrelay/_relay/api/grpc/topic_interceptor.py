@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc
 
@@ -29,7 +29,7 @@ from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.calls import gateway_status
 
 _PACKAGE: Final = "/lux.relay.v1."
-_Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+type _Handler = "grpc.RpcMethodHandler[Any, Any]"
 
 _CHECKED_BY_RELAY: Final = frozenset(
     {

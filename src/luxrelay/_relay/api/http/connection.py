@@ -276,7 +276,7 @@ class GatewayConnection(HttpConnection):
         address = self._address(request)
         try:
             return parse_head(request, address, self._config.head_bytes_max)
-        except (GatewayError, h11.RemoteProtocolError):
+        except GatewayError, h11.RemoteProtocolError:
             self._server.app.charge(address)
             raise
 
@@ -336,7 +336,7 @@ class GatewayConnection(HttpConnection):
                 self._too_slow() if slow else _malformed(error, self._config.head_bytes_max)
             )
             return False
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise
         except Exception as error:  # noqa: BLE001  one bad answer must not stop the listener
             self._server.counters.faults += 1

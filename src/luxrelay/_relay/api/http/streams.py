@@ -183,7 +183,7 @@ class Streams:
             if group.subgroup(lambda x: isinstance(x, SocketOverError) and x.code == SLOW):
                 self.counters.slow += 1
                 await socket.close(SLOW, "gateway.slow: nothing was read for too long")
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         except* trio.Cancelled:
             await socket.close(GOING_AWAY, "the node stops; subscribe again after your positions")

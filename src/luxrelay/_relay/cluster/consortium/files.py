@@ -109,7 +109,7 @@ class RosterFiles:
         try:
             saved = parse_json(read_bounded(self._path.with_name(_SAVED_SHARE), BYTES_MAX))
             return [TopicPattern.parse(each).text for each in saved]
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def save(self, branches: RosterBranches) -> None:

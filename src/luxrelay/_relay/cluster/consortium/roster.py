@@ -245,7 +245,7 @@ def _check(content: dict[str, Any]) -> None:
     _check_syntax(share)
     try:
         extension = RosterExtension.of(share, version)
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         raise ConfigError("the roster's limits or its history cannot be read") from None
     _check_syntax([*extension.share, *extension.limits])
     if not isinstance(members, dict) or not all(

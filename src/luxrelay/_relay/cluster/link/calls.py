@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -45,7 +45,6 @@ them from no other peer meanwhile, and another may be much faster."""
 _UNDER_WAY_MAX: Final = 2
 """The peer queues one frame behind the one that it handles; a third would block its commits."""
 _MAY_WAIT: Final = frozenset({Kind.OFFER, Kind.PROMPT_OFFER, *MARKS})
-_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -239,7 +238,7 @@ class PeerCalls:
         self._stream.peer.charge(price_of_bytes(sum(len(packed) for _, packed in found)))
         return found
 
-    async def in_thread(self, call: Callable[[], _Result]) -> _Result:
+    async def in_thread[Result](self, call: Callable[[], Result]) -> Result:
         """Run work that the peer has caused, within its budget."""
         await self._stream.peer.pace()
         return await trio.to_thread.run_sync(self._stream.peer.measured, call)

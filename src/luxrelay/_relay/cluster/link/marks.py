@@ -7,7 +7,7 @@ import time
 import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -31,7 +31,6 @@ _SPACING_S: Final = 0.2
 """Marks are handled on the loop, so a partner cannot send them faster than this."""
 _WINDOW_BITS: Final = -13
 """Raw DEFLATE with a window of 8 KiB."""
-_Decoded = TypeVar("_Decoded")
 
 
 class _Deflate:
@@ -169,7 +168,7 @@ def _fitted(mark: Mark) -> bytes:
     return data
 
 
-def _decoded(peer: LinkPeer, decode: Callable[[bytes], _Decoded], data: bytes) -> _Decoded:
+def _decoded[Decoded](peer: LinkPeer, decode: Callable[[bytes], Decoded], data: bytes) -> Decoded:
     try:
         if len(data) <= MARK_BYTES_MAX:
             return peer.measured(partial(decode, data))

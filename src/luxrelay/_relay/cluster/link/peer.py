@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import trio
 
 from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
 from luxrelay.gossip import PeerId
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +25,7 @@ class LinkPeer:
         if self.meter is not None:
             self.meter.settle(peer_payer(self.id, ""), cost_us)
 
-    def measured(self, call: Callable[[], _Result]) -> _Result:
+    def measured[Result](self, call: Callable[[], Result]) -> Result:
         """Return what ``call`` returns, and charge its CPU time; any thread."""
         if self.meter is None:
             return call()

@@ -239,7 +239,7 @@ class Receiver:
             fates[:] = [0 if x is None else self._fate(commit, x, crowded=crowded) for x in rows]
         if refusals or left_out:
             early, late = self._fates_of(left_out, all_rows), self._fates_of(refusals, rows)
-            fates[:] = map(max, fates, early, late)
+            fates[:] = map(max, fates, early, late, strict=False)
         ids = [None if row is None else batch.headers[row].content_id for row in rows]
         return _Taken(commit, fates, ids)
 

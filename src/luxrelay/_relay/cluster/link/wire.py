@@ -263,7 +263,7 @@ def claims_of(field: bytes, ids: Sequence[ContentId | None]) -> tuple[bytes, lis
             at += _CLAIM.size + 2 * count
             known = [each for row in rows if (each := ids[row]) is not None]
             claims.append(Claimed(nonce, known if len(known) == count else (), shared))
-    except (error, IndexError):
+    except error, IndexError:
         raise malformed() from None
     if at != len(field):
         raise malformed()

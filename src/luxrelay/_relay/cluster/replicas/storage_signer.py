@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -66,8 +66,6 @@ _SILENCE_S: Final = 2 * IDLE_S
 """A stream without a whole frame for this long is closed; its peer would have done so before."""
 
 _NO_ID: Final = ContentId(bytes(HASH_BYTES))
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -148,9 +146,9 @@ class StorageSigner:
         self.counters.signed += len(signatures)
         return Signed(held, signatures)
 
-    async def _look(
-        self, call: Callable[[], _Result], ids: Sequence[ContentId], *, free: bool
-    ) -> _Result:
+    async def _look[Result](
+        self, call: Callable[[], Result], ids: Sequence[ContentId], *, free: bool
+    ) -> Result:
         """Run a call that looks up some messages; unless it is ``free``, the task's peer pays."""
         if not free:
             return await self._work.wait_and_run(call)

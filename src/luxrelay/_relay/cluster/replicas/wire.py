@@ -66,7 +66,7 @@ class Ask:
     def encode(self) -> bytes:
         """Return the frame's payload."""
         head = _ASK_HEAD.pack(_ASK, self.number, self.nonce)
-        return head + b"".join(map(_ASKED.pack, self.parents, self.ids))
+        return head + b"".join(map(_ASKED.pack, self.parents, self.ids, strict=False))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha3_256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -48,7 +48,7 @@ _COMMENT: Final = re.compile(r"#|--\s|(?://|;).*\s")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/=\s]{40,}")
 _PRIVATE: Final = "it has a private key, which only the issuer may have"
 
-Material: TypeAlias = bytes | RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
+type Material = bytes | RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class _UnusedError(Exception):
     """An entry is intact, but is not for this algorithm or use."""
 
 
-_Entry: TypeAlias = tuple[str, str, Callable[[], object]]
+type _Entry = tuple[str, str, Callable[[], object]]
 """An entry's name for people, its key id, and what loads it."""
 
 
@@ -108,7 +108,7 @@ def parse_keys(text: str, algorithm: str) -> KeySet:
             material = _fitting(load(), algorithm)
         except _UnusedError as why:
             skipped.append(f"{name} {why}")
-        except (ValueError, TypeError, LookupError, UnsupportedAlgorithm, PyJWTError):
+        except ValueError, TypeError, LookupError, UnsupportedAlgorithm, PyJWTError:
             damaged.append(f"{name} is damaged")
         else:
             key, named = Key(kid, material, _digest(material)), keys.setdefault(kid, [])

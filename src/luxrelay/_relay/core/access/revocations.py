@@ -150,7 +150,7 @@ class Revocations:
             return Pending(read_bounded(self._pending_path, _FILE_BYTES_MAX))
         except FileNotFoundError:
             return None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return Pending.NEW_STORE
 
     def await_a_peer(self, why: Pending) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from functools import partial
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
@@ -61,9 +61,6 @@ class Schedulable(Hashable, Protocol):
     replicated: bool
 
 
-Request = TypeVar("Request", bound=Schedulable)
-
-
 class QueueLimits(NamedTuple):
     """When requests are refused; by default only for their number."""
 
@@ -73,7 +70,7 @@ class QueueLimits(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Stage(Generic[Request]):
+class _Stage[Request: Schedulable]:
     """Threads, and the lines whose requests share a group in them."""
 
     kind: RequestKind
@@ -94,7 +91,7 @@ class _Stage(Generic[Request]):
         return least_s
 
 
-class CommitScheduler(Generic[Request]):
+class CommitScheduler[Request: Schedulable]:
     """On the loop.
 
     Args:

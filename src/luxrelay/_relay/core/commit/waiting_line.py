@@ -27,9 +27,7 @@ import math
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, TypeVar
-
-Request = TypeVar("Request")
+from typing import Final, NamedTuple
 
 SHARES_MAX: Final = 16_384
 """Callers and connections whose tags are kept; beyond that, all begin as equals."""
@@ -57,7 +55,7 @@ class LineLimits(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class LineEntry(Generic[Request]):
+class LineEntry[Request]:
     """A request in a line."""
 
     request: Request
@@ -85,7 +83,7 @@ class _Share:
         return part
 
 
-class WaitingLine(Generic[Request]):
+class WaitingLine[Request]:
     """See the module's docstring; ``now`` is in monotonic seconds."""
 
     def __init__(self, limits: LineLimits) -> None:

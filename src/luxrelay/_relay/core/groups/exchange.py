@@ -116,7 +116,8 @@ class Frame(NamedTuple):
 
 def encode(frame: Frame, now_ms: int = 0) -> bytes:
     """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
-    fields = frame._asdict() | {"groups": (_from_group(x, now_ms) for x in frame.groups)}
+    fields = frame._asdict()
+    fields["groups"] = (_from_group(each, now_ms) for each in frame.groups)
     fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
     fields["marks"] = (pb.DeletedMark(**each._asdict()) for each in frame.marks)
     return pb.GroupExchange(format=1, **fields).SerializeToString()
@@ -177,8 +178,9 @@ def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
 
 
 def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
-    runs = [number for run in deleted.runs for number in run]
-    return pb.GroupDeleted(**deleted._asdict() | {"runs": runs})
+    fields = deleted._asdict()
+    fields["runs"] = [number for run in deleted.runs for number in run]
+    return pb.GroupDeleted(**fields)
 
 
 def decode(data: bytes, now_ms: int = 0) -> Frame:
@@ -281,7 +283,7 @@ def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) ->
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     name, ranges, ids = NamespaceId(lane.namespace_id), _to_ranges(lane.ranges), lane.content_ids
     gone, numbers = lane.deleted, list(lane.deleted.runs)
-    runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3]))
+    runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3], strict=False))
     if not (
         len(name) == NAMESPACE_BYTES
         and len(ids) == HASH_BYTES * len(lane.seqs)

@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial, reduce
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -66,7 +66,6 @@ _JOIN_WAIT_S: Final = 3.0
 """How long a join waits for the refill before it is refused."""
 _ALONE_S: Final = 5.0
 """How long after its start a relay waits for a peer to connect before it serves members."""
-_Loaded = TypeVar("_Loaded")
 
 
 class Groups:
@@ -569,7 +568,7 @@ def _load(
     return groups, deleted[0] if deleted else {}, frozenset(*retried)
 
 
-def _read_all(folder: Path, pattern: str, read: Callable[[Path], _Loaded]) -> list[_Loaded]:
+def _read_all[Loaded](folder: Path, pattern: str, read: Callable[[Path], Loaded]) -> list[Loaded]:
     found = []
     try:
         for path in sorted(folder.glob(pattern)):

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequ
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -67,7 +67,6 @@ _SLICE: Final = 1024
 """Lanes that are handled in one turn of the loop."""
 _EXPIRY_PAUSE_FACTOR: Final = 20
 """A check of many lanes is followed by a pause this many times as long."""
-_Item = TypeVar("_Item")
 
 
 def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> GroupMachine:
@@ -480,8 +479,8 @@ class GroupRunner:
         if overflows == self._parts.feed.overflows and len(self._deferred) < PENDING_MAX:
             self._unchecked_since = None
 
-    async def _in_slices(
-        self, items: Sequence[_Item], apply: Callable[[Sequence[_Item]], Sequence[Gap] | None]
+    async def _in_slices[Item](
+        self, items: Sequence[Item], apply: Callable[[Sequence[Item]], Sequence[Gap] | None]
     ) -> None:
         """Apply something for each of many lanes, and let the loop run meanwhile."""
         for at in range(0, len(items), _SLICE):

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Literal, TypeVar, get_args
+from typing import Final, Literal, get_args
 
 from luxrelay._relay.core.history.erased_filter import ErasedFilter
 from luxrelay._relay.core.log import field_log
@@ -54,7 +54,6 @@ _ERASED_PAGES_MAX: Final = 64
 
 Call = Literal["page", "descending", "search", "slots", "blob"]
 Outcome = Literal["answered", "failed", "quiet"]
-_Answer = TypeVar("_Answer")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -306,7 +305,7 @@ class OlderMessages:
 
         return self._ask("blob", ask) if self._erased.allows(commitment) or has_header() else None
 
-    def _ask(self, call: Call, work: Callable[[], _Answer]) -> _Answer:
+    def _ask[Answer](self, call: Call, work: Callable[[], Answer]) -> Answer:
         if self._clock() < self._quiet_until.get(call, float("-inf")):
             self._count(call, "quiet")
             raise self._away("it failed a moment ago")
@@ -358,7 +357,7 @@ class OlderMessages:
         for header, holds in zip(headers, verify_headers(headers, self._network), strict=True):
             if not holds:
                 raise self._bad(f"the signature of sequence {header.seq} is invalid")
-        verified = list(map(self._stored, page, headers))
+        verified = list(map(self._stored, page, headers, strict=False))
         with self._lock:
             self._messages += len(verified)
         return verified

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from luxrelay._base.metrics import counter
 from luxrelay._relay.core.config import GatewayConfig
@@ -48,8 +47,6 @@ from luxrelay.store import (
     StoredMessage,
     TimeQuery,
 )
-
-Shown = TypeVar("Shown")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,7 +145,9 @@ class StoreAndArchive:
         asked = self._older is not None and not query.offset
         return asked and span_below(query, earliest_seq) is not None
 
-    async def page(self, query: NamespaceQuery, shown: Callable[[QueryPage], Shown]) -> Shown:
+    async def page[Shown](
+        self, query: NamespaceQuery, shown: Callable[[QueryPage], Shown]
+    ) -> Shown:
         """Return what ``shown`` makes, in a worker, of a page of a namespace.
 
         Raises:
@@ -227,7 +226,7 @@ class StoreAndArchive:
             gaps=found.gaps + [gap for gap in page.gaps if gap[0] > span[1]],
         )
 
-    async def search(
+    async def search[Shown](
         self, query: TimeQuery | SenderQuery, shown: Callable[[Found], Shown]
     ) -> Shown:
         """Return what ``shown`` makes, in a worker, of a page of a search by time or by sender.

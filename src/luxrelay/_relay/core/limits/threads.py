@@ -13,18 +13,19 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 from outcome import Error, Outcome, capture
 
-Result = TypeVar("Result")
 _Done = Callable[[Exception | None], object]
 _Job = tuple[Callable[[], object], _Done]
 _UNLESS_ENDED: Final = suppress(trio.RunFinishedError)
 
 
-def start_in_thread(call: Callable[[], Result], done: Callable[[Outcome[Result]], object]) -> None:
+def start_in_thread[Result](
+    call: Callable[[], Result], done: Callable[[Outcome[Result]], object]
+) -> None:
     """Start ``call``, and have the loop call ``done``, which must not raise, with its outcome."""
     token = trio.lowlevel.current_trio_token()
 
@@ -107,7 +108,7 @@ def _error_of(call: Callable[[], object]) -> Exception | None:
     return None
 
 
-async def in_thread(call: Callable[[], Result]) -> Result:
+async def in_thread[Result](call: Callable[[], Result]) -> Result:
     """Return what ``call`` returns, which sees the task's context variables.
 
     Once it has begun, it is awaited also in a task that is cancelled. It reaches the loop only by
@@ -127,7 +128,7 @@ class SharedThread:
         self._waiting: list[tuple[Callable[[], Any], trio.lowlevel.Task]] = []
         self._busy = False
 
-    async def run(self, call: Callable[[], Result]) -> Result:
+    async def run[Result](self, call: Callable[[], Result]) -> Result:
         """Return what ``call`` returns, also in a task that is cancelled; on the loop."""
         entry = call, trio.lowlevel.current_task()
         if self._busy:

@@ -6,7 +6,6 @@ The CPU time of a thread is charged to the caller that the task works for (`PAYE
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
 
 import trio
 
@@ -14,8 +13,6 @@ from luxrelay._base.limits.metering import PAYER, SharedMeter
 from luxrelay._relay.core.limits.refusals import busy_refusal
 from luxrelay._relay.core.limits.threads import in_thread
 from luxrelay.errors import GatewayError
-
-Result = TypeVar("Result")
 
 
 class WorkerPool:
@@ -43,7 +40,7 @@ class WorkerPool:
         self._waiting_max = waiting_max
         self.refused = 0
 
-    async def run(self, call: Callable[[], Result]) -> Result:
+    async def run[Result](self, call: Callable[[], Result]) -> Result:
         """Return what the call returns.
 
         Raises:
@@ -66,7 +63,7 @@ class WorkerPool:
             return self._limiter, self._waiting_max
         return self._strangers, max(1, self._waiting_max // 2)
 
-    async def wait_and_run(self, call: Callable[[], Result]) -> Result:
+    async def wait_and_run[Result](self, call: Callable[[], Result]) -> Result:
         """Like `run`, but never refused; for callers whose number has a limit of its own."""
         meter, payer, (limiter, _) = self.meter, PAYER.get(), self._queue()
 
@@ -86,7 +83,7 @@ class WorkerPool:
             limiter.release()
 
 
-class SharedReads(Generic[Result]):
+class SharedReads[Result]:
     """Lets concurrent callers with the same key share one read; it runs on the loop."""
 
     def __init__(self) -> None:

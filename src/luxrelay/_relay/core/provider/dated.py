@@ -13,7 +13,7 @@ class Dated:
         self._method = method
         try:
             parameters = inspect.signature(method).parameters
-        except (TypeError, ValueError):  # native code need not have a signature
+        except TypeError, ValueError:  # native code need not have a signature
             self._declared = self._takes = False
         else:
             self._declared = "at_ms" in parameters

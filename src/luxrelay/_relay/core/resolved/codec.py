@@ -12,7 +12,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import repeat
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.core.resolved.spans import SPANS_MAX
@@ -41,7 +41,6 @@ from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.errors import BusArgumentError
 
 _MEMBER: Final = "member "
-_Value = TypeVar("_Value")
 
 
 def encode_mark(mark: Mark) -> bytes:
@@ -140,7 +139,9 @@ def decode_table(times: bytes, records: bytes) -> ResolvedTable:
         since_ms, taken_ms, whole_ms = map(_time_in, found["times"])
         partly = rest.get("partly", {})
         shared = {
-            _source_in(key): tuple(map(_sharing_in, each, partly.get(key) or repeat(())))
+            _source_in(key): tuple(
+                map(_sharing_in, each, partly.get(key) or repeat(()), strict=False)
+            )
             for key, each in rest["shared"].items()
         }
         # A table without the key `settled` has reported the losses of these intervals at once.
@@ -186,7 +187,7 @@ def _reading(data: bytes) -> Iterator[Any]:
         raise ValueError("a field is missing or of another type") from error
 
 
-def _optional(found: Any, decode: Callable[[Any], _Value]) -> _Value | None:
+def _optional[Value](found: Any, decode: Callable[[Any], Value]) -> Value | None:
     return None if found is None else decode(found)
 
 
@@ -198,11 +199,13 @@ def _source_in(found: Any) -> MarkSource:
     return MarkSource(found.removeprefix(_MEMBER), found.startswith(_MEMBER))
 
 
-def _by_source(values: Mapping[MarkSource, _Value], encode: Callable[[_Value], object]) -> object:
+def _by_source[Value](
+    values: Mapping[MarkSource, Value], encode: Callable[[Value], object]
+) -> object:
     return {_source(key): encode(each) for key, each in values.items()}
 
 
-def _sources_in(found: Any, decode: Callable[[Any], _Value]) -> dict[MarkSource, _Value]:
+def _sources_in[Value](found: Any, decode: Callable[[Any], Value]) -> dict[MarkSource, Value]:
     return {_source_in(key): decode(each) for key, each in found.items()}
 
 

@@ -175,7 +175,7 @@ class ResolvedKeeper:
 
     async def _save(self, table: ResolvedTable) -> None:
         saved, values = self._saved, {}
-        if saved is None or not all(map(is_, _RECORDS(saved), _RECORDS(table))):
+        if saved is None or not all(map(is_, _RECORDS(saved), _RECORDS(table), strict=False)):
             values[RECORDS_KEY] = codec.encode_records(table)
         # The only row of a relay without peers follows from its clock, so its disk can rest.
         has_rested = abs(table.taken_ms - self._claimed_ms) >= _REST_MS

@@ -7,11 +7,8 @@ earlier period would be unknown.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 from luxrelay._relay.core.resolved.values import MarkSource, ResolvedTable
-
-_Value = TypeVar("_Value")
 
 
 def with_key(saved: ResolvedTable, own: MarkSource, cluster: Collection[str]) -> ResolvedTable:
@@ -23,7 +20,7 @@ def with_key(saved: ResolvedTable, own: MarkSource, cluster: Collection[str]) ->
     if saved.own.name in cluster or own in saved.rows or own in saved.pauses:
         return saved
 
-    def renamed(table: Mapping[MarkSource, _Value]) -> dict[MarkSource, _Value]:
+    def renamed[Value](table: Mapping[MarkSource, Value]) -> dict[MarkSource, Value]:
         return {own if source == saved.own else source: each for source, each in table.items()}
 
     return saved._replace(

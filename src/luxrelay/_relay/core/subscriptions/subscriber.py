@@ -17,7 +17,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -67,8 +67,6 @@ HEADS_AT_ONCE: Final = 2048
 """Heads that are handled without a turn of the loop."""
 _LANES_A_PAGE: Final = 24
 _PAGES_MAX: Final = 4
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -613,6 +611,6 @@ class SubscriptionDriver:
         await sending
         return True
 
-    async def _read(self, read: Callable[[], _Result]) -> _Result:
+    async def _read[Result](self, read: Callable[[], Result]) -> Result:
         await self._account.charge(Price.TURN)
         return await self._shared.work.wait_and_run(read)

@@ -516,7 +516,7 @@ class HostedNamespaces:
             ) from error
         except NodeError:  # a newer version is not damage, and must not be replaced
             raise
-        except (ValueError, TypeError, KeyError, LuxRelayError):
+        except ValueError, TypeError, KeyError, LuxRelayError:
             self.set_aside = self._path.with_suffix(".unreadable")
             self._path.replace(self.set_aside)
             return

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -38,8 +38,6 @@ BUSY_AGAIN_MS: Final = 500
 """The delay before a busy peer is asked again, in milliseconds; the fetcher doubles it."""
 OTHERS_MAX: Final = 6
 """The most further connected peers that are asked, chosen at random."""
-
-T = TypeVar("T")
 
 
 class BlobPeers:
@@ -163,7 +161,7 @@ class BlobPeers:
         dropped: _Dropped,
         silence_s: float,
         scope: CallScope,
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         if answer is None:
             return
         try:
@@ -180,7 +178,7 @@ class BlobPeers:
     async def _remote_hosts(self) -> dict[str, str]:
         return {self._host.remote_host(each): source_name(each) for each in self._host.connected()}
 
-    def _on_loop(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _on_loop[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         try:
             return trio.from_thread.run(call, trio_token=self._token)
         except (trio.RunFinishedError, trio.Cancelled) as error:
@@ -193,7 +191,7 @@ def source_name(peer: PeerId) -> str:
 
 
 def _taken(
-    answer: BlobAnswerStream | None, peer: str, parts: Generator[bytes, None, None]
+    answer: BlobAnswerStream | None, peer: str, parts: Generator[bytes]
 ) -> BlobAnswer | None:
     """Convert a peer's response for the fetcher.
 
@@ -249,7 +247,7 @@ class _Dropped:
         if self._scope is not None:
             self._scope.cancel()
 
-    async def unless(self, call: Coroutine[Any, Any, T]) -> T:
+    async def unless[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Await ``call``, unless the request is dropped.
 
         Raises:

@@ -155,6 +155,6 @@ class LoopSpread:
             # With a token the call runs outside the request's task, and survives its cancellation.
             sent = trio.from_thread.run_sync(self._publish_now, items, trio_token=self._token)
             return sent or trio.from_thread.run(self._publish, items, trio_token=self._token)
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             # The node is stopping: the messages are stored, and peers will ask for them.
             return [0] * len(items)

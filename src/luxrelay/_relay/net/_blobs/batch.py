@@ -80,7 +80,7 @@ async def ask_batch(
                 status = await _read_response(stream, requests, blobs)
             finally:
                 await stream.reset()
-        except (NetError, FrameError):
+        except NetError, FrameError:
             pass  # the blobs that have arrived are still of use
     counters.failed += not blobs
     counters.fetched += len(blobs)

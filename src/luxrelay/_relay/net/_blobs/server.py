@@ -135,7 +135,7 @@ class BlobServer:
             try:
                 with trio.fail_after(self._config.request_timeout_s):
                     requests = await _read_requests(stream)
-            except (FrameError, trio.TooSlowError):
+            except FrameError, trio.TooSlowError:
                 self._counters.malformed += 1
                 return
             here = requests[0].kind is CommitmentKind.HERE
@@ -322,7 +322,7 @@ class BlobServer:
             if whole:
                 with trio.fail_after(END_STALLS * stall_s):
                     await stream.receive_some(1)  # end of stream: the peer has it all
-        except (trio.TooSlowError, trio.BrokenResourceError):
+        except trio.TooSlowError, trio.BrokenResourceError:
             self._counters.unfinished += 1
             return False
         return whole

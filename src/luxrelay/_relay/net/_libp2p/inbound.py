@@ -239,7 +239,7 @@ class Inbound:
             conn = await self._add(muxed)
         except self._unwanted:
             return
-        except (BaseLibp2pError, trio.TooSlowError):
+        except BaseLibp2pError, trio.TooSlowError:
             self.counters.handshakes_failed += 1
             return
         self.counters.inbound_accepted += 1

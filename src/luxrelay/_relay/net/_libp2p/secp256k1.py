@@ -42,7 +42,7 @@ class Secp256k1PublicKey(PublicKey):
         """Return whether this key has signed the data."""
         try:
             compact = b"".join(each.to_bytes(32) for each in decode_dss_signature(signature))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return False
         return self._verify(hashlib.sha256(data).digest(), compact)
 

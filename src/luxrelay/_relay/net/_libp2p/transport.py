@@ -314,7 +314,7 @@ def _sample(sock: trio.socket.SocketType) -> SocketSample | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, option, _INFO_BYTES)
         waiting = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):  # it is closed, or no TCP socket
+    except OSError, ValueError:  # it is closed, or no TCP socket
         return None
     if len(info) < _INFO_BYTES:
         return None

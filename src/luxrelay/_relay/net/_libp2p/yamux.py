@@ -734,9 +734,9 @@ class GuardedYamux(Yamux):
             except _FrameError:
                 self.cause = Cause.NOT_YAMUX
                 self._counters.protocol_errors += 1
-            except (_ClosedError, BaseLibp2pError, OSError):
+            except _ClosedError, BaseLibp2pError, OSError:
                 pass  # it is gone
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 pass  # closed by us
         await self._cleanup_on_error()
 

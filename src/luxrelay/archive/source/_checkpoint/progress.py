@@ -66,7 +66,7 @@ def stream_status(progress: object) -> StreamStatus | None:
         time_s = (
             datetime.fromisoformat(found["timestamp"]).timestamp() if "timestamp" in found else 0
         )
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         what, hint = "this is not the progress of a streaming query", "give query.lastProgress"
         raise ArchiveArgumentError(what, where="stream_status", hint=hint) from None
     if not (states := [each.status for each in positions]):

@@ -76,9 +76,9 @@ def _load(logged: Offsets, relays: Sequence[str]) -> Position | None:
     try:
         saved = json.loads(_path_of(logged).read_bytes())
         return Position.parse(dict(saved["offset"])) if {*relays} & {*saved["relays"]} else None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (OSError, ValueError, TypeError, KeyError, ArchiveArgumentError):
+    except OSError, ValueError, TypeError, KeyError, ArchiveArgumentError:
         _LOG.warning("source luxrelay: %s cannot be read; rows may be missing", _path_of(logged))
         return None
 

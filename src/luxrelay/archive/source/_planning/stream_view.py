@@ -12,7 +12,7 @@ from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._ledger.facts import SKEW_MS, Facts, ReadKind
-from luxrelay.archive.source._outage import Outage, ResultT
+from luxrelay.archive.source._outage import Outage
 from luxrelay.archive.source._planning.evidence import (
     facts_of,
     oldest_recalled_ms,
@@ -108,7 +108,7 @@ class StreamView:
         since_ms = min([self._recalled[2], *times])
         return since_ms < MAX_I64 and self.surveyor.recall(max(0, since_ms - SKEW_MS))
 
-    def outlast(self, call: Callable[[], ResultT]) -> ResultT:
+    def outlast[ResultT](self, call: Callable[[], ResultT]) -> ResultT:
         """Return what ``call`` returns, waiting through an outage."""
         with carried():
             return self.outage.outlast(call)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay.archive.source._client import SourceClient, probe_s, warn_of_fault
 from luxrelay.archive.source.options import SourceOptions
@@ -19,12 +19,11 @@ _HEADERS_PER_S: Final = 200
 _TIMEOUTS_MAX: Final = 10
 """A question may take one timeout, and longer for many headers: at this rate, up to this many."""
 
-AnswerT = TypeVar("AnswerT")
 Faults = dict[str, LuxRelayError]
 """The error of each relay that failed."""
 
 
-def ask_each(
+def ask_each[AnswerT](
     options: SourceOptions,
     relays: Collection[str],
     ask: Callable[[str, RelaySyncClient], AnswerT],

@@ -225,7 +225,7 @@ class Contests:
                 times = contest.received.get(relay) or (
                     {} if relay in down else self._served(relay, contest)
                 )
-            except (SyncUnreachableError, SyncRemoteError):
+            except SyncUnreachableError, SyncRemoteError:
                 certain = False
                 continue
             firsts |= {content for content, at in times.items() if at == min(times.values())}

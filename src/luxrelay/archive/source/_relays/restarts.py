@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, Restart
-from luxrelay.archive.source._relays.asking import AnswerT, ask_each, no_relay_answers
+from luxrelay.archive.source._relays.asking import ask_each, no_relay_answers
 from luxrelay.archive.source._relays.contests import Contests
 from luxrelay.archive.source._relays.headers import Slot, firsts_since, headers_at, headers_within
 from luxrelay.archive.source._relays.survey import Survey
@@ -331,7 +331,7 @@ def _cut_at_earlier_messages(options: SourceOptions, start: Position, survey: Su
     return survey.with_heads(_of_answering(options, survey, ask))
 
 
-def _of_answering(
+def _of_answering[AnswerT](
     options: SourceOptions, survey: Survey, ask: Callable[[str, RelaySyncClient], AnswerT]
 ) -> dict[str, AnswerT]:
     """Return what each relay that has not failed answers; raises as `view_of`."""

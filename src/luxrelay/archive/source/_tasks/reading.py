@@ -192,8 +192,12 @@ class _ChunkResult:
             wanted = [any(part.first <= seq <= part.last for part in parts) for seq in seqs]
             messages, seqs = list(compress(messages, wanted)), list(compress(seqs, wanted))
         if self.window is not None:
-            self.earlier.update(compress(seqs, map(self.window.precedes, messages, seqs)))
-            messages, seqs = _only((messages, seqs), [*map(self.window.admits, messages, seqs)])
+            self.earlier.update(
+                compress(seqs, map(self.window.precedes, messages, seqs, strict=False))
+            )
+            messages, seqs = _only(
+                (messages, seqs), [*map(self.window.admits, messages, seqs, strict=False)]
+            )
         if self.bare or not all(map(is_whole, messages)):
             for message, seq in zip(messages, seqs, strict=True):
                 self.cut.update([seq] if message.excerpt else ())

@@ -429,7 +429,7 @@ class GroupMember(Activity):
         jobs = [partial(job, link) for job in (self._read, self._write, self._fetch)]
         try:
             return await self._runtime.race([*jobs, self._connector.better])
-        except (ClientUnreachableError, ClientRefusedError):
+        except ClientUnreachableError, ClientRefusedError:
             return None
         finally:
             self._link = None

@@ -12,13 +12,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from luxrelay.bus import ContentId
 from luxrelay.bus._model.groups import REPORTED_MAX, WINDOW_MAX, MemberReport
 from luxrelay.client._wire.groups import report_frame
-
-_Item = TypeVar("_Item")
 
 
 class FailedJob(NamedTuple):
@@ -128,7 +126,7 @@ class Reports:
         return frame
 
 
-def drain(items: deque[_Item]) -> Iterator[_Item]:
+def drain[Item](items: deque[Item]) -> Iterator[Item]:
     """Yield and remove the items of a deque that another thread uses too."""
     while True:
         try:

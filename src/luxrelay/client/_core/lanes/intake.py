@@ -10,15 +10,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from itertools import groupby
 from operator import itemgetter
-from typing import Generic, TypeVar
 
 from luxrelay.bus._pack import Row
 from luxrelay.client._core.sealable import SealableList
 
-Lane = TypeVar("Lane")
 
-
-class Intake(Generic[Lane]):
+class Intake[Lane]:
     """Takes up to ``count_max`` payloads of up to ``size_max`` bytes each, until it is sealed."""
 
     def __init__(self, count_max: int, size_max: int, wake: Callable[[], None]) -> None:

@@ -14,7 +14,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import Code, NamespaceId, lane
 from luxrelay.bus._model.events import Refused
@@ -33,11 +33,9 @@ REMEMBERED_MAX: Final = 4096
 ABSENT_RELAY: Final = "a listed relay has not answered for the owner's policy"
 _QUIET_S: Final = 1.0
 _RETRY_PERIODS: Final = 0.2
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
-def _remember(table: OrderedDict[_Key, _Value], key: _Key, value: _Value) -> None:
+def _remember[Key, Value](table: OrderedDict[Key, Value], key: Key, value: Value) -> None:
     table[key] = value
     table.move_to_end(key)
     if len(table) > REMEMBERED_MAX:

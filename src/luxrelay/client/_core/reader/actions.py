@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._model.events import Progress
@@ -80,6 +80,5 @@ class Leave(NamedTuple):
 
 
 Request = FetchRanges | FetchRival | Prove | Lacks | Leave
-_Result = TypeVar("_Result")
-Steps = Generator[Request, Any, _Result]
+type Steps[Result] = Generator[Request, Any, Result]
 """Yields requests and is sent their replies."""

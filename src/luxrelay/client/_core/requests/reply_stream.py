@@ -31,7 +31,7 @@ from luxrelay.client.values import Event, Message
 
 async def follow(
     core: ClientCore[ReadRelay], topic: str, wanted: Subscribe, *, retry: Retry, lost: Lost
-) -> AsyncGenerator[Message | Live, None]:
+) -> AsyncGenerator[Message | Live]:
     """Yield each message once, and `Live` when a stream is up to date, until closed.
 
     Raises:
@@ -68,7 +68,7 @@ async def _read(
     stream: Stream,
     place: Place,
     wanted: Subscribe,
-) -> AsyncGenerator[Message | Live, None]:
+) -> AsyncGenerator[Message | Live]:
     had_gaps = bool(place.gaps.ranges)
     while True:
         for event in await stream.receive():
@@ -85,7 +85,7 @@ async def _read(
                         yield message
 
 
-async def refill(relay: ReadRelay, place: Place) -> AsyncGenerator[Message, None]:
+async def refill(relay: ReadRelay, place: Place) -> AsyncGenerator[Message]:
     """Yield what a relay has of the reported gaps."""
     for lane, first, last in place.gaps.spans():
         pages = RangePages(Query(namespace_id=lane, after_seq=first - 1, to_seq=last))

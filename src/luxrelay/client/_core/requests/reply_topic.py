@@ -40,7 +40,7 @@ class ReplyTopic:
 
     async def open(
         self, caller: bytes, responders: Sequence[bytes] = ()
-    ) -> AsyncGenerator[Message | None, None]:
+    ) -> AsyncGenerator[Message | None]:
         """Return the replies to an address, once none that is published later can be missed.
 
         The generator yields None each time that the stream is up to date.
@@ -59,7 +59,7 @@ class ReplyTopic:
 
     async def _replies(
         self, caller: bytes, responders: Sequence[bytes]
-    ) -> AsyncGenerator[Message | None, None]:
+    ) -> AsyncGenerator[Message | None]:
         wanted = Subscribe(
             namespaces=list(self._topics.names),
             after=LATEST,

@@ -22,7 +22,7 @@ from luxrelay.client._core.activity import Disconnection, Signal
 from luxrelay.client._core.backoff import RETRY
 from luxrelay.client._core.client import ClientCore
 from luxrelay.client._core.owners.check import OwnerCheck
-from luxrelay.client._core.ports import Job, ReadRelay, Result, Stream
+from luxrelay.client._core.ports import Job, ReadRelay, Stream
 from luxrelay.client._core.reader.actions import (
     FetchRanges,
     FetchRival,
@@ -299,7 +299,7 @@ class StreamFeed:
                 await self._drive(self._reader.search.refill())
                 await self._runtime.sleep(rest_s)
 
-    async def _pause(self, work: Awaitable[Result]) -> Result:
+    async def _pause[Result](self, work: Awaitable[Result]) -> Result:
         """Do what the stream has to wait for; a relay is not named for that time."""
         now, (since, until) = self._runtime.now(), self._paused
         # The pauses since the last check add up.

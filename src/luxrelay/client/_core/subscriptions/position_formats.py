@@ -51,7 +51,7 @@ def load_position(position: SubscriberPosition, snapshot: Any, records: Iterable
 
 def _doubt(saved: list[Any]) -> list[Any]:
     """What it does not call read counts as unread: a repeat is better than a loss."""
-    defaults = [*saved[:2], *saved[:1], 0, []]
+    defaults: list[Any] = [*saved[:2], *saved[:1], 0, []]
     return saved and [*saved, *defaults[len(saved) :]]
 
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 from luxrelay.bus._model.events import Live
 from luxrelay.bus._model.fitness import Service
@@ -20,14 +20,7 @@ from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.client._core.backoff import Retry, opening_s, patiently
 from luxrelay.client._core.moving import leave_if_impaired
 from luxrelay.client._core.ports import BasicRuntime, Limits, ReadRelay, Stream
-from luxrelay.client._core.relay_choice import (
-    Client,
-    Fault,
-    NotCarriedError,
-    RelayChoice,
-    Round,
-    may_retry,
-)
+from luxrelay.client._core.relay_choice import Fault, NotCarriedError, RelayChoice, Round, may_retry
 from luxrelay.client._core.subscriptions.place import Place
 from luxrelay.client._core.subscriptions.request import LATEST, Subscribe
 from luxrelay.client._wire.events import (
@@ -39,7 +32,7 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 """Is called with each failure after which a subscription is tried again."""
 
 
-class Reconnection(Generic[Client]):
+class Reconnection[Client]:
     """Of one stream, over all its connections."""
 
     def __init__(

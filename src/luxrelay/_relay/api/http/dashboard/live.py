@@ -148,7 +148,7 @@ class Dashboard:
                         while True:
                             await socket.receive()  # what a watcher says does not matter
             await socket.close(CROWDED, "gateway.busy: others need the slot; use a token")
-        except* (SocketOverError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except* SocketOverError, trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         except* trio.Cancelled:
             await socket.close(GOING_AWAY, "the node stops")

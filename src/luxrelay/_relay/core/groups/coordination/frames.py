@@ -191,7 +191,7 @@ def decode(data: bytes) -> MemberFrame:
         frame: MemberFrame = _CONVERTERS[MEMBERS][name].read(value)
         if _is_within_limits(frame):
             return frame
-    except (ValueError, TypeError, KeyError, RecursionError, LuxRelayError):
+    except ValueError, TypeError, KeyError, RecursionError, LuxRelayError:
         pass
     raise FrameError("the frame is malformed or over a limit", where="members of groups")
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
@@ -54,7 +54,6 @@ FORGOTTEN_MAX: Final = 8192
 GAPS_MAX: Final = 65_536
 """Gaps after which a check for expired rows leaves the rest to the next one."""
 _RETRY_S: Final = 1.0
-_Result = TypeVar("_Result")
 
 
 class WaitingLog(Protocol):
@@ -130,7 +129,7 @@ class WaitingDriver:
         wait_s = max(self._retry_at - now, (due_ms - self._parts.clock_ms()) / 1000)
         return now + wait_s if wait_s > 0 else None
 
-    async def _try(self, call: Callable[[], _Result]) -> _Result | None:
+    async def _try[Result](self, call: Callable[[], Result]) -> Result | None:
         """Return the result of a blocking call; None if the table refuses it."""
         try:
             return await self._work.wait_and_run(call)

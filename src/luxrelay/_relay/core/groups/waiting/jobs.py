@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from luxrelay._relay.core.groups.lane import GroupLaneState
 from luxrelay._relay.core.groups.open_jobs import OpenJobs
@@ -36,7 +36,6 @@ LATEST_PACKS: Final = 2
 """Of an unread lane whose packs become rows: the latest, in which a peer is still at work."""
 DEAD_LETTER_RETRY_S: Final = 30.0
 """For dead letters that cannot be stored, once they are so many that they leave memory."""
-_Row = TypeVar("_Row", WaitingRow, JobFailure)
 
 
 class WaitingJobs:
@@ -184,9 +183,9 @@ class WaitingJobs:
                 self._jobs.schedule.add(name, 0)
 
 
-def by_lane(rows: Iterable[_Row]) -> dict[NamespaceId, list[_Row]]:
+def by_lane[Row: (WaitingRow, JobFailure)](rows: Iterable[Row]) -> dict[NamespaceId, list[Row]]:
     """Return the rows of each lane."""
-    found = defaultdict[NamespaceId, list[_Row]](list)
+    found = defaultdict[NamespaceId, list[Row]](list)
     for row in rows:
         found[row.slot[0]].append(row)
     return found
