@@ -8,8 +8,8 @@ GO ?= $(shell command -v go 2>/dev/null || echo /usr/local/go/bin/go)
 JS := clients/js
 CRATE := packaging/speedups
 CRATE_FILES := $(wildcard $(CRATE)/Cargo.* $(CRATE)/*.toml $(CRATE)/*.pyi $(CRATE)/src/*.rs)
-# Not empty when there is a Rust that can build luxrelay-speedups (1.88 or later); RUST= leaves them out.
-RUST ?= $(shell cargo --version 2>/dev/null | awk -F '[ .]' '$$2 > 1 || $$3 >= 88')
+# Not empty when there is a Rust that can build luxrelay-speedups (1.100 or later); RUST= leaves them out.
+RUST ?= $(shell cargo --version 2>/dev/null | awk -F '[ .]' '$$2 > 1 || $$3 >= 100')
 CARGO_ENV := CARGO_TARGET_DIR='$(CURDIR)/build/cargo'
 # The relay needs rocksdict, which has no build for Python 3.15.
 IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))'
@@ -64,7 +64,7 @@ $(STAMPS)/pyspark-%:
 	mv $@.new $@
 
 $(JS)/node_modules/.package-lock.json: $(JS)/package.json $(JS)/package-lock.json
-	@command -v npm >/dev/null 2>&1 || { echo "the TypeScript client needs Node 20.19 or later with npm"; exit 1; }
+	@command -v npm >/dev/null 2>&1 || { echo "the TypeScript client needs Node 26 or later with npm"; exit 1; }
 	cd $(JS) && npm ci --ignore-scripts --loglevel=error
 
 $(STAMPS)/npm: $(JS)/node_modules/.package-lock.json $(wildcard $(JS)/src/*.ts $(JS)/src/*/*.ts $(JS)/scripts/build.js $(JS)/tsconfig.json $(JS)/README.md) $(if $(wildcard dist/luxrelay-*.tgz),,.no-npm-package)
@@ -82,13 +82,13 @@ $(STAMPS)/chromium:
 
 # The accessibility checker of the browser tests.
 $(STAMPS)/browser/node_modules/axe-core/axe.min.js:
-	@command -v npm >/dev/null 2>&1 || { echo "the browser tests need Node 20 or later with npm"; exit 1; }
+	@command -v npm >/dev/null 2>&1 || { echo "the browser tests need Node 26 or later with npm"; exit 1; }
 	@mkdir -p $(STAMPS)/browser
 	cd $(STAMPS)/browser && npm install --no-package-lock --no-save --ignore-scripts --loglevel=error --no-audit --no-fund axe-core@4.14.1
 
 # The peers of other languages, for the interop tests and the gossip benchmark.
 $(STAMPS)/interop-js/node_modules: tests/interop/js/package.json tests/interop/js/package-lock.json
-	@command -v npm >/dev/null 2>&1 || { echo "the interop tests need Node 20 or later with npm"; exit 1; }
+	@command -v npm >/dev/null 2>&1 || { echo "the interop tests need Node 26 or later with npm"; exit 1; }
 	@mkdir -p $(STAMPS)/interop-js
 	cp tests/interop/js/package*.json $(STAMPS)/interop-js && cd $(STAMPS)/interop-js && npm ci --loglevel=error --no-audit --no-fund
 	@touch $@
@@ -97,7 +97,7 @@ $(STAMPS)/interop-js/peer.mjs: $(wildcard tests/interop/js/*.mjs) $(STAMPS)/inte
 	cp tests/interop/js/*.mjs $(STAMPS)/interop-js && touch $@
 
 $(STAMPS)/interop-sds/node_modules: tests/interop/sds/package.json tests/interop/sds/package-lock.json
-	@command -v npm >/dev/null 2>&1 || { echo "the interop tests need Node 20 or later with npm"; exit 1; }
+	@command -v npm >/dev/null 2>&1 || { echo "the interop tests need Node 26 or later with npm"; exit 1; }
 	@mkdir -p $(STAMPS)/interop-sds
 	cp tests/interop/sds/package*.json $(STAMPS)/interop-sds && cd $(STAMPS)/interop-sds && npm ci --ignore-scripts --loglevel=error --no-audit --no-fund
 	@touch $@
