@@ -481,7 +481,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "sim.plots",
         "Plots cannot be drawn here.",
-        "Install the extra: in a clone of LuxRelay, uv pip install 'luxrelay[plots]'.",
+        "Install the extra: in a clone of LuxRelay, uv pip install '.[plots]'.",
     ),
     ErrorEntry(
         "cli.usage",
@@ -496,7 +496,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "cli.not_installed",
         "The command needs an extra that is not installed.",
-        "Install the relay: in a clone of LuxRelay, uv pip install '.[node]'.",
+        "Install the relay: with Python 3.14, in a clone of LuxRelay, uv pip install '.[node]'.",
     ),
     ErrorEntry(
         "cli.demo",

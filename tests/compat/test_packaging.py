@@ -10,6 +10,8 @@ from zipfile import ZipFile
 import pytest
 from packaging.requirements import Requirement
 
+from luxrelay._base.os.installation import install_command
+
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -33,7 +35,7 @@ def metadata(wheel):
         return message_from_bytes(files.read(name))
 
 
-def required(metadata, extra, python="3.13"):
+def required(metadata, extra, python="3.14"):
     environment = {"extra": extra, "python_version": python}
     every = map(Requirement, metadata.get_all("Requires-Dist"))
     return {each.name for each in every if not each.marker or each.marker.evaluate(environment)}
@@ -51,8 +53,14 @@ def test_the_other_extras_do_not(metadata, extra):
     assert not {"libp2p", "rocksdict", "pyspark"} & required(metadata, extra)
 
 
-def test_python_3_14_is_asked_for_nothing_that_it_cannot_build(metadata):
-    assert not {"libp2p", "coincurve"} & required(metadata, "node", "3.14")
+def test_python_3_15_is_not_asked_for_rocksdict(metadata):
+    assert "rocksdict" not in required(metadata, "node", "3.15")
+
+
+def test_the_hint_names_uv_for_just_the_extras_with_libp2p(metadata):
+    for extra in metadata.get_all("Provides-Extra"):
+        with_uv = install_command(f"luxrelay[{extra}]").endswith(f"uv pip install '.[{extra}]'")
+        assert with_uv == ("libp2p" in required(metadata, extra)), extra
 
 
 def test_no_public_index_can_have_the_version(metadata):

@@ -112,7 +112,7 @@ def test_importing_the_client_loads_only_what_single_calls_need() -> None:
     code = "import sys, luxrelay.client; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
-    assert not {"Crypto", "coincurve", "wsproto", "anyio.from_thread", "asyncio"} & set(loaded)
+    assert not {"Crypto", "wsproto", "anyio.from_thread", "asyncio"} & set(loaded)
     assert "luxrelay.bus.semantics" not in loaded
 
 

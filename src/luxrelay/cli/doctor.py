@@ -20,9 +20,9 @@ from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_nu
 from luxrelay.cli.diagnosis import Finding
 from luxrelay.cli.doctor_relay import relay_findings
 from luxrelay.cli.gateway import add_gateway, use_context
-from luxrelay.cli.installed import NODE, has_node, has_package
+from luxrelay.cli.installed import NODE, has_node, has_package, node_requirement, not_installed
 from luxrelay.cli.output import print_json, printable, table
-from luxrelay.errors import CATALOGUE, ArchiveError, LuxRelayError, UsageError
+from luxrelay.errors import ArchiveError, LuxRelayError, UsageError
 
 _PORTS: Final = (("gossip", 9640), ("sync", 9641), ("http", 9642))
 
@@ -100,20 +100,16 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _python() -> Iterator[Finding]:
-    version = ".".join(map(str, sys.version_info[:3]))
-    fits = sys.version_info[:2] >= (3, 11)
-    remedy = "" if fits else "install Python 3.11, 3.12 or 3.13"
-    yield Finding("python", "ok" if fits else "fail", version, remedy)
-    yield Finding("python 3.14", "note", "for clients only", "run a relay on 3.11 to 3.13")
+    yield Finding("python", "ok", ".".join(map(str, sys.version_info[:3])))
 
 
 def _libraries() -> Iterator[Finding]:
-    install = CATALOGUE["cli.not_installed"].remedy
     if not has_node():
-        yield Finding(NODE, "note", "missing; only a relay needs it", install)
+        wanted = node_requirement()
+        yield Finding(wanted, "note", "missing; only a relay needs it", not_installed(wanted).hint)
         for name, extra in (("grpc", "spark"), ("pyarrow", "spark"), ("deltalake", "delta")):
             if has_package("pyspark") and not has_package(name):
-                yield Finding(name, "note", "missing", f"pip install 'luxrelay[{extra}]'")
+                yield Finding(name, "note", "missing", install_command(f"luxrelay[{extra}]"))
         return
     for name, extra in (
         ("rocksdict", ""),
@@ -130,7 +126,7 @@ def _libraries() -> Iterator[Finding]:
         elif extra:
             yield Finding(name, "note", "missing", install_command(f"luxrelay[{extra}]"))
         else:
-            yield Finding(name, "fail", "missing", install)
+            yield Finding(name, "fail", "missing", install_command(NODE))
 
 
 def _signatures() -> Iterator[Finding]:

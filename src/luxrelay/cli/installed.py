@@ -12,10 +12,11 @@ from luxrelay.errors import NotInstalledError
 NODE: Final = "luxrelay[node]"
 _SPARK: Final = "luxrelay[spark]"
 _POSIX: Final = "Linux or macOS"
-_RELAY_PYTHON: Final = "Python 3.11, 3.12 or 3.13"
+_RELAY_PYTHON: Final = "Python 3.14"
+"""rocksdict has no build for a later one."""
 _PLATFORM_HINTS: Final = {
     _POSIX: "on Windows, run it in WSL or in a container",
-    _RELAY_PYTHON: "make the relay's environment with one of those; a client may keep this one",
+    _RELAY_PYTHON: "make the relay's environment with python3.14; a client may keep this one",
 }
 _EXTRAS: Final = {
     "shtab": "luxrelay[completion]",
@@ -51,7 +52,7 @@ def missing_for(command: str) -> str:
         return _SPARK
     if command in _OF_THE_NODE and find_spec("fcntl") is None:
         return _POSIX
-    return _node_requirement() if command in _OF_THE_NODE and not has_node() else ""
+    return node_requirement() if command in _OF_THE_NODE and not has_node() else ""
 
 
 def requirement_of(error: ImportError, command: str = "") -> str:
@@ -72,7 +73,7 @@ def requirement_of(error: ImportError, command: str = "") -> str:
         return _POSIX
     if has_node():
         raise error
-    return _node_requirement()
+    return node_requirement()
 
 
 def not_installed(wanted: str, where: str = "") -> NotInstalledError:
@@ -84,5 +85,6 @@ def not_installed(wanted: str, where: str = "") -> NotInstalledError:
     )
 
 
-def _node_requirement() -> str:
-    return NODE if sys.version_info < (3, 14) else _RELAY_PYTHON
+def node_requirement() -> str:
+    """Return what the relay lacks here: its extra, or a Python for which that is complete."""
+    return NODE if sys.version_info < (3, 15) else _RELAY_PYTHON

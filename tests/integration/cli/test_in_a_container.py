@@ -9,7 +9,6 @@ import sys
 import psutil
 import pytest
 
-from luxrelay._base.os import installation
 from luxrelay.archive import java
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
@@ -81,11 +80,3 @@ def test_spark_is_not_started_for_a_user_without_a_name(monkeypatch):
     monkeypatch.setattr(java.shutil, "which", lambda *_, **__: "java")
     with pytest.raises(ArchiveError, match=f"user id {os.getuid()} has none"):
         java.find_java({})
-
-
-@pytest.mark.parametrize(
-    ("version", "start"), [("2.3.2", "pip"), ("4.0.0", "in the clone: uv pip")]
-)
-def test_the_advice_to_add_an_extra_keeps_the_override(monkeypatch, version, start):
-    monkeypatch.setattr("importlib.metadata.version", lambda _: version)
-    assert installation.install_command("x[y]") == f"{start} install 'x[y]'"

@@ -78,7 +78,7 @@ def test_missing_package(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ArchiveError, match=f"{package} is not installed") as caught:
         ArchiveSession()
 
-    assert "pip install 'luxrelay[archive]'" in str(caught.value)
+    assert "uv pip install '.[archive]'" in str(caught.value)
     assert caught.value.code == "archive.setup"
 
 

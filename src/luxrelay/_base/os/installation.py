@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+_WITH_NODE: Final = frozenset({"archive", "connect", "dev", "node", "plots", "traces"})
+"""The extras that include ``node``."""
+
 
 def install_command(requirement: str) -> str:
     """Return the command that installs a requirement.
 
-    Where uv has overridden libp2p's pin of fastecdsa, only uv in the clone keeps the override. Any
-    other install would go back to the pin, which needs a compiler.
+    The extra ``node`` needs overrides of libp2p's requirements. pip has none, and uv finds them in
+    the clone's pyproject.toml.
     """
-    from importlib import metadata  # noqa: PLC0415  slow, and needed only for an error
+    from shutil import which  # noqa: PLC0415  needed only for an error
 
-    try:
-        exact = f"fastecdsa=={metadata.version('fastecdsa')}"
-        is_overridden = not any(
-            each.startswith(exact) for each in metadata.requires("libp2p") or ()
-        )
-    except metadata.PackageNotFoundError:
-        is_overridden = False
-    return f"{'in the clone: uv ' * is_overridden}pip install '{requirement}'"
+    extras = requirement.partition("[")[2].removesuffix("]")
+    if _WITH_NODE.isdisjoint(extras.split(",")):
+        return f"pip install '{requirement}'"
+    # An environment that uv has made has no pip.
+    get_uv = "" if which("uv") else "pip install uv && "
+    return f"in the clone: {get_uv}uv pip install '.[{extras}]'"
