@@ -4,10 +4,12 @@
 # uv builds it there. Without either, pip is installed into a new environment in FOLDER.
 set -e
 python=$1 folder=$2
+# A machine for clients need not have the relay's Python.
+command -v "$python" >/dev/null || python=python3
 rm -f dist/luxrelay*.whl
 
 if ! "$python" -m pip --version >/dev/null 2>&1; then
-    if command -v uv >/dev/null; then
+    if uv --version >/dev/null 2>&1; then
         uv build --quiet --wheel --out-dir dist .
         exit
     fi

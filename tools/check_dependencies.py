@@ -32,8 +32,6 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 OURS: Final = frozenset({"luxrelay", "luxrelay-speedups"})
 UNPINNED: Final = frozenset({*OURS, "pip", "setuptools", "wheel"})
 """What an environment brings by itself."""
-OVERRIDDEN: Final = frozenset({("fastecdsa", "2.3.2"), ("fastecdsa", "4.0.0")})
-"""libp2p's own pin, which pip installs, and the override in pyproject.toml, which uv installs."""
 BUNDLED: Final = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
 """The wheels that it brings them from."""
 CERTIFICATE: Final = re.compile(
@@ -152,8 +150,7 @@ def faults_of(package: Distribution, pinned: dict[str, str]) -> Iterator[str]:
     name = canonical(package.metadata["Name"])
     if name in OURS:
         return
-    is_pinned = pinned.get(name) == package.version or (name, package.version) in OVERRIDDEN
-    if name not in UNPINNED and not is_pinned:
+    if name not in UNPINNED and pinned.get(name) != package.version:
         yield f"{name} {package.version}: constraints.txt says {pinned.get(name, 'nothing')}"
     if package.read_text("direct_url.json"):
         yield f"{name} {package.version}: not from an index"

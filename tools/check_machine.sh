@@ -9,14 +9,11 @@ lacks() {
 }
 
 major=$("${JAVA_HOME:+$JAVA_HOME/bin/}java" -version 2>&1 | sed -n 's/.*version "\([0-9]*\).*/\1/p')
-case $major in
-    17 | 21 | 25) ;; # what the PySpark of constraints.txt supports
-    *) lacks "Java 17, 21 or 25${JAVA_HOME:+ in JAVA_HOME}, for Spark" default-jre-headless java-21-openjdk-headless ;;
-esac
+[ "$major" = 25 ] || lacks "Java 25${JAVA_HOME:+ in JAVA_HOME}, for Spark" openjdk-25-jre-headless java-25-openjdk-headless
 
 if [ "$2" = build ]; then
     if "$python" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null; then
-        "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3-venv python3
+        "$python" -c 'import ensurepip' 2>/dev/null || lacks "Python with its module venv" python3.14-venv python3.14
     else
         # Each release of Debian or Ubuntu packages only one version of Python.
         lacks "Python 3.14 as $python" pipx pipx
@@ -25,7 +22,7 @@ if [ "$2" = build ]; then
 fi
 
 [ -z "$debian" ] && exit
-echo "On Debian or Ubuntu:  sudo apt-get install$debian"
-echo "On Fedora:            sudo dnf install$fedora"
-[ -z "$afterwards" ] || echo "Then:                 $afterwards"
+echo "On Debian 13 or Ubuntu:  sudo apt-get install$debian"
+echo "On Fedora:               sudo dnf install$fedora"
+[ -z "$afterwards" ] || echo "Then:                    $afterwards"
 exit 1

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
@@ -28,25 +27,46 @@ def run(*words, folder=ROOT, **variables):
     )
 
 
+def told_to_uv(folder, settings, **variables):
+    """Return the arguments and variables that uv gets where pip has these settings."""
+    (folder / "settings").write_text(settings + "\n")
+    python = program(folder / "python", '[ "$3" = config ] && cat settings')
+    program(folder / "uv", "exit 127")  # as a shim of pyenv for another Python
+    program(folder / "own/bin/uv", 'shift 4; echo "$@"; env | grep -E "^(UV_|SSL_CERT_FILE=.)"; :')
+    script, path = ROOT / "tools/install_packages.sh", f"{folder}:{os.environ['PATH']}"
+    variables |= {"PATH": path, "SSL_CERT_FILE": ""}
+
+    done = run("sh", script, python, "own", "package", folder=folder, **variables)
+
+    assert done.returncode == 0, done.stderr
+    return set(done.stdout.splitlines())
+
+
 @pytest.mark.parametrize(
-    ("settings", "installer"),
+    ("settings", "told"),
     [
-        ("download.no-index='1'", "uv  "),
-        ("global.index-url='file:///own'", "uv file:///own "),
-        (r"install.find-links='\n/a\n/b'", "uv  /a,/b"),
-        (":env:.no-index='1'", "pip"),
-        ("global.extra-index-url='file:///own'", "pip"),
+        ("download.no-index='1'", {"package"}),
+        (":env:.no-index='1'", {"--no-index package"}),
+        (":env:.no-index='0'\nglobal.no-index='1'", {"package"}),
+        ("global.index-url='file:///own'", {"package", "UV_DEFAULT_INDEX=file:///own"}),
+        (r"install.find-links='\n/a\n/b'", {"package", "UV_FIND_LINKS=/a,/b"}),
+        ("global.constraint='/a /b'", {"--constraint=/b --constraint=/a package"}),
+        ("global.only-binary=':all:'", {"--only-binary=:all: package"}),
+        ("global.cert='/own.pem'", {"package", "SSL_CERT_FILE=/own.pem"}),
+        (
+            "global.extra-index-url='file:///own'",
+            {"package", "UV_EXTRA_INDEX_URL=file:///own", "UV_INDEX_STRATEGY=unsafe-best-match"},
+        ),
     ],
 )
-def test_packages_come_from_where_pip_would_take_them(tmp_path, settings, installer):
-    (tmp_path / "settings").write_text(settings + "\n")
-    python = program(tmp_path / "python", '[ "$3" = config ] && cat settings || echo pip')
-    program(tmp_path / "uv", 'echo "uv $UV_DEFAULT_INDEX $UV_FIND_LINKS"')
-    script, path = ROOT / "tools/install_packages.sh", f"{tmp_path}:{os.environ['PATH']}"
+def test_packages_come_from_where_pip_would_take_them(tmp_path, settings, told):
+    assert told_to_uv(tmp_path, settings) == told
 
-    done = run("sh", script, python, "unused", "package", folder=tmp_path, PATH=path)
 
-    assert done.stdout == installer + "\n"
+def test_an_index_that_is_set_for_uv_stays(tmp_path):
+    told = told_to_uv(tmp_path, "global.index-url='file:///pip'", UV_DEFAULT_INDEX="file:///uv")
+
+    assert told == {"package", "UV_DEFAULT_INDEX=file:///uv"}
 
 
 def python_of(path, minor):
@@ -58,7 +78,7 @@ def python_of(path, minor):
 
 @pytest.mark.parametrize(
     ("existing", "named", "result"),
-    [(None, 14, None), (None, 10, None), (14, 12, 12), (13, 14, 13)],
+    [(None, 15, None), (None, 13, None), (13, 14, 14), (14, 15, 14)],
 )
 def test_the_environment_has_a_python_that_the_relay_runs_on(tmp_path, existing, named, result):
     for name in ("Makefile", "pyproject.toml", "tools/setup.mk", "constraints.txt"):
@@ -74,7 +94,7 @@ def test_the_environment_has_a_python_that_the_relay_runs_on(tmp_path, existing,
     if result:
         assert (done.returncode, f"3, {result}, 0" in own.read_text()) == (0, True)
     else:
-        assert ("needs Python 3.11, 3.12 or 3.13" in done.stdout, own.exists()) == (True, False)
+        assert ("needs Python 3.14" in done.stdout, own.exists()) == (True, False)
 
 
 def test_the_help_lists_every_target_on_one_screen():
@@ -98,10 +118,9 @@ def test_make_names_all_that_the_machine_lacks_before_it_installs(tmp_path, targ
         f"PYTHON={without_venv}",
         folder=tmp_path,
         JAVA_HOME=str(tmp_path),
-        CC="false",
     )
 
-    assert "apt-get install default-jre-headless python3-venv\n" in done.stdout
+    assert "apt-get install openjdk-25-jre-headless python3.14-venv\n" in done.stdout
     assert (done.returncode, (tmp_path / ".venv").exists()) == (2, False)
 
 
@@ -119,10 +138,18 @@ def test_the_wheel_is_built_in_an_environment_without_pip(tmp_path, has_uv, buil
     assert (done.returncode, done.stdout.startswith(builder)) == (0, True)
 
 
-def test_the_image_and_the_clone_replace_libp2ps_pin_alike():
-    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    (override,) = settings["tool"]["uv"]["override-dependencies"]
-    (pin,) = (each.partition(";")[0] for each in requires("libp2p") if "fastecdsa" in each)
+def test_the_wheel_is_built_without_the_relays_python(tmp_path):
+    program(tmp_path / "python3", 'echo "python3 $*"')
+    program(tmp_path / "rm", "")
+    words = shutil.which("sh"), ROOT / "tools/build_wheel.sh", "python3.14", "wheel"
 
-    replacement = f"s/^Requires-Dist: {pin}/Requires-Dist: {override}/"
-    assert replacement in (ROOT / "deploy/container/Containerfile").read_text()
+    done = run(*words, folder=tmp_path, PATH=str(tmp_path))
+
+    assert done.stdout.startswith("python3 -m pip wheel")
+
+
+def test_the_clone_and_other_machines_have_the_same_overrides():
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lines = (ROOT / "overrides.txt").read_text().splitlines()
+
+    assert [x for x in lines if x[0] != "#"] == settings["tool"]["uv"]["override-dependencies"]

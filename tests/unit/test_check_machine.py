@@ -18,14 +18,14 @@ def check(folder: Path, java: int, *arguments: str) -> subprocess.CompletedProce
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("java", [11, 17, 21, 23, 25])
-def test_it_accepts_the_java_versions_of_the_readme(tmp_path: Path, java: int) -> None:
-    assert "Java 17, 21 or 25" in (ROOT / "README.md").read_text()
-    assert (check(tmp_path, java, "python3").returncode == 0) == (java in {17, 21, 25})
+@pytest.mark.parametrize("java", [17, 21, 25, 26])
+def test_it_accepts_the_java_of_the_readme(tmp_path: Path, java: int) -> None:
+    assert "Java 25" in (ROOT / "README.md").read_text()
+    assert (check(tmp_path, java, "python3").returncode == 0) == (java == 25)
 
 
 def test_it_says_how_to_install_a_supported_python(tmp_path: Path) -> None:
-    done = check(tmp_path, 21, "false", "build")
+    done = check(tmp_path, 25, "false", "build")
     assert done.returncode == 1
-    assert "lacks Python 3.11 to 3.13" in done.stdout
-    assert "uv python install 3.12" in done.stdout
+    assert "lacks Python 3.14" in done.stdout
+    assert "uv python install 3.14" in done.stdout
