@@ -1,6 +1,6 @@
 """Builds the Containerfile with buildah, on a base that needs no image registry.
 
-The base stands in for ``python:3.12-slim``: Debian from debootstrap, with the CPython that runs
+The base stands in for ``python:3.14-slim``: Debian 13 from debootstrap, with the CPython that runs
 this file. Chroot isolation needs root, but no cgroups. `make nightly PART=image` runs this in a
 mount namespace of its own, so that an interrupted build leaves nothing mounted.
 """
@@ -20,7 +20,8 @@ from .container import ROOT, Image, output_of
 
 BASE = "localhost/luxrelay-stand-in-base"
 STORAGE = ROOT / "build" / "images"
-_LIBRARIES = "ca-certificates,netbase,libsqlite3-0,libffi8,libreadline8,libexpat1"
+_SUITE = "trixie"
+_LIBRARIES = "ca-certificates,netbase,libsqlite3-0,libffi8,libreadline8t64,libexpat1"
 _AUTHORITIES = "/usr/local/share/ca-certificates"
 _BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 _BUILD_S = 1500
@@ -65,9 +66,8 @@ def _make_base() -> None:
     container = buildah("from", "scratch")
     with tempfile.TemporaryDirectory(dir=STORAGE) as folder:
         root = Path(folder, "root")
-        suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
         options = "--variant=minbase", f"--include={_LIBRARIES}"
-        output_of("debootstrap", *options, suite, root, _mirror(suite), timeout_s=_BUILD_S)
+        output_of("debootstrap", *options, _SUITE, root, _mirror(), timeout_s=_BUILD_S)
         shutil.rmtree(root / "var/cache/apt/archives")
         _copy_python(root / "usr/local")
         # Packages may come through a proxy with an authority of its own.
@@ -81,8 +81,9 @@ def _make_base() -> None:
     buildah("commit", "--quiet", "--rm", container, BASE)
 
 
-def _mirror(suite: str) -> str:
+def _mirror() -> str:
     """Return the Debian mirror that this machine uses."""
+    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
     ask = "apt-get", "indextargets", "--format", "$(REPO_URI)"
     return output_of(*ask, "Origin: Debian", f"Codename: {suite}").split()[0]
 
