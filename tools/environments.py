@@ -51,11 +51,21 @@ def build_wheel() -> Path:
     return wheel
 
 
-def install(folder: Path, *wanted: str | Path, interpreter: str | Path = sys.executable) -> Path:
-    """Install at the pinned versions into an environment, made if missing; return its Python."""
+def install_with_uv(folder: Path, wanted: str, interpreter: str | Path = sys.executable) -> None:
+    """Install what includes the relay, as on a machine without the clone."""
     python = folder / "bin" / "python"
     if not python.exists():
-        output([interpreter, "-m", "venv", "--without-pip", folder])
+        output([interpreter, "-m", "venv", folder])
+    script = ROOT / "tools/install_packages.sh", python, ROOT / ".make/uv"
+    files = "--constraint", ROOT / "constraints.txt", "--override", ROOT / "overrides.txt"
+    # uv would find the overrides in pyproject.toml from any folder of the clone.
+    output(["sh", *script, *files, "--quiet", wanted], Path(ROOT.anchor))
+
+
+def install(folder: Path, *wanted: str | Path, interpreter: str | Path) -> Path:
+    """Install with pip, at the pinned versions, into a new environment; return its Python."""
+    python = folder / "bin" / "python"
+    output([interpreter, "-m", "venv", "--without-pip", folder])
     # The pip that this interpreter brings, run from its wheel: installing it takes seconds.
     library = output([python, "-c", "import ensurepip; print(*ensurepip.__path__)"]).strip()
     if bundled := sorted(Path(library).glob("_bundled/pip-*.whl")):

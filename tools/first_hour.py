@@ -1,16 +1,15 @@
 """What somebody meets in the first hour, from the installed wheel.
 
-``make wheel`` builds both. For each Python the base is installed alone into a clean environment,
-without a compiler and within its limits, and both into another; first_hour_user.py plays a user
-between the two. A client on 3.14, where that is found, speaks to a relay on this interpreter.
+``make wheel`` builds it. For each Python, pip installs the base into a clean environment, without a
+compiler and within its limits, and uv the extra ``node`` into another. first_hour_user.py plays a
+user of each base, with a relay on 3.14. On 3.15 the relay has to name the Python that it needs.
 
 Then the example of ``luxrelay demo --help`` is run to the letter, in a new folder, without the
 extra ``archive`` and with it. The first runs beside two processes that do nothing but compute:
 there the relays are most of the work. The report has to say that all held, and nothing of a run may
 be left.
 
-Usage: ``python tools/first_hour.py [FOLDER] [--python 3.12 ...] [--no-demo]``; exit code 1 when
-something does not hold.
+Usage: ``python tools/first_hour.py [FOLDER] [--no-demo]``; exit code 1 when something fails.
 """
 
 from __future__ import annotations
@@ -30,49 +29,52 @@ from contextlib import contextmanager
 from pathlib import Path
 from zipfile import ZipFile
 
-from environments import ROOT, RUN_S, build_wheel, footprint, import_s, install, output
+from environments import (
+    ROOT,
+    RUN_S,
+    build_wheel,
+    footprint,
+    import_s,
+    install,
+    install_with_uv,
+    output,
+)
 
 ACCOUNTS = ("stored", "unaccounted")
 """What must be 0 of the broken messages."""
 OWN = f"{sys.version_info.major}.{sys.version_info.minor}"
-NODE_PYTHONS = ("3.11", "3.12", "3.13")
-PYTHONS = (*NODE_PYTHONS, "3.14")
+RELAY = "3.14"
+PYTHONS = (RELAY, "3.15")
 PACKAGES_BELOW, MEGABYTES_BELOW = 12, 58
 """Limits of an installation of the base on Linux, itself and bytecode included."""
 
 
 def main(words: Sequence[str]) -> int:
-    """Build, install and run; say what took how long, and which Python was not tried."""
+    """Build, install and run; say what took how long."""
     parser = argparse.ArgumentParser(description="the first hour, from the installed wheel")
     parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "build" / "first-hour")
-    parser.add_argument("--python", nargs="+", choices=PYTHONS, default=PYTHONS)
     parser.add_argument("--no-demo", action="store_true", help="leave the demonstrations out")
     arguments = parser.parse_args(words)
     folder = arguments.folder.resolve()
     shutil.rmtree(folder, ignore_errors=True)
-    found = {version: interpreter(version) for version in (OWN, *arguments.python)}
+    there = {version: interpreter(version) for version in PYTHONS}
     with timed("make wheel"):
         wheel = build_wheel()
     faults = wheel_faults(wheel)
-    there = {version: path for version, path in found.items() if path}
+    for version, python in there.items():  # in turn, since the first may fetch uv
+        faults += prepare(folder / version, python, wheel)
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for more in pool.map(lambda each: prepare(folder / each, there[each], wheel), there):
-            faults += more
         list(pool.map(lambda each: play(folder, each), there))
     if not arguments.no_demo:
-        python = folder / OWN / "node" / "bin" / "python"
+        python = folder / RELAY / "node" / "bin" / "python"
         faults += demonstrate(folder / "core", python, "", busy=2)
         faults += demonstrate(folder / "archive", python, "archive", busy=0)
-    for version in sorted(found.keys() - there.keys()):
-        print(f"PYTHON {version} NOT TRIED: no python{version} on PATH or in pyenv")
-        if version in NODE_PYTHONS or arguments.python is not PYTHONS:
-            faults.append(f"Python {version} is missing; --python names those to try")
     for fault in faults:
         print(f"FAULT {fault}", flush=True)
     return 1 if faults else 0
 
 
-def interpreter(version: str) -> Path | None:
+def interpreter(version: str) -> Path:
     """Return a Python of a version that starts, which a shim of pyenv need not."""
     if version == OWN:
         return Path(sys.executable)
@@ -81,7 +83,7 @@ def interpreter(version: str) -> Path | None:
         path = shutil.which(f"python{version}", path=folder)
         if path and not subprocess.run([path, "-V"], capture_output=True, check=False).returncode:
             return Path(path).absolute()
-    return None
+    raise SystemExit(f"there is no python{version} on PATH or in pyenv")
 
 
 def wheel_faults(wheel: Path) -> list[str]:
@@ -102,20 +104,23 @@ def prepare(folder: Path, python: Path, wheel: Path) -> list[str]:
     size = f"{version}: {packages} packages, {megabytes:.1f} MB"
     _, cpu_s = import_s(client, "luxrelay.client", runs=2)  # depends on the machine: not judged
     print(f"{'':10}{size}; import luxrelay.client in {cpu_s:.2f} s of CPU", flush=True)
-    if version in NODE_PYTHONS:
-        with timed(f"{version}: install luxrelay[node]"):
-            install(folder / "node", "--no-compile", f"{wheel}[node]", interpreter=python)
     small = packages < PACKAGES_BELOW and megabytes < MEGABYTES_BELOW
-    return [] if small or sys.platform != "linux" else [f"the base is too large on {size}"]
+    faults = [] if small or sys.platform != "linux" else [f"the base is too large on {size}"]
+    with timed(f"{version}: install luxrelay[node]"):
+        install_with_uv(folder / "node", f"{wheel}[node]", python)
+    if version != RELAY:
+        told = output([folder / "node/bin/luxrelay", "dev"], folder, code=1)
+        if f"needs Python {RELAY}" not in told or len(told.splitlines()) != 1:
+            faults.append(f"a relay on {version} says: {told}")
+    return faults
 
 
 def play(folder: Path, version: str) -> None:
     """Play the user on one Python; end here when that fails."""
-    relay = version if version in NODE_PYTHONS else OWN
     work = folder / version / "work"
     work.mkdir()
-    python, node = folder / version / "base/bin/python", folder / relay / "node/bin/luxrelay"
-    with timed(f"{version}: the user's first hour, with a relay on {relay}"):
+    python, node = folder / version / "base/bin/python", folder / RELAY / "node/bin/luxrelay"
+    with timed(f"{version}: the user's first hour, with a relay on {RELAY}"):
         output([python, ROOT / "tools" / "first_hour_user.py", node], work)
 
 
@@ -132,7 +137,7 @@ def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[st
     folder.mkdir()
     if extra:
         with timed(f"install the extra {extra}"):
-            install(python.parents[1], f"luxrelay[{extra}]")
+            install_with_uv(python.parents[1], f"{ROOT}[{extra}]")
         run([python, "-m", "luxrelay.archive.jars"], folder, "fetch the jars")
     work = folder / "work"
     work.mkdir()
@@ -151,7 +156,7 @@ def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[st
     ]
     if (report["archive"] is not None) != bool(extra):
         faults.append(f"{folder.name}: the archive is {report['archive']}")
-    if not extra and "pip install 'luxrelay[archive]'" not in told:
+    if not extra and "uv pip install '.[archive]'" not in told:
         faults.append(f"{folder.name}: nothing says how to get the archive")
     if not report["seconds"]["catch_up"]:
         faults.append(f"{folder.name}: catching up took no time at all")

@@ -64,7 +64,7 @@ class Hour:
 
     def missing_parts(self) -> None:
         """Ask each installation for what it lacks, and for what it has."""
-        wanted = "luxrelay[node]," if sys.version_info < (3, 14) else "Python 3.11,"
+        wanted = "luxrelay[node]," if sys.version_info < (3, 15) else "Python 3.14"
         assert f"needs {wanted}" in typed("dev", code=1)
         assert "luxrelay[archive]" in typed("archive query --out . --sql SELECT", self.node, code=1)
         typed("doctor")
@@ -83,7 +83,7 @@ class Hour:
             same(output([sys.executable, "-c", program]), expected)
 
     def allow_list(self) -> None:
-        """List a wallet address: the two sides derive it, and verify, with different libraries."""
+        """List a wallet address, and publish with its secp256k1 key."""
         address = json.loads(typed("keys new member.pem --scheme secp256k1 --json"))["address"]
         member = {"type": "wallet", "value": address}
         policy = {"owner": member, "writers": {"mode": "allowlist", "list": [member]}}
