@@ -15,9 +15,8 @@ from functools import partial
 from struct import Struct
 
 import numpy as np
-from coincurve import PublicKey
-from coincurve.ecdsa import cdata_to_der, deserialize_compact
-from cryptography.hazmat.primitives.asymmetric import mldsa
+from cryptography.hazmat.primitives.asymmetric import ec, mldsa, utils
+from cryptography.hazmat.primitives.hashes import SHA256
 from nacl import bindings
 
 from luxrelay.bus import (
@@ -167,9 +166,9 @@ def library_verify(header: MsgHeader) -> tuple[str, Callable[[], object]]:
     if scheme == SignatureScheme.ED25519:
         return "libsodium", partial(bindings.crypto_sign_open, signature + signed, key)
     if scheme == SignatureScheme.SECP256K1:
-        der = cdata_to_der(deserialize_compact(signature))
-        point = PublicKey(key)
-        return "libsecp256k1 (coincurve)", lambda: point.verify(der, signed, None)
+        der = utils.encode_dss_signature(*map(int.from_bytes, (signature[:32], signature[32:])))
+        point = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256K1(), key)
+        return "OpenSSL", partial(point.verify, der, signed, ec.ECDSA(utils.Prehashed(SHA256())))
     if scheme == SignatureScheme.HYBRID_ED25519_ML_DSA_65:
         quantum = mldsa.MLDSA65PublicKey.from_public_bytes(key[32:])
         attached = signature[:64] + signed

@@ -21,7 +21,7 @@ from luxrelay.bus import proven_sender
 
 SITE = "https://chat.example.org"
 PROOF_BYTES_MAX = 1024
-ISSUER_KEY = Path(sys.argv[1]).read_text("utf-8")
+ISSUER_KEY = jwt.Key.load(Path(sys.argv[1]).read_text("utf-8"), "EdDSA")
 GATEWAYS, PORT, *USERS = sys.argv[2:]
 SCRIPTS = ("/login.js", "/node_modules/luxrelay/dist/luxrelay.min.js")
 SESSIONS = {secrets.token_urlsafe(): user for user in USERS}
@@ -37,7 +37,7 @@ def token_for(user: str, proof: str) -> str | None:
     now = int(time.time())
     claims = {"iss": SITE, "aud": "luxrelay", "sub": user, "iat": now, "exp": now + 900}
     claims |= {"scope": "read publish", "topics": ["/chat/1/room"], "senders": [sender]}
-    return jwt.encode(claims, ISSUER_KEY, "EdDSA")
+    return jwt.encode(claims, ISSUER_KEY)
 
 
 class Chat(BaseHTTPRequestHandler):

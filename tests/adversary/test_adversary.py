@@ -128,7 +128,7 @@ class AttackedNodes:
         if user:
             claims = {"iss": "app", "aud": "relays", "sub": "attacker", "scope": "read publish"}
             limit = {"exp": now_ms() // 1000 + 80_000, "topic_prefixes": ["/chat/"]}
-            self.token = jwt.encode(claims | limit, JWT_SECRET, "HS256")
+            self.token = jwt.encode(claims | limit, jwt.Key.load(JWT_SECRET, "HS256"))
         honest, _ = tokens.new("honest", ("read", "publish"), now_ms())
         operator, _ = tokens.new("operator", ("admin",), now_ms())
         with RelayClient(runtime.admin, token=operator) as admin:  # for the policy exchange

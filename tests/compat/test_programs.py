@@ -219,9 +219,9 @@ def test_the_backend_of_the_login_chat(tmp_path, monkeypatch):
     with web_server("backend.py", "key", "127.0.0.1:9643", "0", "alice") as link:
         site, session = link.split("#user=alice&session=")
         token = fetch(f"{site}token", proof, {"Session": session})
-        (sender,) = jwt.decode(token, issuer.public_key(), ["EdDSA"], audience="luxrelay")[
-            "senders"
-        ]
+        (sender,) = jwt.decode(
+            token, jwt.Key.load(issuer.public_key(), "EdDSA"), audience="luxrelay"
+        )["senders"]
 
         assert fetch(f"{site}names/{sender}") == '"alice"'
 

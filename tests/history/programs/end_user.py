@@ -18,7 +18,9 @@ FLOOD_BYTES = 120_000
 
 def token():
     claims = SETTINGS["claims"] | {"sub": NAME, "topics": [ROOM], "topic_prefixes": [OWN]}
-    return jwt.encode(claims | {"exp": time.time() + 600}, SETTINGS["secret"], "HS256")
+    return jwt.encode(
+        claims | {"exp": time.time() + 600}, jwt.Key.load(SETTINGS["secret"], "HS256")
+    )
 
 
 def chat(relays):

@@ -26,7 +26,7 @@ SECRET = "0123456789abcdef" * 4
 
 def token_of(user):
     claims = {"iss": "site", "aud": "relays", "sub": user, "scope": "read", "topics": [ROOM]}
-    return jwt.encode(claims | {"exp": time.time() + 900}, SECRET, "HS256")
+    return jwt.encode(claims | {"exp": time.time() + 900}, jwt.Key.load(SECRET, "HS256"))
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ class Issuer:
             "scope": "read publish",
             "topics": [TOPIC],
         }
-        return jwt.encode(usual | claims, self.key, "EdDSA")
+        return jwt.encode(usual | claims, jwt.Key.load(self.key, "EdDSA"))
 
 
 class BrowserSocket:

@@ -1,14 +1,15 @@
 """The table of algorithms, against second implementations."""
 
 import hashlib
+from contextlib import suppress
 
 import pytest
-from coincurve import PublicKey
 from Crypto.Hash import keccak
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, utils
 from dilithium_py.ml_dsa import ML_DSA_65, ML_DSA_87
+from eth_keys import keys
 
 from luxrelay.bus import SignatureScheme, SigningKey, VerifyKey, sender_address
 from luxrelay.bus.keys import (
@@ -86,15 +87,15 @@ def test_ecdsa_is_deterministic() -> None:
 
 
 def test_ecdsa_agrees_with_the_librarys_own_verify() -> None:
-    """The compact form gives what coincurve's verify gives for the DER form (11-29)."""
+    """The verdicts are those of Ethereum's implementation in Python (11-29)."""
     key = key_of(SignatureScheme.SECP256K1)
-    point, verify = PublicKey(key.public_field[1:]), VerifyKey.from_field(key.public_field).verify
+    point = keys.PublicKey.from_compressed_bytes(key.public_field[1:])
+    verify = VerifyKey.from_field(key.public_field).verify
     for number in range(50):
         digest = hashlib.sha3_256(bytes([number])).digest()
         signature = key.sign(digest)
         for candidate in (signature, signature[:-1] + bytes([signature[-1] ^ 1])):
-            r, s = (int.from_bytes(half, "big") for half in (candidate[:32], candidate[32:]))
-            expected = point.verify(utils.encode_dss_signature(r, s), digest, hasher=None)
+            expected = point.verify_msg_hash(digest, keys.NonRecoverableSignature(candidate))
             assert verify(digest, candidate) == expected
 
 
@@ -162,11 +163,9 @@ def test_address_of_other_schemes(scheme: SignatureScheme) -> None:
 def test_parsed_keys_are_bounded() -> None:
     """However many keys arrive, the cache of parsed ones keeps its bound."""
     _secp256k1_verifier.cache_clear()
-    base = PublicKey(key_of(SignatureScheme.SECP256K1).public_field[1:])
-    point = base
-    for _ in range(SECP256K1_KEYS_MAX + 50):
-        point = PublicKey.combine_keys([point, base])
-        VerifyKey.from_field(b"\x02" + point.format())
+    for x in range(3 * SECP256K1_KEYS_MAX):
+        with suppress(KeyFormatError):  # about every second number is the X of a point
+            VerifyKey.from_field(b"\x02\x02" + x.to_bytes(32))
 
     assert _secp256k1_verifier.cache_info().currsize == SECP256K1_KEYS_MAX
     _secp256k1_verifier.cache_clear()

@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from coincurve import PrivateKey
+from eth_keys import keys
 
 from luxrelay.bus import (
     MsgHeader,
@@ -173,7 +173,7 @@ def test_reject_point_off_the_curve(unsigned: MsgHeader, x: int) -> None:
 
 def test_reject_secp256k1_key_of_65_bytes() -> None:
     """The uncompressed form that the library would take is refused by its length (11-26)."""
-    point = PrivateKey(b"\x01" * 32).public_key.format(compressed=False)
+    point = b"\x04" + keys.PrivateKey(b"\x01" * 32).public_key.to_bytes()
 
     with pytest.raises(KeyFormatError):
         VerifyKey.from_field(b"\x02" + point)

@@ -1,28 +1,26 @@
-"""A client without coincurve and a node with it sign and judge alike."""
+"""OpenSSL, and coincurve where it is installed, sign and judge as Ethereum's library does."""
 
 import hashlib
 
 import pytest
+from eth_keys import keys
 
-from luxrelay.bus.secp256k1 import ORDER, backend, libsecp256k1, openssl
+from luxrelay.bus.secp256k1 import ORDER, backend, openssl
 from luxrelay.errors import KeyFormatError
 
-BOTH = (libsecp256k1(), openssl())
+BOTH = (backend(), openssl())
 DIGESTS = [hashlib.sha3_256(bytes([number])).digest() for number in range(16)]
-
-
-def test_coincurve_is_used_where_it_is_installed() -> None:
-    """A node does not fall back to the slower library."""
-    assert backend().verifier.__code__ is libsecp256k1().verifier.__code__
 
 
 @pytest.mark.parametrize("scalar", [1, 6, 2**200 + 1, ORDER - 1])
 def test_keys_and_signatures_are_the_same_bytes(scalar: int) -> None:
     """Also over digests of 0 and above n."""
     (public, sign), (other, sign_other) = (each.key_pair(scalar.to_bytes(32)) for each in BOTH)
+    theirs = keys.PrivateKey(scalar.to_bytes(32))
 
-    assert public == other
-    assert BOTH[0].coordinates(public) == BOTH[1].coordinates(public)
+    assert public == other == theirs.public_key.to_compressed_bytes()
+    assert {each.coordinates(public) for each in BOTH} == {theirs.public_key.to_bytes()}
+    assert [*map(sign, DIGESTS)] == [theirs.sign_msg_hash(x).to_bytes()[:64] for x in DIGESTS]
     for digest in (*DIGESTS, bytes(32), b"\xff" * 32):
         assert sign(digest) == sign_other(digest)
         assert all(each.verifier(public)(digest, sign(digest)) for each in BOTH)

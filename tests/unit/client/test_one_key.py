@@ -192,7 +192,7 @@ def test_a_peer_that_gets_nothing_delays_the_move_only_briefly(stores, stack):
         relay.links[0].queue.append(first)
         relay.bring(signed(key, 1, b"there"))
         during = relay.publish(signed(key, 2, b"next"))
-        await trio.sleep(2)
+        await trio.sleep(2.01)  # a displacement is dated after the arrival of its loser
         return codes(during + relay.publish(signed(key, 2, b"next")))
 
     assert in_virtual_time(run) == [Code.RATE_LIMITED, Code.CATCHING_UP]

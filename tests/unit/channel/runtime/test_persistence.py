@@ -53,7 +53,7 @@ def persistence(request: pytest.FixtureRequest, tmp_path: Path) -> Persistence:
     return MAKERS[request.param](tmp_path / "state")
 
 
-def test_rows_come_back_in_order(persistence: Persistence) -> None:
+def test_rows_come_back_in_order(persistence: Persistence, owned) -> None:
     """What was committed is there after closing, the last value of each, by table and key."""
     rows = persistence.open(SCOPE)
     rows.commit(
@@ -72,17 +72,17 @@ def test_rows_come_back_in_order(persistence: Persistence) -> None:
     )
     rows.close()
 
-    assert list(persistence.open(SCOPE).load()) == [
+    assert list(owned(persistence.open(SCOPE)).load()) == [
         Row(StateTable.LOG, b"a", b"2"), Row(StateTable.LOG, b"b", b"3"),
     ]  # fmt: skip
 
 
-def test_scopes_do_not_mix(persistence: Persistence) -> None:
+def test_scopes_do_not_mix(persistence: Persistence, owned) -> None:
     """Participants and channels have rows of their own, whatever their names run into."""
-    persistence.open(SCOPE).commit([Row(StateTable.META, b"a", b"1")])
+    owned(persistence.open(SCOPE)).commit([Row(StateTable.META, b"a", b"1")])
 
     for scope in OTHERS:
-        assert list(persistence.open(scope).load()) == []
+        assert list(owned(persistence.open(scope)).load()) == []
 
 
 def test_a_scope_has_one_opener(persistence: Persistence) -> None:
@@ -98,7 +98,7 @@ def test_a_scope_has_one_opener(persistence: Persistence) -> None:
     persistence.open(SCOPE).close()
 
 
-def test_drop_forgets(persistence: Persistence) -> None:
+def test_drop_forgets(persistence: Persistence, owned) -> None:
     """A dropped scope is empty, and dropping what is not there does nothing."""
     persistence.drop(SCOPE)
     rows = persistence.open(SCOPE)
@@ -107,19 +107,19 @@ def test_drop_forgets(persistence: Persistence) -> None:
 
     persistence.drop(SCOPE)
 
-    assert list(persistence.open(SCOPE).load()) == []
+    assert list(owned(persistence.open(SCOPE)).load()) == []
 
 
-def test_large_rows(persistence: Persistence) -> None:
+def test_large_rows(persistence: Persistence, owned) -> None:
     """A row may hold a whole message, and a key 600 bytes."""
-    rows = persistence.open(SCOPE)
+    rows = owned(persistence.open(SCOPE))
     row = Row(StateTable.BODIES, b"k" * 600, bytes(256 * 1024))
     rows.commit([row])
 
     assert list(rows.load()) == [row]
 
 
-def test_sealed_rows_need_the_key(tmp_path: Path) -> None:
+def test_sealed_rows_need_the_key(tmp_path: Path, owned) -> None:
     """With another key the state is refused; on the disk neither values nor keys are to be seen."""
     rows = sealed(SqlitePersistence(tmp_path)).open(SCOPE)
     rows.commit([Row(StateTable.META, b"telling-name", b"secret-value")])
@@ -128,7 +128,7 @@ def test_sealed_rows_need_the_key(tmp_path: Path) -> None:
     other = sys.modules["encrypted_state"].EncryptedPersistence(plain, bytes(31) + b"\1")
 
     with pytest.raises(ChannelError) as caught:
-        list(other.open(SCOPE).load())
+        list(owned(other.open(SCOPE)).load())
     assert caught.value.code == "channel.state"
     data = b"".join(path.read_bytes() for path in tmp_path.iterdir())
     assert b"telling" not in data

@@ -50,7 +50,7 @@ def test_foreign_files_are_refused_and_kept(tmp_path: Path, content: bytes | Non
         assert path.read_bytes() == before
 
 
-def test_rows_of_an_unknown_table_are_refused(tmp_path: Path) -> None:
+def test_rows_of_an_unknown_table_are_refused(tmp_path: Path, owned) -> None:
     """A row of a table that a newer version knows is not guessed at."""
     persistence = SqlitePersistence(tmp_path)
     persistence.open(SCOPE).close()
@@ -60,7 +60,7 @@ def test_rows_of_an_unknown_table_are_refused(tmp_path: Path) -> None:
     database.close()
 
     with pytest.raises(ChannelError) as caught:
-        list(persistence.open(SCOPE).load())
+        list(owned(persistence.open(SCOPE)).load())
     assert caught.value.code == "channel.state"
 
 
@@ -73,9 +73,9 @@ def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
     assert caught.value.code == "channel.state"
 
 
-def test_a_failed_commit_applies_nothing(tmp_path: Path) -> None:
+def test_a_failed_commit_applies_nothing(tmp_path: Path, owned) -> None:
     """A commit that fails half-way leaves the rows as they were, and the next one works."""
-    rows = SqlitePersistence(tmp_path).open(SCOPE)
+    rows = owned(SqlitePersistence(tmp_path).open(SCOPE))
     rows.commit([Row(StateTable.META, b"a", b"1")])
 
     with pytest.raises(ChannelError):
@@ -106,7 +106,7 @@ while True:
 
 
 @pytest.mark.slow
-def test_a_killed_writer_leaves_whole_commits(tmp_path: Path) -> None:
+def test_a_killed_writer_leaves_whole_commits(tmp_path: Path, owned) -> None:
     """After SIGKILL every commit that returned is there, whole, and the lock is free."""
     process = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE, text=True
@@ -124,7 +124,7 @@ def test_a_killed_writer_leaves_whole_commits(tmp_path: Path) -> None:
     process.wait()
     process.stdout.close()
 
-    rows = {row.key: row.value for row in SqlitePersistence(tmp_path).open(SCOPE).load()}
+    rows = {row.key: row.value for row in owned(SqlitePersistence(tmp_path).open(SCOPE)).load()}
 
     assert rows[b"first"] == rows[b"second"]
     assert int.from_bytes(rows[b"first"] or b"", "big") >= said

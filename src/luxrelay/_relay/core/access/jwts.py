@@ -115,19 +115,22 @@ class JwtVerifier:
         """Return the claims of a token, and the key that has signed it."""
         config = self._config
         try:
-            kid = jwt.get_unverified_header(text).get("kid", "")
+            header = jwt.get_unverified_header(text)
         except jwt.PyJWTError as error:
             raise _explained(error) from None
+        names = names_of(config.jwt_algorithm)
+        # PyJWT binds a key to one name, and the token may choose only among those of ours.
+        algorithm = header["alg"] if header.get("alg") in names else config.jwt_algorithm
         keys = self.key_file.current()
-        candidates = keys.candidates(kid)
+        candidates = keys.candidates(header.get("kid", ""))
         if keys.keys and not candidates:
             raise _refused("kid", "needs the kid of a key in gateway.jwt_key_file")
         for key in candidates:
             try:
                 claims = jwt.decode(
                     text,
-                    key.material,
-                    algorithms=names_of(config.jwt_algorithm),
+                    jwt.Key.load(key.material, algorithm),
+                    algorithms=[algorithm],
                     issuer=config.jwt_issuer,
                     audience=config.jwt_audience,
                     options={

@@ -300,7 +300,7 @@ def test_a_file_that_is_being_rewritten_ends_no_token(tmp_path: Path) -> None:
 
 def test_a_shared_secret_is_private(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"{'t' * 40}\n{SECRET}\n", "HS256")
-    assert relay.caller(jwt.encode(CLAIMS, SECRET, "HS256")).name == "alice"
+    assert relay.caller(jwt.encode(CLAIMS, jwt.Key.load(SECRET, "HS256"))).name == "alice"
     relay.path.chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         Relay(tmp_path, SECRET, "HS256")
