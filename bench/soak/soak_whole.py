@@ -293,7 +293,7 @@ def handoffs(place: RuntimeInfo) -> bool:
 def archived() -> Counter[Slot]:
     """Return how often each slot stands in the table of messages."""
     table = DeltaTable(FOLDER / "archive" / "messages")
-    columns = table.to_pyarrow_table(columns=["namespace_id", "seq"]).to_pydict()
+    columns = table.to_pyarrow_dataset().to_table(columns=["namespace_id", "seq"]).to_pydict()
     return Counter(zip(columns["namespace_id"], map(int, columns["seq"]), strict=True))
 
 

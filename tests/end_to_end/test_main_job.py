@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from hashlib import md5
 
 import pytest
 from forked import run_command
@@ -106,11 +105,9 @@ def test_spark_archives_each_message_of_two_relays_once(new_node, tmp_path):
         return done.stdout
 
     command("ingest", *(f"--relay={each.sync}" for each in mesh.addresses))
-    sql = "SELECT seq, md5(coalesce(CAST(blob AS VARCHAR), '')) AS text, copies FROM messages"
+    sql = "SELECT seq, coalesce(CAST(blob AS VARCHAR), '') AS text, copies FROM messages"
     rows = json.loads(command("query", "--sql", sql))
 
     assert sorted((row["seq"], row["text"], row["copies"]) for row in rows) == sorted(
-        (seq, md5(text.encode(), usedforsecurity=False).hexdigest(), 2)
-        for lane in (texts, files, files)
-        for seq, text in enumerate(lane, 1)
+        (seq, text, 2) for lane in (texts, files, files) for seq, text in enumerate(lane, 1)
     )

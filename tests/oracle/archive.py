@@ -348,7 +348,7 @@ def differences(folder: Path, expected: Expected, relays: Sequence[str]) -> list
     """Return where the tables of an archive differ from what they must hold; read by delta-rs."""
 
     def rows(table: str, *columns: str) -> list[tuple[Any, ...]]:
-        read = DeltaTable(str(folder / table)).to_pyarrow_table(columns=list(columns))
+        read = DeltaTable(str(folder / table)).to_pyarrow_dataset().to_table(columns=list(columns))
         return list(zip(*(read.column(name).to_pylist() for name in columns), strict=True))
 
     messages = rows("messages", "namespace_id", "seq", "content_id", "relays")

@@ -30,7 +30,9 @@ def check_isolation(spark, folder):
             merge(row, run.folder, PEOPLE, [], UPSERT, txn=txn)
             zone = run.spark.conf.get("spark.sql.session.timeZone")
         assert zone == spark.conf.get("spark.sql.session.timeZone")
-        assert DeltaTable(out / "people").to_pyarrow_table()["name"].to_pylist() == [name]
+        assert DeltaTable(out / "people").to_pyarrow_dataset().to_table()["name"].to_pylist() == [
+            name
+        ]
 
     with patch.object(commits, "execute", beside_appends):
         add("ann", commits.Txn("app", 1))

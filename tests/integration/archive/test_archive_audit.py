@@ -101,7 +101,7 @@ class Seen:
 
     def note(self, step: str, out: Path, said: Any) -> None:
         """Look at the table of gaps."""
-        rows = DeltaTable(str(out / "gaps")).to_pyarrow_table().to_pylist()
+        rows = DeltaTable(str(out / "gaps")).to_pyarrow_dataset().to_table().to_pylist()
         self.gaps[step] = sorted(
             (row["namespace_id"], row["first"], row["last"], row["filled_at"] is None)
             for row in rows

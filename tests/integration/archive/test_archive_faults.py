@@ -90,7 +90,7 @@ def relays(spark: ArchiveSession) -> Iterator[Relays]:
 
 
 def _rows(out: Path, table: str, *columns: str) -> list[tuple[Any, ...]]:
-    read = DeltaTable(str(out / table)).to_pyarrow_table(columns=list(columns))
+    read = DeltaTable(str(out / table)).to_pyarrow_dataset().to_table(columns=list(columns))
     return list(zip(*(read.column(name).to_pylist() for name in columns), strict=True))
 
 

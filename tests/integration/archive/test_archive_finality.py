@@ -76,7 +76,9 @@ def _statements(path: Path) -> Statements:
 
 
 def _rows(out: Path, table: str, *names: str) -> list[tuple[Any, ...]]:
-    read = DeltaTable(str(out / table)).to_pyarrow_table(columns=list(names)).to_pylist()
+    read = (
+        DeltaTable(str(out / table)).to_pyarrow_dataset().to_table(columns=list(names)).to_pylist()
+    )
     return [tuple(row[name] for name in names) for row in read]
 
 

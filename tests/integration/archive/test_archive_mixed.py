@@ -75,12 +75,12 @@ def test_relays_after_segments_double_nothing_and_no_clock_is_believed_blindly(
         spark.spark.conf.set(zone, before or "UTC")
 
     assert done.messages == 3
-    found = DeltaTable(str(out / "messages")).to_pyarrow_table().to_pylist()
+    found = DeltaTable(str(out / "messages")).to_pyarrow_dataset().to_table().to_pylist()
     assert sorted((row["seq"], row["copies"]) for row in found) == [(1, 2), (2, 2), (3, 1)]
     assert {row["received_at"] for row in found} == {now}
-    raw = DeltaTable(str(out / "raw")).to_pyarrow_table().to_pylist()
+    raw = DeltaTable(str(out / "raw")).to_pyarrow_dataset().to_table().to_pylist()
     assert len(raw) == 5
     assert max(row["received_at"] for row in raw) < now + 400 * 86_400_000
     for row in raw:
         assert row["date"] == datetime.fromtimestamp(row["ingested_at"] / 1000, UTC).date()
-    assert DeltaTable(str(out / "minutes")).to_pyarrow_table().num_rows == 1
+    assert DeltaTable(str(out / "minutes")).to_pyarrow_dataset().to_table().num_rows == 1

@@ -72,7 +72,10 @@ def serving(folder):
 def states(out):
     """Return the states by sequence, which the column and the table must agree on."""
     column, table = (
-        DeltaTable(out / name).to_pyarrow_table(columns=["seq", "finality"]).to_pylist()
+        DeltaTable(out / name)
+        .to_pyarrow_dataset()
+        .to_table(columns=["seq", "finality"])
+        .to_pylist()
         for name in ("messages", "finality")
     )
     decided = sorted((row["seq"], row["finality"]) for row in column if row["finality"])
@@ -85,11 +88,11 @@ def test_ingest_goes_on_from_the_checkpoint(spark, folder, relay):
     out, (address, new) = folder / "archive", relay
     lines = map(json.loads, (folder / "export.jsonl").read_text().splitlines())
     old = [MsgHeader.decode(bytes.fromhex(line["header"][2:])) for line in lines]
-    served = DeltaTable(out / "raw").to_pyarrow_table().num_rows
+    served = DeltaTable(out / "raw").to_pyarrow_dataset().to_table().num_rows
 
     ingest(spark, relays=[address], out=out, heads="latest")
 
-    assert DeltaTable(out / "raw").to_pyarrow_table().num_rows == served + 1
+    assert DeltaTable(out / "raw").to_pyarrow_dataset().to_table().num_rows == served + 1
     archived = ArchiveReader(out).rows(["header"]).column(0).to_pylist()
     assert sorted(archived) == sorted(header.encode() for header in (*old, new))
     assert states(out) == {1: 3, 2: 3, 3: 2}
@@ -148,7 +151,7 @@ def test_the_archive_of_a_pattern_goes_on_and_its_offset_shrinks(spark, folder):
     config, now_ms = RelayStoreConfig(cold_store_ttl_ms=day_ms), expected["writtenMs"] + 3_600_000
 
     def contents():
-        rows = DeltaTable(out / "messages").to_pyarrow_table(columns=["content_id"])
+        rows = DeltaTable(out / "messages").to_pyarrow_dataset().to_table(columns=["content_id"])
         return Counter(rows["content_id"].to_pylist())
 
     def run(count):
@@ -205,13 +208,13 @@ def test_an_archive_with_packs_and_an_order_takes_the_next_order(spark, folder):
 def test_the_account_is_made_and_a_null_payload_fetched(spark, folder, relay, place, request):
     """The release had read one header before its payload came."""
     disk, (address, _) = folder / "archive", relay
-    rows = DeltaTable(disk / "messages").to_pyarrow_table()
+    rows = DeltaTable(disk / "messages").to_pyarrow_dataset().to_table()
     payloads = dict(zip(rows["content_id"].to_pylist(), rows["blob"].to_pylist(), strict=True))
     bare = next(row for row in rows.to_pylist() if row["seq"] == 2 and row["blob"])
     changed = [row | {"blob": None} if row == bare else row for row in rows.to_pylist()]
     write_deltalake(disk / "messages", pa.Table.from_pylist(changed, rows.schema), mode="overwrite")
     if (disk / "account").exists():  # a release that keeps the account has entered the gap too
-        gaps = DeltaTable(disk / "gaps").to_pyarrow_table()
+        gaps = DeltaTable(disk / "gaps").to_pyarrow_dataset().to_table()
         gap = gaps.to_pylist()[0] | {"namespace_id": bare["namespace_id"], "first": 2, "last": 2}
         write_deltalake(disk / "gaps", pa.Table.from_pylist([gap], gaps.schema), mode="append")
     out = disk
@@ -258,7 +261,7 @@ def test_a_stream_fills_a_table_of_nine_columns(spark, folder, relay, source):
     writer = writer.option("checkpointLocation", str(folder / "checkpoint"))
     assert writer.trigger(availableNow=True).start(own).awaitTermination(600)
 
-    table = DeltaTable(own).to_pyarrow_table()
+    table = DeltaTable(own).to_pyarrow_dataset().to_table()
     assert (table.num_columns, table.num_rows) == (9, 15 if source == "luxrelay" else 14)
 
 

@@ -32,7 +32,9 @@ def test_each_message_is_archived_once_over_restarts_of_spark(
         assert process.poll() is None
         if not DeltaTable.is_deltatable(table):
             return []
-        return sorted(DeltaTable(table).to_pyarrow_table(columns=["seq"])["seq"].to_pylist())
+        return sorted(
+            DeltaTable(table).to_pyarrow_dataset().to_table(columns=["seq"])["seq"].to_pylist()
+        )
 
     with subprocess.Popen([sys.executable, "-m", "luxrelay", *words]) as process:
         try:

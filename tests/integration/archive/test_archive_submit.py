@@ -81,5 +81,5 @@ def test_a_job_of_spark_submit_archives(tmp_path: Path) -> None:
     assert code == 0, said + log
     answer = said[said.index("\n{") : said.rindex("\n}") + 2]
     assert json.loads(answer)["messages"] == 3
-    found = DeltaTable(str(out / "messages")).to_pyarrow_table(columns=["seq"])
+    found = DeltaTable(str(out / "messages")).to_pyarrow_dataset().to_table(columns=["seq"])
     assert sorted(found.column("seq").to_pylist()) == [1, 2, 3]

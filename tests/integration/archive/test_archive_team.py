@@ -109,7 +109,7 @@ def test_a_run_reads_what_is_new_and_its_changes_can_be_followed(team: Team) -> 
         writer = feed.load(str(out / "roots")).writeStream.foreachBatch(take)
         writer = writer.option("checkpointLocation", str(out.with_name("follower")))
         writer.trigger(availableNow=True).start().awaitTermination()
-        roots = DeltaTable(out / "roots").to_pyarrow_table().to_pylist()
+        roots = DeltaTable(out / "roots").to_pyarrow_dataset().to_table().to_pylist()
         assert +copy == Counter((row["date"], row["root"]) for row in roots)
 
     team.say(A, 1, 2, 4, at=NOW - 1)

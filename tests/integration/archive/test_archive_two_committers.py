@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.dataset as ds
 import pytest
 from deltalake import DeltaTable, Field, TableFeatures
 from hypothesis import Phase, example, given, settings
@@ -109,7 +110,11 @@ def test_a_table_as_it_was_made_needs_no_spark(
     rows = rows_of(table, states[-1])
     for column, row in product(table.columns, rows[:1]):
         if not isinstance(value := row[column.name], list | None):  # as a reader may ask
-            found = there.to_pyarrow_table(filters=[(column.name, "=", value)]).to_pylist()
+            found = (
+                there.to_pyarrow_dataset()
+                .to_table(filter=ds.field(column.name) == value)
+                .to_pylist()
+            )
             fitting = [each for each in rows if each[column.name] == value]
             assert counted(found, table) == counted(fitting, table), column.name
     for commit in there.history()[:-1]:

@@ -113,11 +113,13 @@ class Life:
 
     def note(self, step: str, out: Path, said: Any = None) -> None:
         """Look at the tables."""
-        messages = DeltaTable(str(out / "messages")).to_pyarrow_table(
-            columns=["namespace_id", "seq"]
+        messages = (
+            DeltaTable(str(out / "messages"))
+            .to_pyarrow_dataset()
+            .to_table(columns=["namespace_id", "seq"])
         )
         self.slots[step] = sorted((row["namespace_id"], row["seq"]) for row in messages.to_pylist())
-        gaps = DeltaTable(str(out / "gaps")).to_pyarrow_table().to_pylist()
+        gaps = DeltaTable(str(out / "gaps")).to_pyarrow_dataset().to_table().to_pylist()
         self.gaps[step] = sorted(
             (row["namespace_id"], row["first"], row["last"], row["filled_at"] is None)
             for row in gaps
@@ -158,7 +160,9 @@ def life(spark: ArchiveSession, tmp_path_factory: pytest.TempPathFactory) -> Ite
         # The hole at 7 has been there for days, so it is given up although heads are contiguous.
         seen.note("ingest", out, ingest(spark, relays=[relay], out=out, handoff=True))
         seen.said["watermarks"] = dict(store.watermarks)
-        seen.said["columns"] = DeltaTable(str(out / "messages")).to_pyarrow_table().to_pylist()
+        seen.said["columns"] = (
+            DeltaTable(str(out / "messages")).to_pyarrow_dataset().to_table().to_pylist()
+        )
         before = file_counts(open_folder(out), MESSAGES)
         seen.note("compact", out, compact(spark, out=out))
         seen.said["files"] = (before, file_counts(open_folder(out), MESSAGES))

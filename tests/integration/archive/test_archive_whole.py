@@ -84,7 +84,7 @@ class Whole:
 
     def rows(self, table: Table, *columns: str) -> list[tuple[Any, ...]]:
         """Return columns of a table, read by delta-rs."""
-        read = open_table(self.folder, table).to_pyarrow_table(columns=list(columns))
+        read = open_table(self.folder, table).to_pyarrow_dataset().to_table(columns=list(columns))
         return list(zip(*(read.column(name).to_pylist() for name in columns), strict=True))
 
 

@@ -37,7 +37,9 @@ def archived(out):
     """Return the payloads in ``messages``, by the format in the manual."""
     found = Counter()
     columns = ["blob", "remainder", "omitted"]
-    for row in DeltaTable(out / "messages").to_pyarrow_table(columns=columns).to_pylist():
+    for row in (
+        DeltaTable(out / "messages").to_pyarrow_dataset().to_table(columns=columns).to_pylist()
+    ):
         blob = row["blob"] or row["remainder"]
         _, is_pack, body = blob.partition(b"\xfflux.pack.1\x00")
         if not is_pack:
@@ -102,7 +104,7 @@ def test_all_lines_are_there_once_and_one_is_proven_and_another_erased(
         return capsys.readouterr().out
 
     copy_through_kills(Stream(tmp_path, source), send, lines)
-    copied = DeltaTable(tmp_path / "table").to_pyarrow_table()
+    copied = DeltaTable(tmp_path / "table").to_pyarrow_dataset().to_table()
     ids = dict(zip(copied["payload"].to_pylist(), copied["content_id"].to_pylist(), strict=True))
     assert differences(Counter(copied["payload"].to_pylist()), sent) == (0, 0)
     assert len(copied["content_id"].unique()) == len(lines)

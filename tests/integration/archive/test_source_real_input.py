@@ -171,7 +171,7 @@ class Stream:
         return json.loads(path.read_text()) if path.exists() else {}
 
     def records(self):
-        table = DeltaTable(self._folder / "table").to_pyarrow_table()
+        table = DeltaTable(self._folder / "table").to_pyarrow_dataset().to_table()
         return Counter(zip(table["topic"].to_pylist(), table["payload"].to_pylist(), strict=True))
 
     def catch_up(self, count):

@@ -71,7 +71,7 @@ def test_the_page_proves_every_message_of_a_day(run: Run, count: int) -> None:
     run("archive", "name", "--topic", TOPIC)
     page = (ROOT / "docs/how-to/prove-a-message.md").read_text()
     query, prove, verify = re.findall(r"^ {4}luxrelay ([^>\n]*)", page, re.MULTILINE)
-    root = DeltaTable("archive/roots").to_pyarrow_table()["root"][0].as_py().hex()
+    root = DeltaTable("archive/roots").to_pyarrow_dataset().to_table()["root"][0].as_py().hex()
     messages = json.loads(run(*shlex.split(query)))["messages"]
 
     assert len(messages) == count

@@ -37,7 +37,7 @@ def test_sales_reach_a_table_once_and_their_totals_a_topic(terminal, eventually)
         shown.check(in_order(read))
         terminal.type(sell_more)
         shown.check(job() + in_order(read_more))
-    assert DeltaTable(terminal.folder / "sales").to_pyarrow_table().num_rows == 3
+    assert DeltaTable(terminal.folder / "sales").to_pyarrow_dataset().to_table().num_rows == 3
 
 
 def test_the_readmes_orders_reach_a_table(terminal, eventually):  # noqa: F811
@@ -47,4 +47,4 @@ def test_the_readmes_orders_reach_a_table(terminal, eventually):  # noqa: F811
     (terminal.folder / "orders.py").write_text(client + job.replace("127.0.0.1:9641", relay.sync))
 
     assert terminal.python("orders.py", output="spark").wait(600) == 0
-    assert DeltaTable(terminal.folder / "orders").to_pyarrow_table().num_rows == 3
+    assert DeltaTable(terminal.folder / "orders").to_pyarrow_dataset().to_table().num_rows == 3

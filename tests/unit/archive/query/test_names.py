@@ -20,7 +20,11 @@ def test_names_are_found_by_pyarrow_filters(tmp_path: Path) -> None:
     add_names(tmp_path, topics=["/chat/1/a", "/chat/1/b"], people={BOB: "robert"})
 
     def found(table: str, column: str, value: object, shown: str) -> list[object]:
-        rows = DeltaTable(tmp_path / table).to_pyarrow_table(filters=ds.field(column) == value)
+        rows = (
+            DeltaTable(tmp_path / table)
+            .to_pyarrow_dataset()
+            .to_table(filter=ds.field(column) == value)
+        )
         return list(rows[shown].to_pylist())
 
     assert found("people", "sender_address", BOB, "name") == ["robert"]

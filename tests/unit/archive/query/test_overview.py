@@ -121,7 +121,7 @@ def test_packs_are_counted_by_their_records(archive_of, forge, tmp_path, uncount
     later = (ones | {"minute": T0 + x, "messages": 0, "records": 0} for x in (60_000, 120_000))
     _write(path, MINUTES, ones | both | {"minute": T0}, *later)
     for table in (x for x in uncounted if "records" in x.names):
-        rows = DeltaTable(path / table.name).to_pyarrow_table()
+        rows = DeltaTable(path / table.name).to_pyarrow_dataset().to_table()
         nulls = pa.nulls(len(rows), rows["records"].type)
         rows = rows.drop_columns("records")
         rows = rows.append_column("records", nulls) if has_columns else rows

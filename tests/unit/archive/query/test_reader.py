@@ -162,7 +162,7 @@ def test_a_root_that_lies_is_an_error(
     path = archive_of(tmp_path / "archive", messages)
     reader = ArchiveReader(path)
     (message,) = reader.by_namespace(B, to_seq=1).messages
-    roots = DeltaTable(str(path / "roots")).to_pyarrow_table()
+    roots = DeltaTable(str(path / "roots")).to_pyarrow_dataset().to_table()
     lies = roots.set_column(3, "root", pa.array([b"\x00" * 32] * len(roots), pa.binary()))
     write_deltalake(str(path / "roots"), lies, mode="overwrite")
 
@@ -213,7 +213,12 @@ def test_an_older_archive_is_named_with_what_to_do(
 ) -> None:
     """Its tables get the missing columns when they are next written to."""
     path = archive_of(tmp_path / "archive", messages)
-    older = DeltaTable(str(path / "messages")).to_pyarrow_table().drop_columns(["parent_id"])
+    older = (
+        DeltaTable(str(path / "messages"))
+        .to_pyarrow_dataset()
+        .to_table()
+        .drop_columns(["parent_id"])
+    )
     write_deltalake(str(path / "messages"), older, mode="overwrite", schema_mode="overwrite")
 
     with pytest.raises(ArchiveError, match="no column parent_id") as caught:

@@ -71,7 +71,7 @@ def test_the_views_have_the_same_records(out):
 
 
 def test_other_engines_get_the_same_records(out):
-    rows = DeltaTable(out / "messages").to_pyarrow_table().sort_by("seq")
+    rows = DeltaTable(out / "messages").to_pyarrow_dataset().to_table().sort_by("seq")
     blobs = pc.coalesce(rows["blob"], rows["remainder"])
 
     found = records_of(rows["content_id"], blobs, rows["omitted"]).to_pylist()
@@ -85,7 +85,7 @@ def test_other_engines_get_the_same_records(out):
 @pytest.mark.slow
 def test_a_table_without_the_columns_of_records_is_read_as_records(tmp_path):
     table = archive_of(tmp_path, [UNSIGNED]) / "messages"
-    rows = DeltaTable(table).to_pyarrow_table().drop_columns([*RECORD_COLUMNS])
+    rows = DeltaTable(table).to_pyarrow_dataset().to_table().drop_columns([*RECORD_COLUMNS])
     write_deltalake(table, rows, mode="overwrite", schema_mode="overwrite")
     reader, ids = ArchiveReader(tmp_path), [each[0] for each in RECORDS[-2:]]
 

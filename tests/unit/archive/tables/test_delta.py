@@ -55,7 +55,7 @@ def test_a_new_column_is_added_to_an_old_table(
     assert prepare_tables(folder) == {"gaps": 2}
     write_deltalake(str(folder.table(GAPS)), _gap({"cause": "thinned"}), mode="append")
 
-    rows = DeltaTable(str(folder.table(GAPS))).to_pyarrow_table().to_pylist()
+    rows = DeltaTable(str(folder.table(GAPS))).to_pyarrow_dataset().to_table().to_pylist()
     assert sorted(str(row["cause"]) for row in rows) == ["None", "thinned"]
     assert len(rows) == 2
 

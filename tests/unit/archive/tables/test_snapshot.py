@@ -34,9 +34,9 @@ def archive(
 def _erase(archive: Path, namespace: bytes) -> None:
     """Delete a namespace as `erase` does: its rows, and every file that held them."""
     table = DeltaTable(str(archive / "messages"))
-    kept = table.to_pyarrow_table().to_pylist()
+    kept = table.to_pyarrow_dataset().to_table().to_pylist()
     rows = [row for row in kept if row["namespace_id"] != namespace]
-    schema = table.to_pyarrow_table().schema
+    schema = table.to_pyarrow_dataset().to_table().schema
     write_deltalake(table, schema.empty_table().from_pylist(rows, schema), mode="overwrite")
     table.vacuum(0, dry_run=False, enforce_retention_duration=False)
 

@@ -86,7 +86,7 @@ def age(run, days):
 
 def names(run, version=None):
     table = DeltaTable(run.folder.table(PEOPLE), version=version)
-    return table.to_pyarrow_table()["name"].to_pylist()
+    return table.to_pyarrow_dataset().to_table()["name"].to_pylist()
 
 
 @pytest.mark.parametrize(("hours", "kept"), [(24, False), (200, False), (300, True), (720, True)])

@@ -113,11 +113,13 @@ def test_what_somebody_changed_is_not_restored(
     """Signatures and payloads are checked again; the roots then differ, and it says so."""
     path = archive_of(tmp_path / "archive", messages)
     table = DeltaTable(str(path / "messages"))
-    rows = table.to_pyarrow_table().to_pylist()
+    rows = table.to_pyarrow_dataset().to_table().to_pylist()
     for row in rows:
         if row["seq"] == 7:
             row["blob"] = b"no"
-    changed = pa.Table.from_pylist(rows, schema=pa.schema(table.to_pyarrow_table().schema))
+    changed = pa.Table.from_pylist(
+        rows, schema=pa.schema(table.to_pyarrow_dataset().to_table().schema)
+    )
     write_deltalake(str(path / "messages"), changed, mode="overwrite")
 
     done = restore(ArchiveReader(path), store, now_ms=NOW)

@@ -90,7 +90,7 @@ def test_a_payload_that_somebody_changed_is_found(
 ) -> None:
     """Its commitment does not hold; every sample of a small archive hits it."""
     path = archive_of(tmp_path / "archive", [forge(A, 1)])
-    table = DeltaTable(str(path / "messages")).to_pyarrow_table()
+    table = DeltaTable(str(path / "messages")).to_pyarrow_dataset().to_table()
     place = table.schema.names.index("blob")
     lies = table.set_column(place, "blob", [[b"HELLO"]])
     write_deltalake(str(path / "messages"), lies.cast(table.schema), mode="overwrite")
