@@ -1,4 +1,4 @@
-"""Real chat and packed logs go into Delta beside an installed PySpark 4.1, all else from wheels.
+"""Real chat and packed logs go into Delta beside an installed PySpark 4.2, all else from wheels.
 
 The driver is killed within a micro-batch, and its tokens are revoked before their successors come.
 ``LUXRELAY_CHAT_LINES`` takes only the first lines, and ``LUXRELAY_PLAIN_LINES`` sets how many are
@@ -35,19 +35,19 @@ from luxrelay.node.folder import read_runtime
 from .conftest import ROOT, WAIT_S
 
 DATA = ROOT.parent / "shared" / "data" / "ubuntu-irc.jsonl.gz"
-PYSPARK = ROOT / ".make/pyspark-4.1"
+PYSPARK = ROOT / ".make/pyspark-4.2"
 LINES = int(os.environ.get("LUXRELAY_CHAT_LINES", "1000000"))
 PLAIN = int(os.environ.get("LUXRELAY_PLAIN_LINES", "20000"))
 CHAT, LOGS = "/chat/1/ubuntu", ["/logs/1/web", "/logs/1/mail", "/logs/1/database"]
 LIBRARIES = {
-    "oldest": ["grpcio==1.67.0", "protobuf==5.28.3", "numpy==2.0.2", "pyarrow==18.0.0"],
+    "oldest": ["grpcio==1.75.1", "protobuf==5.28.3", "numpy==2.3.2", "pyarrow==22.0.0"],
     "newest": [],
 }
 """What the platform has beside PySpark; the first are the lower bounds of the extra ``spark``."""
 pytestmark = [
     pytest.mark.skipif(not DATA.exists(), reason=f"the chat messages are not at {DATA}"),
     pytest.mark.skipif(
-        not PYSPARK.exists(), reason="make nightly PART=installation fetches PySpark 4.1"
+        not PYSPARK.exists(), reason="make nightly PART=installation fetches PySpark 4.2"
     ),
 ]
 
@@ -156,7 +156,12 @@ def records_of(blob):
 
 def archived(out):
     """Return the number of messages in Delta, and their records by topic."""
-    rows = DeltaTable(out / "messages").to_pyarrow_table(columns=["parent_id", "blob"]).to_pylist()
+    rows = (
+        DeltaTable(out / "messages")
+        .to_pyarrow_dataset()
+        .to_table(columns=["parent_id", "blob"])
+        .to_pylist()
+    )
     whole = (row for row in rows if row["blob"] is not None)
     return len(rows), Counter((x["parent_id"], y) for x in whole for y in records_of(x["blob"]))
 

@@ -674,22 +674,23 @@ class History:
     # The query.
 
     def _draw_run(self):
-        """Return whether a run has an older PySpark, and whether it has availableNow."""
-        return self.rng.random() < 0.3, self.rng.random() < 0.25
+        """Return whether a run ends after one batch, and whether it ends by itself at all."""
+        is_once, ends = self.rng.random() < 0.3, self.rng.random() < 0.25
+        return is_once and ends, ends
 
     def _start(self):
         if self.query.logged is not None and self.chance("other_starts", 0.8):
             self.job = self._with_start(self.job)
             self.tell(f"other starting options: {self.job.options('token')}")
         job = replace(self.job, strict=False) if self._accepts_loss else self.job
-        older, self._available_now = self._draw_run()
+        once, self._available_now = self._draw_run()
         how = ["strict" if job.strict else "lax", *["passErasures"] * job.passes_erasures]
-        how += ["PySpark 4.1"] * older + ["availableNow"] * self._available_now
+        how += ["once" if once else "availableNow"] * self._available_now
         self.tell(f"the query starts: {job.selection[1]} at {[*job.relays]}, {', '.join(how)}")
         is_new = self.query.logged is None and self.query.committed is None
         self.law.starts(job, is_new=is_new and "startingOffsets" not in job.more)
         options = job.options(self.token_file)
-        self.query.start(options, older=older, available_now=self._available_now)
+        self.query.start(options, once=once, available_now=self._available_now)
 
     def _note_faults(self):
         self.law.was_impaired = any(x.is_impaired for x in self.job.relays if not x.setting.lying)
@@ -723,7 +724,7 @@ class History:
             self.world.interruption = None
         if not self._available_now:
             return has_batch
-        if has_batch and not query.is_older:
+        if has_batch and not query.is_once:
             if batches == _BATCHES_MAX:
                 raise Violation("stall", "a run with availableNow does not end")
             return self.trigger(batches + 1)
@@ -754,7 +755,7 @@ class History:
             rows = query.run()
             self._tell_batch(rows, is_new=is_new)
             law.committed(self._planned_with, rows, query.status)
-        if away and not (has_batch or self._available_now or query.is_older):
+        if away and not (has_batch or self._available_now):
             law.check_away(query.status, away)
         return has_batch
 

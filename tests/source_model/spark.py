@@ -4,7 +4,8 @@ import json
 import pickle
 from dataclasses import replace
 from functools import partial
-from unittest.mock import patch
+
+from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 from luxrelay.archive import stream_status
 from luxrelay.archive.source import LuxRelaySource
@@ -40,17 +41,15 @@ class Query:
         """The end of a micro-batch that is planned and not committed."""
         self.reader = None
         self._lost_before = 0
-        self.is_older = False
-        """PySpark 4.0 and 4.1 name no start when they ask for an end."""
+        self.is_once = False
+        """With the trigger `once`, Spark fixes no end and runs one batch without a limit."""
 
-    def start(self, options, *, older, available_now):
+    def start(self, options, *, once, available_now):
         source = LuxRelaySource(options)
-        with patch("pyspark.__version__", "4.1.0" if older else "4.2.0"):
-            reader = source.streamReader(source.schema())
-            # Executors get a reader of their own, which has planned nothing.
-            self._for_tasks = pickle.dumps(source.streamReader(source.schema()))
-        self.is_older, self.reader = older, reader
-        if available_now and not older:
+        self.is_once, self.reader = once, source.streamReader(source.schema())
+        # Executors get a reader of their own, which has planned nothing.
+        self._for_tasks = pickle.dumps(source.streamReader(source.schema()))
+        if available_now and not once:
             self._call("prepareForTriggerAvailableNow")
         if (newest := self.logged or self.committed) is not None:
             self._call("partitions", newest, newest)
@@ -65,8 +64,8 @@ class Query:
 
     def plan(self):
         """Log the end of the next micro-batch, and return whether there is one."""
-        given = () if self.is_older else (self._start_offset(), self.reader.getDefaultReadLimit())
-        end = _saved(self._call("latestOffset", *given))
+        limit = ReadAllAvailable() if self.is_once else self.reader.getDefaultReadLimit()
+        end = _saved(self._call("latestOffset", self._start_offset(), limit))
         self.logged = None if end == self.committed else end
         return self.logged is not None
 

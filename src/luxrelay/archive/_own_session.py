@@ -7,16 +7,12 @@ repeat. So each command works in a copy of the application's session, which noth
 
 from __future__ import annotations
 
-import copy
-import re
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from luxrelay.archive._settings import TXN
-from luxrelay.archive.session import register_source
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -55,11 +51,6 @@ def is_connect(spark: SparkSession) -> bool:
     return not hasattr(spark, "_jsparkSession")
 
 
-def server_version(spark: SparkSession) -> tuple[int, ...]:
-    """Return the major and minor version of the Spark that runs a session's jobs."""
-    return tuple(map(int, re.findall(r"[0-9]+", spark.version)[:2]))
-
-
 def release_rdds(spark: SparkSession) -> None:
     """Keep ``RDD.toDF`` out of a session: PySpark binds it to the one that it has wrapped last."""
     if not is_connect(spark):
@@ -86,16 +77,8 @@ def _on_server(spark: Any) -> Iterator[SparkSession]:
     """Yield a session that is released afterwards, since a server would let an idle one expire."""
     from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
 
-    can_clone = hasattr(type(spark), "cloneSession") and server_version(spark) >= (4, 1)
-    if can_clone:
-        own = spark.cloneSession()
-    else:
-        channel = copy.deepcopy(spark.client._builder)  # noqa: SLF001  # has address and credentials
-        channel.set("session_id", str(uuid.uuid4()))
-        own = type(spark)(channel, spark.client._user_id)  # noqa: SLF001
+    own = spark.cloneSession()
     try:
-        if not can_clone:
-            register_source(own)
         yield own
     finally:
         # Not `stop`, which would also end a server that PySpark has started for the application.

@@ -1,8 +1,6 @@
-"""The source of an ingest where Spark's triggers do not fit.
+"""The source of a standing ingest, which drains a backlog and then pauses before it reads again.
 
-A standing ingest drains a backlog, then pauses before it reads again. Spark's own trigger interval
-would read one bounded batch per interval, and so fall behind. Before PySpark 4.2, a single run
-needs this source too: there, ``availableNow`` ends after one batch.
+Spark's own trigger interval would read one bounded batch per interval, and so fall behind.
 """
 
 from __future__ import annotations
@@ -13,9 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pyspark.sql.datasource import DataSource, DataSourceStreamReader, InputPartition
 
-from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
-from luxrelay.archive.source._pyspark import READ_LIMITS, has_pyspark
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.segments import SegmentOptions, SegmentSource, SegmentStreamReader
 from luxrelay.archive.source.task_source import TASKS_DDL
@@ -33,8 +29,8 @@ Offset = dict[str, Any]
 _Reader = RelayStreamReader | SegmentStreamReader
 
 
-def paced(spark: SparkSession, source: str, every_s: float = 0) -> DataStreamReader:
-    """Return a reader of a format that pauses for ``every_s``; with 0, one that reads once."""
+def paced(spark: SparkSession, source: str, every_s: float) -> DataStreamReader:
+    """Return a reader of a format that pauses for ``every_s``."""
     spark.dataSource.register(PacedSource)
     return spark.readStream.format(PacedSource.name()).options(source=source, every=every_s)
 
@@ -61,15 +57,20 @@ class PacedSource(DataSource):
             inner = SegmentStreamReader(SegmentOptions.parse(options))
         else:
             inner = RelayStreamReader(SourceOptions.parse(options))
-        reader = PacedReader(inner, every_s) if every_s else OnceReader(inner)
-        return reader if has_pyspark(READ_LIMITS) else OlderStreamReader(reader)
+        return PacedReader(inner, every_s)
 
 
-class _WrappedReader(DataSourceStreamReader):
-    """Leaves everything to another reader, except when to ask it for the end of a batch."""
+class PacedReader(DataSourceStreamReader):
+    """Asks ``inner`` for new offsets once in ``every_s`` seconds, and at once while it has more."""
 
-    def __init__(self, inner: _Reader) -> None:
-        self._inner = inner
+    def __init__(
+        self,
+        inner: _Reader,
+        every_s: float,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._inner, self._every_s, self._clock = inner, every_s, clock
+        self._next = float("-inf")
 
     def initialOffset(self) -> Offset:  # noqa: N802  # PySpark's
         """Delegate to the wrapped reader."""
@@ -86,46 +87,6 @@ class _WrappedReader(DataSourceStreamReader):
     def read(self, partition: InputPartition) -> Iterator[Any]:
         """Delegate to the wrapped reader."""
         return self._inner.read(partition)
-
-
-class OnceReader(_WrappedReader):
-    """Reads what is there at its start, in bounded batches, and then nothing more."""
-
-    def __init__(self, inner: _Reader) -> None:
-        super().__init__(inner)
-        self._has_begun = self._has_ended = False
-
-    def initialOffset(self) -> Offset:  # noqa: N802  # PySpark's
-        """Return where the first run begins."""
-        self._begin()
-        return self._inner.initialOffset()
-
-    def latestOffset(self, start: Offset, limit: ReadLimit) -> Offset:  # noqa: N802  # PySpark's
-        """Return the end of the next micro-batch; ``start`` once all is read."""
-        self._begin()
-        # Spark goes on asking until the driver stops it, and no batch must begin meanwhile.
-        end = start if self._has_ended else self._inner.latestOffset(start, limit)
-        self._has_ended = end == start
-        return end
-
-    def _begin(self) -> None:
-        if not self._has_begun:
-            self._inner.prepareForTriggerAvailableNow()
-            self._has_begun = True
-
-
-class PacedReader(_WrappedReader):
-    """Asks ``inner`` for new offsets once in ``every_s`` seconds, and at once while it has more."""
-
-    def __init__(
-        self,
-        inner: _Reader,
-        every_s: float,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        super().__init__(inner)
-        self._every_s, self._clock = every_s, clock
-        self._next = float("-inf")
 
     def latestOffset(self, start: Offset, limit: ReadLimit) -> Offset:  # noqa: N802  # PySpark's
         """Return the end of the next micro-batch; ``start`` during a pause."""

@@ -27,11 +27,12 @@ from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
 from luxrelay.errors import ArchiveError
 
-DELTA_VERSION: Final = "4.5.0"
-"""The release of Delta, which has one build for each minor version of Spark."""
 EXCLUDES: Final = "org.*:*,com.*:*,io.unitycatalog:*"
 """Ivy's exclusions, as globs: everything outside the group io.delta."""
 FOLDER_VARIABLE: Final = "LUXRELAY_JARS"
+_HADOOP: Final = "3.5.0"
+"""The Hadoop version that Spark ships, which the S3 connector must match."""
+S3_JAR: Final = f"hadoop-aws-{_HADOOP}.jar"
 FETCH_S: Final = 600
 """Longest that Maven may take, seconds."""
 _LOG_TAIL: Final = 400
@@ -58,32 +59,24 @@ class JarSet(NamedTuple):
 
     artifact: str
     """Delta's build for that version."""
-    hadoop: str
-    """The Hadoop version that it ships, which the S3 connector must match."""
-    s3_folder: str
+    delta: str
+    """The newest release of Delta that has this build."""
 
     @property
     def coordinate(self) -> str:
         """The Maven coordinate of Delta."""
-        return f"io.delta:{self.artifact}:{DELTA_VERSION}"
+        return f"io.delta:{self.artifact}:{self.delta}"
 
     @property
     def names(self) -> tuple[str, ...]:
         """The file names of Delta's jars."""
         kernel = "delta-kernel-api", "delta-kernel-defaults", "delta-kernel-unitycatalog"
-        return tuple(f"{x}-{DELTA_VERSION}.jar" for x in (*kernel, self.artifact, "delta-storage"))
-
-    @property
-    def s3_name(self) -> str:
-        """The file name of the S3 connector."""
-        return f"hadoop-aws-{self.hadoop}.jar"
+        return tuple(f"{x}-{self.delta}.jar" for x in (*kernel, self.artifact, "delta-storage"))
 
 
 _JAR_SETS: Final = {
-    "4.0": JarSet("delta-spark_4.0_2.13", "3.4.1", "s3-4.0"),
-    "4.1": JarSet("delta-spark_4.1_2.13", "3.4.2", "s3-4.1"),
-    "4.2": JarSet("delta-spark_4.2_2.13", "3.5.0", "s3"),
-    "4.3": JarSet("delta-spark_4.3_2.13", "3.5.0", "s3"),
+    "4.2": JarSet("delta-spark_4.2_2.13", "4.4.1"),
+    "4.3": JarSet("delta-spark_4.3_2.13", "4.5.0"),
 }
 
 
@@ -101,8 +94,7 @@ def jar_set() -> JarSet:
     if found := _JAR_SETS.get(".".join(version.split(".")[:2])):
         return found
     raise ArchiveError(
-        f"Delta {DELTA_VERSION} runs on PySpark {min(_JAR_SETS)} to {max(_JAR_SETS)},"
-        f" and this is {version}",
+        f"the archive runs on PySpark {' and '.join(_JAR_SETS)}, and this is {version}",
         where=sys.prefix,
         hint=f"install 'pyspark=={max(_JAR_SETS)}.*' in the archive's environment",
     )
@@ -148,26 +140,24 @@ def fill_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> 
 
 def find_s3_jars(folders: Sequence[Path]) -> list[Path]:
     """Return the jars for ``s3://`` of the first folder that has them; an empty list without."""
-    wanted = jar_set()
-    inner = (folder / wanted.s3_folder for folder in folders)
-    whole = (folder for folder in inner if (folder / wanted.s3_name).is_file())
+    inner = (folder / "s3" for folder in folders)
+    whole = (folder for folder in inner if (folder / S3_JAR).is_file())
     return next((sorted(folder.glob("*.jar")) for folder in whole), [])
 
 
 def fill_s3_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> list[Path]:
     """Return the jars for ``s3://`` below ``folder``; arguments and errors of `fill_folder`."""
     if not find_s3_jars([folder]):
-        wanted = jar_set()
         sdk = (f"software.amazon.awssdk:{module}:2.59.7" for module in _AWS)
         packages = _Packages(
-            (f"org.apache.hadoop:hadoop-aws:{wanted.hadoop}", *sdk),
+            (f"org.apache.hadoop:hadoop-aws:{_HADOOP}", *sdk),
             "org.apache.hadoop,software.amazon,org.reactivestreams",
             _S3_EXCLUDES,
         )
-        inner = folder / wanted.s3_folder
-        with _fetched(packages, [wanted.s3_name], inner, maven, ivy=ivy) as work:
+        inner = folder / "s3"
+        with _fetched(packages, [S3_JAR], inner, maven, ivy=ivy) as work:
             # The one that is looked for comes last.
-            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == wanted.s3_name):
+            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == S3_JAR):
                 jar.replace(inner / jar.name)
     return find_s3_jars([folder])
 
@@ -277,7 +267,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ArchiveError as error:
         sys.stderr.write(f"{error}\n")
         return 1
-    sys.stdout.write(f"{len(jars)} jars of Delta {DELTA_VERSION}{more} in {given.folder}\n")
+    sys.stdout.write(f"{len(jars)} jars of Delta {jar_set().delta}{more} in {given.folder}\n")
     return 0
 
 

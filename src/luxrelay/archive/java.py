@@ -13,8 +13,7 @@ from typing import Final
 
 from luxrelay.errors import ArchiveError
 
-JAVA_MIN: Final = 17
-"""Spark 4 needs Java 17 or newer."""
+JAVA_MIN: Final = 25
 _VERSION: Final = re.compile(r'version "(?:1\.)?([0-9]+)')
 _VERSION_S: Final = 30
 """Longest that `java -version` may take, seconds."""
@@ -28,7 +27,7 @@ class Java:
     path: Path
     """The `java` program."""
     major: int
-    """Its version: 17, 21, …"""
+    """Its version: 25, 26, …"""
 
 
 def find_java(environ: Mapping[str, str] | None = None) -> Java:
@@ -54,7 +53,7 @@ def find_java(environ: Mapping[str, str] | None = None) -> Java:
     major = _major_version(path)
     if major < JAVA_MIN:
         raise ArchiveError(
-            f"Java {major} is too old, Spark needs {JAVA_MIN}", where=str(path), hint=_HINT
+            f"Java {major} is too old, the archive needs {JAVA_MIN}", where=str(path), hint=_HINT
         )
     _require_user_name()
     return Java(path, major)

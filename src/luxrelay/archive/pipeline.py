@@ -19,7 +19,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -28,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 from luxrelay.archive._batch_reports import BatchReports, ReportingTables
 from luxrelay.archive._handoff import HandoffReport
 from luxrelay.archive._inputs import BYTES_PER_BATCH, Input, RelayInput, SegmentInput
-from luxrelay.archive._own_session import is_connect, query_session, server_version
+from luxrelay.archive._own_session import is_connect, query_session
 from luxrelay.archive._steps import step
 from luxrelay.archive.jvm_errors import failure
 from luxrelay.archive.rows.rules import ArchiveRules
@@ -343,16 +342,6 @@ def _finish(
     )
 
 
-def _has_available_now(spark: SparkSession) -> bool:
-    """Return whether Spark itself runs a Python source's bounded batches up to a fixed end.
-
-    An older one ends after the first batch, with success. With Spark Connect, the server decides.
-    """
-    from luxrelay.archive.source._pyspark import READ_LIMITS  # noqa: PLC0415  # heavy
-
-    return server_version(spark) >= READ_LIMITS
-
-
 def _run(
     spark: SparkSession,
     source: str,
@@ -360,11 +349,7 @@ def _run(
     checkpoint: Location,
     writer: BatchWriter,
 ) -> None:
-    from luxrelay.archive._paced import paced  # noqa: PLC0415  # imports PySpark
-
-    available_now = _has_available_now(spark)
-    reader = spark.readStream.format(source) if available_now else paced(spark, source)
-    stream = partial(_stream, reader.options(**options), checkpoint, available_now=available_now)
+    stream = partial(_stream, spark.readStream.format(source).options(**options), checkpoint)
     if not is_connect(spark):
         run_when_started(
             partial(stream, writer.write, writer.stopped.is_set), lambda: bool(writer.batches)
@@ -422,35 +407,18 @@ def _stream(
     checkpoint: Location,
     write: Callable[[DataFrame, int], None],
     stopped: Callable[[], bool],
-    *,
-    available_now: bool,
 ) -> None:
     from pyspark.errors import PySparkException  # noqa: PLC0415  # heavy; a session is here
 
-    query, waiter = None, ThreadPoolExecutor(1, "luxrelay-query")
-    has_ended: Callable[[], bool | None]
+    query = None
     try:
-        writer = _writing_to(reader, checkpoint, write)
-        if available_now:
-            query = writer.trigger(availableNow=True).start()
-            has_ended = partial(query.awaitTermination, _POLL_S)
-        else:
-            query = writer.start()
-            has_ended = partial(_is_done, waiter.submit(query.processAllAvailable))
-        while not has_ended():
+        query = _writing_to(reader, checkpoint, write).trigger(availableNow=True).start()
+        while not query.awaitTermination(_POLL_S):
             if stopped():
                 break  # what of a batch has begun since is read and written by the next run
     except PySparkException as error:
         if not stopped():
             raise failure(error, "ingest") from None
     finally:
-        waiter.shutdown(wait=False)  # its call returns when the query stops
         if query is not None and query.isActive:
             query.stop()
-
-
-def _is_done(call: Future[None]) -> bool:
-    """Wait a moment for a call that has no timeout of its own; raise what it has raised."""
-    if is_done := bool(wait([call], _POLL_S).done):
-        call.result()
-    return is_done

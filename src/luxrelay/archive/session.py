@@ -391,21 +391,15 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
 
 def register_source(spark: SparkSession) -> None:
     """Register the formats ``luxrelay`` and ``luxrelay-segments``; idempotent."""
-    from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
+    from luxrelay.archive.source._pyspark import require_spark  # noqa: PLC0415  # heavy
 
-    require_pyspark(SOURCES, "the format luxrelay")
-    from pyspark.errors import AnalysisException  # noqa: PLC0415  # as above
-
+    require_spark()
+    require_spark(spark.version)  # with Spark Connect, that of the server
     from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
     from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
     for source in (LuxRelaySource, SegmentSource):
-        try:
-            spark.dataSource.register(source)
-        except AnalysisException as error:
-            # Spark 4.0 refuses a source that it has found among the installed packages.
-            if error.getCondition() != "DATA_SOURCE_ALREADY_EXISTS":
-                raise
+        spark.dataSource.register(source)
 
 
 def spark_settings(config: SessionConfig, work: Path) -> list[tuple[str, str]]:
@@ -474,10 +468,9 @@ def _require_own_spark() -> None:
 
 
 def _require_version() -> None:
-    from luxrelay.archive.source._pyspark import SOURCES, require_pyspark  # noqa: PLC0415  # heavy
+    from luxrelay.archive.source._pyspark import require_spark  # noqa: PLC0415  # heavy
 
-    hint = f"in the clone: uv pip install '{_EXTRA}' in an environment of its own"
-    require_pyspark(SOURCES, "the archive", hint)
+    require_spark(hint=f"in the clone: uv pip install '{_EXTRA}' in an environment of its own")
 
 
 def _stop(context: SparkContext) -> None:

@@ -367,15 +367,10 @@ def test_a_standing_query_runs_on_a_spark_connect_server(
     assert sum(each["messages"] for each in receipts) == len(relays.corpus.expected.messages) + 2
 
 
-@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
-def test_a_client_of_spark_connect_keeps_its_session_to_itself(
-    server: str, tmp_path: Path, version: str
-) -> None:
-    """A server before 4.1 cannot clone a session."""
+def test_a_client_of_spark_connect_keeps_its_session_to_itself(server: str, tmp_path: Path) -> None:
     program = f"""
 import pathlib, pyspark.sql, shared_session
 spark = pyspark.sql.SparkSession.builder.remote({server!r}).create()
-type(spark).version = {version!r}
 shared_session.check_isolation(spark, pathlib.Path({str(tmp_path)!r}))
 """
     support = Path(__file__).parents[2] / "support"

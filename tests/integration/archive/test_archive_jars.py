@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.jars import DELTA_VERSION, find_jars, jar_folders, jar_set
+from luxrelay.archive.jars import find_jars, jar_folders, jar_set
 
-ARTIFACT, JAR_NAMES = jar_set().artifact, jar_set().names
+ARTIFACT, DELTA_VERSION = jar_set()
+JAR_NAMES = jar_set().names
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 POM = """<project><modelVersion>4.0.0</modelVersion>
 <groupId>{group}</groupId><artifactId>{artifact}</artifactId><version>{version}</version>

@@ -13,9 +13,9 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("storage", ["folder", "s3"])
-@pytest.mark.parametrize("version", ["4.0", "4.1", "4.2"])
+@pytest.mark.parametrize("version", ["4.2", "4.3"])
 def test_ingest_service_and_upkeep(version, storage, tmp_path, request):
-    """Each version has jars of its own, for Delta and for S3."""
+    """Each version has its own release of Delta."""
     pyspark = ROOT / ".make" / f"pyspark-{version}"
     assert pyspark.is_dir(), "make nightly PART=long-spark installs it"
     out = request.getfixturevalue("s3").root() if storage == "s3" else tmp_path / "archive"

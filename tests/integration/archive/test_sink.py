@@ -51,6 +51,13 @@ def schema(**types):
 PAYLOAD = schema(payload=BinaryType)
 
 
+def as_batch(row):
+    """Return a tuple as a batch of one row, and a batch as it is."""
+    if isinstance(row, pa.RecordBatch):
+        return row
+    return pa.record_batch({str(place): [cell] for place, cell in enumerate(row)})
+
+
 @dataclass
 class Task:
     partition: int = 0
@@ -70,7 +77,7 @@ class Task:
                 "getLocalProperty": lambda _, key: self.properties.get(key),
             },
         )()
-        done = pickle.loads(cloudpickle.dumps(writer)).write(iter(rows))  # noqa: S301  our bytes
+        done = pickle.loads(cloudpickle.dumps(writer)).write(map(as_batch, rows))  # noqa: S301  our bytes
         assert isinstance(done, WriterCommitMessage)
         return pickle.loads(pickle.dumps(done))  # noqa: S301  our bytes
 
@@ -340,17 +347,15 @@ def test_rows_that_cannot_be_published_are_skipped_and_counted_on_request(new_no
     assert "3 rows of topic '/typo': the relay does not carry" in caplog.text
 
 
-@pytest.mark.parametrize("arrow", [True, False])
-def test_columns_that_options_name_become_the_envelope(relay, topic, caplog, arrow):
+def test_columns_that_options_name_become_the_envelope(relay, topic, caplog):
     text_map = partial(MapType, StringType(), StringType())
     columns = schema(payload=BinaryType, headers=text_map, id=StringType, wait=LongType)
     good = [(b"a", {"k": "é", "no": None}, "7", 2), (b"b", None, None, None), (MARKER, {}, None, 0)]
     bad = [(b"x", {"k=": ""}, None, 0), (b"x", None, "", 0), (b"x", None, None, -1)]
     given = [*bad, (bytes(2**21), None, "7", 0), (b"x", None, None, 10**6), *good]
-    if arrow:
-        types = pa.binary(), pa.map_(pa.string(), pa.string()), pa.string(), pa.int64()
-        arrays = list(map(pa.array, zip(*given, strict=True), types, strict=False))
-        given = [pa.record_batch(arrays, names=columns.names)]
+    types = pa.binary(), pa.map_(pa.string(), pa.string()), pa.string(), pa.int64()
+    arrays = list(map(pa.array, zip(*given, strict=True), types, strict=False))
+    given = [pa.record_batch(arrays, names=columns.names)]
     names = {"attributesColumn": "headers", "idColumn": "ID", "delayColumn": "wait"}
     writer = batch(relay, columns, topic=topic, skipInvalidRows="true", **names)
 

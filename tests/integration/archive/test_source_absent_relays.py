@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 from planned_stream import PlannedStream, batch, rows
+from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 from luxrelay.archive import stream_status
 from luxrelay.archive.source import _outage
@@ -79,16 +80,13 @@ def test_a_topic_that_no_relay_serves_fails_the_stream_after_the_timeout(world, 
     assert (stream.run(), stream.status.away) == (said(B, 2), {})
 
 
-def test_a_run_that_is_to_end_reads_the_rest_and_waits_for_that_topic(world, clock, monkeypatch):
+def test_a_run_that_is_to_end_reads_the_rest_and_waits_for_that_topic(world, clock):
     stream = with_partner(world, subscribePattern="/fleet/*")
     world.lie("unavailable")
     with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
         available_now(stream)
-    with monkeypatch.context() as older:
-        older.setattr("pyspark.__version__", "4.1.0")
-        (reader := stream.reader()).partitions(stream.offset, stream.offset)
-        with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
-            reader.latestOffset()
+    with pytest.raises(SyncUnreachableError, match="retried for 300 s"):
+        stream.reader().latestOffset(stream.offset, ReadAllAvailable())  # the trigger once
 
     clock.meanwhile = world.lie
     assert available_now(stream) == said(B, 2)
@@ -182,17 +180,16 @@ def test_what_a_replay_goes_without_comes_in_a_later_run(world, corrections, is_
     assert (stream.status.missing, stream.status.lost, [*corrections.iterdir()]) == (0, 0, [])
 
 
-def test_runs_of_one_batch_each_go_on_after_a_replay(world, monkeypatch):
+def test_runs_of_one_batch_each_go_on_after_a_replay(world):
     def one_batch():
         (reader := stream.reader()).partitions(start := stream.offset, start)
-        stream.offset = reader.latestOffset()
+        stream.offset = reader.latestOffset(start, ReadAllAvailable())
         return rows(reader, reader.partitions(start, stream.offset))
 
     stream = with_partner(world, **LENIENT)
     end = stream.plan()
     world.lie("unavailable")
     assert replay_and_end(stream, end) == said(A, 2)
-    monkeypatch.setattr("pyspark.__version__", "4.1.0")
     world.lie()
     world.publish(A, 3)
 

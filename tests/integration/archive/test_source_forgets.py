@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from types import SimpleNamespace
 
-import pyspark
 import pytest
 from bare_relay import bare_relay, lane_of
 from planned_stream import PlannedStream, batch, rows
@@ -403,29 +402,6 @@ def test_an_offset_that_is_copied_into_options_keeps_working(relay):
     )
 
 
-@pytest.mark.parametrize("seqs", [(1,), (1, 2, 3, 4)])
-@pytest.mark.parametrize("time_ms", [EXPIRED, OVER])
-def test_pyspark_4_0_finds_a_restart_after_its_own(relay, monkeypatch, seqs, time_ms):
-    monkeypatch.setattr(pyspark, "__version__", "4.0.1")
-    stream = Stream(relay)
-
-    def run():
-        reader, found = stream.reader(), []
-        if stream.offset:
-            reader.partitions(stream.offset, stream.offset)  # Spark announces its checkpoint
-        while (end := dict(reader.latestOffset())) != stream.offset:
-            found += rows(reader, reader.partitions(stream.offset or reader.initialOffset(), end))
-            stream.offset = end
-        return found
-
-    relay.publish([A, B], 1, 2, 3, payload=b"old")
-    assert len(run()) == 6
-    relay.wait(time_ms)
-    assert run() == []
-    relay.publish([A], *seqs, payload=b"new")
-    assert (run(), run()) == (said("new", *seqs), [])
-
-
 @pytest.mark.parametrize("options", [{}, {"subscribePattern": None}], ids=["pattern", "all"])
 def test_a_hold_keeps_topics_that_appear_later_and_outlasts_a_restart(relay, options):
     announce(Surveyor(SourceOptions.parse(options_of(relay, **options))))
@@ -512,17 +488,6 @@ def test_a_loss_in_a_named_topic_fails_every_start_until_it_is_accepted(relay, s
     del stream.options["failOnDataLoss"]
     relay.publish([A], 6)
     assert stream.run() == said("hello", 6)
-
-
-def test_pyspark_4_0_fails_the_first_batch_after_such_a_loss(relay, monkeypatch):
-    stream = begun(relay, **NAMED)
-    lose(relay, 4, 5)
-    monkeypatch.setattr(pyspark, "__version__", "4.0.1")
-    reader = stream.reader()
-    reader.partitions(stream.offset, stream.offset)
-
-    with pytest.raises(ArchiveError, match="4 to 5"):
-        reader.partitions(stream.offset, reader.latestOffset())
 
 
 @pytest.mark.parametrize("late_copy", [False, True])

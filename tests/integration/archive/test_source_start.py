@@ -5,12 +5,12 @@ from unittest.mock import patch
 
 import pytest
 from planned_stream import PlannedStream, batch
+from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from luxrelay.archive import _resume
 from luxrelay.archive.rows.decode import checker
 from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.source._planning import batch_end
-from luxrelay.archive.source._pyspark import ReadMaxRows
 from luxrelay.archive.source._relays import arrivals
 from luxrelay.archive.source._relays.survey import survey_of
 from luxrelay.archive.source.options import SourceOptions

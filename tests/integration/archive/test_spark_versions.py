@@ -26,7 +26,7 @@ from luxrelay.keyfile import create_key_file
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 ROOT = Path(__file__).resolve().parents[3]
-VERSIONS = ["4.0", "4.1", "4.2", "4.3"]
+VERSIONS = ["4.2", "4.3"]
 WAIT_S = 900
 NOT_INSTALLED = ("delta", "deltalake", "matplotlib", "obstore", "pandas")
 """What the extra archive brings, and a user's own Spark need not have."""

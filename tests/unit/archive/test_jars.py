@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 
 from luxrelay.archive.jars import (
-    DELTA_VERSION,
     fill_folder,
     find_jars,
-    find_s3_jars,
     jar_folders,
     jar_set,
     main,
@@ -109,7 +107,7 @@ def test_command_reports(
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
 
     assert main(["--folder", str(tmp_path / "full")]) == 0
-    assert capsys.readouterr().out == (f"5 jars of Delta {DELTA_VERSION} in {tmp_path / 'full'}\n")
+    assert capsys.readouterr().out == f"5 jars of Delta 4.5.0 in {tmp_path / 'full'}\n"
     assert main(["--folder", str(tmp_path / "empty"), "--without-maven"]) == 1
     assert "cannot be fetched" in capsys.readouterr().err
 
@@ -117,14 +115,13 @@ def test_command_reports(
 def test_jars_follow_the_installed_pyspark(tmp_path, monkeypatch):
     """Those of another version in the same folder are not taken."""
     _put_jars(tmp_path)
-    (tmp_path / "s3").mkdir()
-    (tmp_path / "s3" / jar_set().s3_name).write_bytes(b"PK")
 
-    monkeypatch.setattr("pyspark.version.__version__", "4.1.3")
-    assert find_jars([tmp_path]) == find_s3_jars([tmp_path]) == []
-    (tmp_path / f"delta-spark_4.1_2.13-{DELTA_VERSION}.jar").write_bytes(b"PK")
-    assert [x.name[:15] for x in find_jars([tmp_path]) if "spark" in x.name] == ["delta-spark_4.1"]
+    monkeypatch.setattr("pyspark.version.__version__", "4.2.1")
+    assert find_jars([tmp_path]) == []
+    for name in jar_set().names:
+        (tmp_path / name).write_bytes(b"PK")
+    assert [x.name[-9:] for x in find_jars([tmp_path])] == ["4.4.1.jar"] * 5
 
-    monkeypatch.setattr("pyspark.version.__version__", "4.3.0")
-    with pytest.raises(ArchiveError, match=r"PySpark 4\.0 to 4\.2, and this is 4\.3\.0"):
+    monkeypatch.setattr("pyspark.version.__version__", "4.4.0")
+    with pytest.raises(ArchiveError, match=r"PySpark 4\.2 and 4\.3, and this is 4\.4\.0"):
         find_jars([tmp_path])

@@ -19,8 +19,8 @@ def _fake_java(home: Path, text: str, *, status: int = 0) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("text", "major"),
     [
-        ('openjdk version "17.0.15" 2025-04-15', 17),
-        ('openjdk version "21" 2023-09-19', 21),
+        ('openjdk version "25.0.1" 2025-10-21', 25),
+        ('openjdk version "26" 2026-03-17', 26),
         ('java version "25.0.1-ea"', 25),
     ],
 )
@@ -33,14 +33,18 @@ def test_java_tells_its_version(tmp_path: Path, text: str, major: int) -> None:
 
 def test_java_of_the_path(tmp_path: Path) -> None:
     """Without JAVA_HOME the path is searched."""
-    _fake_java(tmp_path, 'openjdk version "17.0.1"')
+    _fake_java(tmp_path, 'openjdk version "25.0.1"')
 
-    assert find_java({"PATH": str(tmp_path / "bin")}).major == 17
+    assert find_java({"PATH": str(tmp_path / "bin")}).major == 25
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [('java version "1.8.0_402"', "Java 8 is too old"), ("what?", "does not report its version")],
+    [
+        ('java version "1.8.0_402"', "Java 8 is too old"),
+        ('openjdk version "21.0.9"', "Java 21 is too old"),
+        ("what?", "does not report its version"),
+    ],
 )
 def test_refuse_java(tmp_path: Path, text: str, words: str) -> None:
     """The error says what is wrong, where, and what to do."""
@@ -48,7 +52,7 @@ def test_refuse_java(tmp_path: Path, text: str, words: str) -> None:
         find_java(_fake_java(tmp_path, text))
 
     assert caught.value.code == "archive.setup"
-    assert "install Java 17" in str(caught.value)
+    assert "install Java 25" in str(caught.value)
 
 
 def test_missing_java(tmp_path: Path) -> None:

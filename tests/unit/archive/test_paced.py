@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from luxrelay.archive._paced import OnceReader, PacedReader
-from luxrelay.archive.source._planning.older_stream import OlderStreamReader
+from luxrelay.archive._paced import PacedReader
 from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.sync.messages import WireMessage
@@ -33,16 +32,3 @@ def test_a_backlog_takes_no_more_than_one_interval(
         offsets = end
 
     assert batches == [(0, 2), (1, 4), (2, 5), (62, 6)]
-
-
-def test_a_single_run_ends_at_the_heads_of_its_start(forge, memory_relays):
-    """As PySpark 4.0 and 4.1 call it, for as long as the driver has not stopped the query."""
-    options = SourceOptions.parse({"relays": "a:1", "maxRowsPerTrigger": "2", "deliver": "tasks"})
-    memory_relays.put("a:1", *(forge(NS, seq) for seq in range(1, 6)))
-    reader, ends = OlderStreamReader(OnceReader(RelayStreamReader(options))), []
-
-    for seq in range(6, 11):
-        ends.append(reader.latestOffset()[NS.hex()])
-        memory_relays.put("a:1", forge(NS, seq))
-
-    assert ends == [2, 4, 5, 5, 5]

@@ -87,11 +87,3 @@ def test_a_server_that_starts_python_slowly_is_asked_again(
             run_when_started(run, lambda: begun)
 
     assert count == runs
-
-
-@pytest.mark.parametrize(
-    ("server", "trusted"), [("4.0.1", False), ("4.1.0-amzn-0", False), ("4.2.0", True)]
-)
-def test_the_server_decides_whether_available_now_reads_to_the_end(server, trusted) -> None:
-    """An older one would end after one batch, whatever PySpark the client has."""
-    assert pipeline._has_available_now(Mock(version=server)) is trusted

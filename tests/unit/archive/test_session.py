@@ -66,7 +66,7 @@ def test_jars_from_files_or_by_spark() -> None:
     assert jar_settings(jars, local=True) == [("spark.driver.extraClassPath", "/j/a.jar:/j/b.jar")]
     assert jar_settings(jars, local=False) == [("spark.jars", "/j/a.jar,/j/b.jar")]
     fallback = dict(jar_settings([], local=True))
-    assert fallback["spark.jars.packages"].startswith("io.delta:delta-spark_4.2_2.13:")
+    assert fallback["spark.jars.packages"].startswith("io.delta:delta-spark_4.3_2.13:")
     assert "org.*:*" in fallback["spark.jars.excludes"]
 
 

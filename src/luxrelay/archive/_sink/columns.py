@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import repeat
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import pyarrow as pa
@@ -83,11 +83,11 @@ class Columns:
         return cls(payload, named, sidecar, options, envelope)
 
     def messages(
-        self, rows: Iterable[pa.RecordBatch | Sequence[Any]], invalid: Unpublishable
+        self, rows: Iterable[pa.RecordBatch], invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield the rows that can be published, each topic's in order; raises as ``invalid``."""
         for each in rows:
-            if self.options.pack is not False and isinstance(each, pa.RecordBatch):
+            if self.options.pack is not False:
                 yield from self._in_bulk(each, invalid)
             else:
                 yield from self._one_by_one(each, invalid)
@@ -128,7 +128,7 @@ class Columns:
             yield from self._one_by_one(batch[done:], invalid)
 
     def _one_by_one(
-        self, rows: pa.RecordBatch | Sequence[Any], invalid: Unpublishable
+        self, rows: pa.RecordBatch, invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent]]:
         for named, payload, data, cells in self._cells(rows):
             topic = named if isinstance(named, str) else _topic(named, invalid)
@@ -157,19 +157,14 @@ class Columns:
                 yield topic, MessageContent(payload, ciphertext, envelope, size)
 
     def _cells(
-        self, rows: pa.RecordBatch | Sequence[Any]
+        self, rows: pa.RecordBatch
     ) -> Iterable[tuple[str | bytes | None, bytes | None, bytes | None, EnvelopeCells | None]]:
-        """Return topics, payloads, ciphertexts and envelopes of a batch, or of a single row."""
+        """Return topics, payloads, ciphertexts and envelopes of a batch."""
 
         def column(place: int) -> list[bytes | None]:
-            if isinstance(rows, pa.RecordBatch):
-                # As bytes: Spark's strings need not be UTF-8, as after CAST(payload AS STRING).
-                values: list[bytes | None] = rows.column(place).cast(BYTES).to_pylist()
-                return values
-            value = rows[place]
-            if value is None:
-                return [None]
-            return [value.encode() if isinstance(value, str) else bytes(value)]
+            # As bytes: Spark's strings need not be UTF-8, as after CAST(payload AS STRING).
+            values: list[bytes | None] = rows.column(place).cast(BYTES).to_pylist()
+            return values
 
         topics = repeat(self.topic) if isinstance(self.topic, str) else column(self.topic)
         sidecars = repeat(None) if self.sidecar is None else column(self.sidecar)

@@ -12,8 +12,7 @@ import pyarrow as pa
 from luxrelay.bus._envelope import DELAY_MS_MAX, MessageEnvelope
 from luxrelay.errors import BusArgumentError
 
-_Text = str | bytes
-EnvelopeCells = tuple[Sequence[tuple[_Text, _Text | None]] | None, _Text | None, Any]
+EnvelopeCells = tuple[Sequence[tuple[bytes, bytes | None]] | None, bytes | None, Any]
 """Attributes, id and delay as Spark gives them."""
 
 
@@ -24,13 +23,10 @@ class EnvelopeColumns(NamedTuple):
     id: int | None = None
     delay: int | None = None
 
-    def cells(self, rows: pa.RecordBatch | Sequence[Any]) -> Iterable[EnvelopeCells | None]:
-        """Return the cells of a batch, or of a row without Arrow; None without such columns."""
+    def cells(self, rows: pa.RecordBatch) -> Iterable[EnvelopeCells | None]:
+        """Return the cells of a batch; None without such columns."""
         if self == EnvelopeColumns():
             return repeat(None)
-        if not isinstance(rows, pa.RecordBatch):
-            attributes, job_id, delay = (None if at is None else rows[at] for at in self)
-            return [(attributes and list(attributes.items()), job_id, delay)]
         # As bytes: Spark's strings need not be UTF-8.
         text = pa.large_binary()
         types = pa.map_(text, text), text, pa.float64()
@@ -54,12 +50,12 @@ def envelope_of(cells: EnvelopeCells) -> MessageEnvelope | None:
     attributes = {_text(name): _text(value) for name, value in pairs or () if value is not None}
     if not (attributes or delay_ms) and job_id is None:
         return None
-    job_id = None if job_id is None else _text(job_id)
-    return MessageEnvelope(attributes, job_id, math.ceil(round(delay_ms, 3)))
+    name = None if job_id is None else _text(job_id)
+    return MessageEnvelope(attributes, name, math.ceil(round(delay_ms, 3)))
 
 
-def _text(value: _Text) -> str:
+def _text(value: bytes) -> str:
     try:
-        return value if isinstance(value, str) else value.decode()
+        return value.decode()
     except UnicodeDecodeError:
         raise BusArgumentError("the text is not UTF-8", where="attributes or id") from None

@@ -11,10 +11,15 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
+import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
+from pyspark.sql.datasource import (
+    DataSourceArrowWriter,
+    DataSourceStreamArrowWriter,
+    WriterCommitMessage,
+)
 from pyspark.sql.types import StructType
 
 from luxrelay.archive._sink.columns import Columns
@@ -24,7 +29,6 @@ from luxrelay.archive._sink.options import SinkOptions, refusal
 from luxrelay.archive._sink.publishing import CHUNK_BYTES, Sender, publish
 from luxrelay.archive._sink.unpublishable import Unpublishable, report
 from luxrelay.archive.jvm_errors import carried
-from luxrelay.archive.source._pyspark import StreamWriter
 from luxrelay.archive.source.options import OUTAGE_MS
 from luxrelay.bus import SigningKey
 from luxrelay.client import PublisherConfig
@@ -42,7 +46,7 @@ class _Writer:
         self._columns = Columns.of(schema, self._options)
         self._write_id = uuid.uuid4().hex
 
-    def write(self, iterator: Iterator[Any]) -> WriterCommitMessage:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
         """Publish the rows of one task; one without rows reads no key and opens no connection."""
         invalid = Unpublishable(self._options.skip_invalid)
         with carried():
@@ -112,5 +116,5 @@ class RelayWriter(_Writer, DataSourceArrowWriter):
         super().__init__(options, schema)
 
 
-class RelayStreamWriter(_Writer, StreamWriter):
+class RelayStreamWriter(_Writer, DataSourceStreamArrowWriter):
     """Publishes the rows of each micro-batch; Spark allows the modes append and complete."""

@@ -15,7 +15,6 @@ Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import MutableMapping
 from typing import Final
 
@@ -30,20 +29,13 @@ from pyspark.sql.types import StructType
 
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.source._planning.batch_reader import RelayBatchReader
-from luxrelay.archive.source._planning.older_stream import OlderStreamReader
 from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
-from luxrelay.archive.source._pyspark import (
-    READ_LIMITS,
-    has_pyspark,
-)
 from luxrelay.archive.source._tasks.columns import chosen_columns, offered_schema
 from luxrelay.archive.source.options import SourceOptions, table_options
 from luxrelay.archive.source.task_source import TASKS_DDL
 
-_LOG: Final = logging.getLogger("luxrelay.archive")
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
-_LIMITS: Final = frozenset({"maxrowspertrigger", "maxbytespertrigger"})
 _OF_SINK: Final = frozenset({"keyfile", "gateway", "topic"})
 """Options that only a write has; it reports their mistakes in its own terms."""
 
@@ -84,24 +76,14 @@ class LuxRelaySource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return a batch reader of everything that the relays have now."""
         options = self._options_for(schema)
-        # It takes no filters: Spark 4.1 to 4.3 use one scan's plan for all scans of a DataFrame,
+        # It takes no filters: Spark 4.2 and 4.3 use one scan's plan for all scans of a DataFrame,
         # so a union or a later query would get the rows of another filter.
         return RelayBatchReader(options, chosen_columns(options, schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """Return a streaming reader."""
         options = self._options_for(schema)
-        reader = RelayStreamReader(options, chosen_columns(options, schema))
-        if has_pyspark(READ_LIMITS):
-            return reader
-        # By default, a run with availableNow must read everything in its only micro-batch.
-        limits_first = bool(_LIMITS & self._given_for(schema).keys())
-        if limits_first:
-            _LOG.warning(
-                "source luxrelay: before PySpark 4.2 the trigger availableNow runs one micro-batch,"
-                " which the given limit may end early; processAllAvailable() reads a whole backlog"
-            )
-        return OlderStreamReader(reader, limits_first=limits_first)
+        return RelayStreamReader(options, chosen_columns(options, schema))
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         """Return a writer that publishes the rows of a batch."""
@@ -119,9 +101,6 @@ class LuxRelaySource(DataSource):
             return RelayStreamWriter(self._given, schema)
 
     def _options_for(self, schema: StructType | None) -> SourceOptions:
-        return SourceOptions.parse(self._given_for(schema))
-
-    def _given_for(self, schema: StructType | None) -> dict[str, str]:
         """Return the options of a read: those of its table, unless it names relays itself."""
         kept = schema[0].metadata.get(_KEPT) if schema and "relays" not in self._given else None
-        return {**json.loads(kept or "{}"), **self._given}
+        return SourceOptions.parse({**json.loads(kept or "{}"), **self._given})

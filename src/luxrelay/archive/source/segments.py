@@ -21,17 +21,10 @@ from pyspark.sql.datasource import (
     DataSourceStreamReader,
     InputPartition,
 )
+from pyspark.sql.streaming.datasource import ReadLimit, ReadMaxFiles, SupportsTriggerAvailableNow
 from pyspark.sql.types import StructType
 
 from luxrelay.archive.jvm_errors import carried, carry
-from luxrelay.archive.source._planning.older_stream import OlderStreamReader
-from luxrelay.archive.source._pyspark import (
-    READ_LIMITS,
-    ReadLimit,
-    ReadMaxFiles,
-    SupportsTriggerAvailableNow,
-    has_pyspark,
-)
 from luxrelay.archive.source._tasks.columns import offered_columns, offered_schema
 from luxrelay.archive.source._tasks.erased_records import ErasedRecords
 from luxrelay.archive.source._tasks.messages import messages
@@ -153,8 +146,7 @@ class SegmentSource(DataSource):
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802  # PySpark's
         """Return a stream reader that resumes from its checkpoint."""
         del schema
-        reader = SegmentStreamReader(self._checked)
-        return reader if has_pyspark(READ_LIMITS) else OlderStreamReader(reader, limits_first=False)
+        return SegmentStreamReader(self._checked)
 
 
 class SegmentReader(DataSourceReader):
@@ -197,9 +189,6 @@ class SegmentStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             new = new[: limit.max_files]
         files = int(start.get("files", 0)) + len(new)
         return {"segment": new[-1], "files": str(files)} if new else start
-
-    def reportLatestOffset(self) -> None:  # noqa: N802  # PySpark's name
-        """Report nothing; before PySpark 4.2 the base class lacks this method."""
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802  # PySpark's name
         """Fix the end of this run at the files of now."""

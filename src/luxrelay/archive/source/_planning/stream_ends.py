@@ -13,6 +13,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from pyspark.sql.streaming.datasource import ReadLimit, ReadMaxRows
+
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.source._checkpoint.position import Position, ahead_of
@@ -52,7 +54,6 @@ from luxrelay.archive.source._planning.starts import (
 )
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch
 from luxrelay.archive.source._planning.stream_view import REST_TIMES, StreamView
-from luxrelay.archive.source._pyspark import ReadLimit, ReadMaxRows
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder
 from luxrelay.archive.source._relays.coverage import require_refilled
 from luxrelay.archive.source._relays.forks import forks_of

@@ -17,6 +17,12 @@ from pyspark.sql.datasource import (
     DataSourceStreamReader,
     InputPartition,
 )
+from pyspark.sql.streaming.datasource import (
+    ReadAllAvailable,
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+)
 
 from luxrelay.archive.jvm_errors import carried, carry
 from luxrelay.archive.source._checkpoint.position import Position
@@ -34,14 +40,6 @@ from luxrelay.archive.source._planning.selection import require_same_rows, warni
 from luxrelay.archive.source._planning.stream_ends import EndPlanner, Planning
 from luxrelay.archive.source._planning.stream_tasks import JudgedBatch, TaskPlanner
 from luxrelay.archive.source._planning.stream_view import StreamView
-from luxrelay.archive.source._pyspark import (
-    READ_LIMITS,
-    ReadAllAvailable,
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
-    has_pyspark,
-)
 from luxrelay.archive.source._relays.forks import NewForks
 from luxrelay.archive.source._relays.pacing import IdlePace
 from luxrelay.archive.source._relays.survey import Survey
@@ -90,7 +88,6 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._last: Planning | None = None
         self._unserved = Outage(options.outage_ms)
         self._pace = IdlePace()
-        self._is_older = not has_pyspark(READ_LIMITS)
 
     def _make_planners(self) -> None:
         options = self._options
@@ -168,7 +165,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     ) -> tuple[Position | None, JudgedBatch | None]:
         """Return the end of the next batch, if there is one, and that batch if it has entries."""
         right = self._corrections.of(logged.offset)
-        is_only = self._may_be_only(limit)
+        # Spark drops the limit for a run of one batch, as with the trigger `once`.
+        is_first = not (self._run.has_planned or self._run.fixed)
+        is_only = is_first and isinstance(limit, ReadAllAvailable)
         if right and not is_only:
             return right, None  # an empty batch saves the correction in the checkpoint at once
         start = right or logged.position
@@ -186,14 +185,6 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             end = self._next_of_stream(start, plan)
             self._pace.planned(_monotonic(), has_rows=bool(end and end.has_rows_since(start)))
         return end or right, self._last.batch if end and self._last else None
-
-    def _may_be_only(self, limit: ReadLimit | None = None) -> bool:
-        """Return whether the run may end after the batch that is planned or repeated now."""
-        if self._run.has_planned:
-            return False
-        # Spark 4.2 drops the limit for a run of one batch, as with the trigger `once`. An older
-        # Spark does not say.
-        return self._is_older or (isinstance(limit, ReadAllAvailable) and not self._run.fixed)
 
     def _plan(self, start: Position, limit: ReadLimit | None, *, keeps_owed: bool) -> Planning:
         def attempt() -> Planning:
@@ -348,7 +339,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         right, down = batch.step.end, (*batch.survey.down, *batch.facts.denying)
         # A correction is a local file, and the next run may be on another machine. So a strict
         # query waits for the absent relays instead of relying on a correction.
-        must_wait = self._options.fail_on_data_loss and (down or self._may_be_only())
+        must_wait = self._options.fail_on_data_loss and down
         if must_wait and (holes := beside(right.owed, [*end.owed, *right.accounted()])):
             raise held_back(holes, down)
         if right != end:
