@@ -40,16 +40,12 @@ def pip(python, *words):
     subprocess.run(command, env=variables, timeout=WAIT_S, check=True)
 
 
-def build_wheels(out, *sources):
-    """Return the wheels of some source trees, as ``make wheel`` builds them."""
-    options = "--no-deps", "--no-build-isolation", "--wheel-dir", out
-    pip(sys.executable, "wheel", *options, *sources)
-    return sorted(out.glob("*.whl"))
-
-
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory):
-    return build_wheels(tmp_path_factory.mktemp("dist"), ROOT)[0]
+    out = tmp_path_factory.mktemp("dist")
+    pip(sys.executable, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", out, ROOT)
+    (built,) = out.glob("*.whl")
+    return built
 
 
 @pytest.fixture
