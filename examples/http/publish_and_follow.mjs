@@ -1,5 +1,4 @@
-// Publish to a node's gateway and follow the topic: replay first, then live. No packages needed;
-// Node 22 and browsers have WebSocket, Node 20 with --experimental-websocket.
+// Publish to a node's gateway and follow the topic: replay first, then live. No packages needed.
 import { createHash, generateKeyPairSync, sign } from "node:crypto";
 
 const { GATEWAY, TOKEN } = process.env;

@@ -1,4 +1,4 @@
-// Publish to a node's gateway and read the lane back, with the standard library alone (Go 1.24).
+// Publish to a node's gateway and read the lane back, with the standard library alone.
 package main
 
 import (

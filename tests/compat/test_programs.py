@@ -91,7 +91,7 @@ def interpreter(path):
     tool = {".py": sys.executable, ".mjs": "node", ".go": "go", ".sh": "sh"}[path.suffix]
     if not shutil.which(tool):
         pytest.skip(f"{tool} is not installed")
-    options = {".go": ["run"], ".mjs": ["--experimental-websocket"]}.get(path.suffix, [])
+    options = ["run"] if tool == "go" else []
     return [tool, *options, path]
 
 

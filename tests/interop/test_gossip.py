@@ -71,6 +71,25 @@ async def test_a_batch_arrives_as_single_envelopes(lab: Any, language: str) -> N
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("dialler", ["ours", "theirs"])
+@pytest.mark.parametrize("language", LANGUAGES)
+async def test_peer_with_a_secp256k1_identity(lab: Any, language: str, dialler: str) -> None:
+    """We verify its side of the Noise handshake, and messages pass both ways."""
+    async with trio.open_nursery() as nursery:
+        ours = await lab.own(nursery)
+        theirs = await lab.foreign(nursery, language, secp256k1=True)
+        assert theirs.peer.startswith("16Uiu2"), "the id of a secp256k1 key"
+        await lab.connected(*((ours, theirs) if dialler == "ours" else (theirs, ours)))
+        await lab.meshed(ours, theirs)
+
+        await ours.publish([lab.envelope(1)])
+        await theirs.publish([lab.envelope(2)])
+
+        await lab.until(lambda: lab.message_id(1) in theirs.received)
+        await lab.until(lambda: lab.message_id(2) in ours.received)
+        nursery.cancel_scope.cancel()
+
+
 def wanted(published: dict[str, set[str]], peer: Any) -> set[str]:
     """Ids of what the others published."""
     return set().union(*(ids for name, ids in published.items() if name != peer.peer))

@@ -1,4 +1,4 @@
-// Publish n messages and follow the topic over a restart of the relay. Plain Node 20; from docs/how-to/write-a-client.md.
+// Publish n messages and follow the topic over a restart of the relay. Plain Node; from docs/how-to/write-a-client.md.
 import { createHash, generateKeyPairSync, sign } from "node:crypto";
 const { GATEWAY, TOKEN } = process.env, [topicName, N] = [process.argv[2], +process.argv[3]];
 const sha3 = (...p) => createHash("sha3-256").update(Buffer.concat(p)).digest();
@@ -32,7 +32,7 @@ const got = []; let positions, closing = false, connects = 0;
     await new Promise((done) => {
       const ws = new WebSocket(`ws://${GATEWAY}/v1/stream`, ["luxrelay.v1", `luxrelay.token.${TOKEN}`]);
       ws.onopen = () => { connects++; ws.send(JSON.stringify({ type: "subscribe", namespaces: [topic.namespaceId], ...(positions ? { positions } : { after: "latest" }) })); };
-      ws.onclose = ws.onerror = done; // Node 20 fires no close for a refused connect
+      ws.onclose = done;
       ws.onmessage = (e) => {
         const m = JSON.parse(e.data);
         if (m.type === "subscribed" || m.type === "live") positions = { ...m.positions, ...positions };

@@ -120,13 +120,7 @@ def test_python_over_a_kill_of_the_relay(node: Any, backend: str) -> None:
 def test_javascript_over_a_kill_of_the_relay(node: Any) -> None:
     """app.mjs: the same without a package."""
     relay = started(node)
-    words = [
-        "node",
-        "--experimental-websocket",
-        str(Path(__file__).with_name("app.mjs")),
-        ROOM,
-        "10",
-    ]
+    words = ["node", str(Path(__file__).with_name("app.mjs")), ROOM, "10"]
     environment = {**os.environ, "GATEWAY": relay.url, "TOKEN": relay.token}
     with subprocess.Popen(
         words, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -28,7 +28,6 @@ def run(stand: RunningGateway, command: list[str], *arguments: str, timeout_s: f
             **os.environ,
             "GATEWAY": stand.address,
             "TOKEN": stand.token("read", "publish"),
-            "NODE_NO_WARNINGS": "1",
         },
         capture_output=True,
         text=True,
@@ -61,17 +60,9 @@ def test_python(stand: RunningGateway) -> None:
 
 def test_javascript(stand: RunningGateway) -> None:
     """The JavaScript example signs by itself, publishes and follows."""
-    node = tool("node")
-    flag = ["--experimental-websocket"] if _major(node) < 22 else []
-
-    said = run(stand, [node, *flag, str(EXAMPLES / "publish_and_follow.mjs")])
+    said = run(stand, [tool("node"), str(EXAMPLES / "publish_and_follow.mjs")])
 
     assert said == "stored\n1 hello from JavaScript\n"
-
-
-def _major(node: str) -> int:
-    version = subprocess.run([node, "--version"], capture_output=True, text=True, check=True).stdout
-    return int(version.lstrip("v").partition(".")[0])
 
 
 def test_go(stand: RunningGateway, tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ func (r *benchRun) start(ctx context.Context) error {
 	off := false
 	for number := range r.Nodes {
 		seed := fmt.Sprintf("%064x", number+1)
-		h, err := newHost(seed)
+		h, err := newHost(Config{Seed: seed})
 		if err != nil {
 			return err
 		}

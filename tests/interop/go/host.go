@@ -37,6 +37,7 @@ type Mesh struct {
 // Config is what a peer is started with.
 type Config struct {
 	Seed         string   `json:"seed"`
+	Secp256k1    bool     `json:"secp256k1"`
 	Protocols    []string `json:"protocols"`
 	HeartbeatMs  int      `json:"heartbeatMs"`
 	Mesh         *Mesh    `json:"mesh"`
@@ -76,14 +77,23 @@ func messageID(data []byte) string {
 	return string(sum[:])
 }
 
-// newHost is a go-libp2p host with TCP, Noise and Yamux, on a port of the system's choice. It is
-// put together by hand: the ready-made constructor compiles QUIC and WebRTC too, for minutes.
-func newHost(seed string) (host.Host, error) {
-	raw, err := hex.DecodeString(seed)
+// identity is the private key that the seed gives.
+func identity(config Config) (crypto.PrivKey, error) {
+	seed, err := hex.DecodeString(config.Seed)
 	if err != nil {
 		return nil, err
 	}
-	key, _, err := crypto.GenerateEd25519Key(bytes.NewReader(raw))
+	if config.Secp256k1 {
+		return crypto.UnmarshalSecp256k1PrivateKey(seed)
+	}
+	key, _, err := crypto.GenerateEd25519Key(bytes.NewReader(seed))
+	return key, err
+}
+
+// newHost is a go-libp2p host with TCP, Noise and Yamux, on a port of the system's choice. It is
+// put together by hand: the ready-made constructor compiles QUIC and WebRTC too, for minutes.
+func newHost(config Config) (host.Host, error) {
+	key, err := identity(config)
 	if err != nil {
 		return nil, err
 	}

@@ -151,7 +151,7 @@ func (p *Peer) do(command Command) (map[string]any, error) {
 func runPeer(config Config) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	h, err := newHost(config.Seed)
+	h, err := newHost(config)
 	if err != nil {
 		return err
 	}

@@ -1,8 +1,7 @@
 // A js-libp2p host with gossipsub, set up the way LuxRelay's mesh needs it (decision G29).
-import './polyfill.mjs'
 import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
-import { generateKeyPairFromSeed } from '@libp2p/crypto/keys'
+import { generateKeyPairFromSeed, privateKeyFromRaw } from '@libp2p/crypto/keys'
 import { gossipsub } from '@libp2p/gossipsub'
 import { identify } from '@libp2p/identify'
 import { ping } from '@libp2p/ping'
@@ -27,7 +26,7 @@ class Counts {
   avgMinMax () { return { set: () => {} } }
 }
 
-/** Gossipsub that speaks these protocols only; its option of that name has no effect (17.1.1). */
+/** Gossipsub that speaks these protocols only; its option of that name has no effect (17.2.9). */
 function speaking (protocols, make) {
   return (components) => {
     const made = make(components)
@@ -36,10 +35,11 @@ function speaking (protocols, make) {
   }
 }
 
-export async function startHost ({ seed, protocols, heartbeatMs, mesh, floodPublish, backoffMs, signed, counted, buffer }) {
+export async function startHost ({ seed, secp256k1, protocols, heartbeatMs, mesh, floodPublish, backoffMs, signed, counted, buffer }) {
   const counts = new Counts()
+  const secret = Buffer.from(seed, 'hex')
   const host = await createLibp2p({
-    privateKey: await generateKeyPairFromSeed('Ed25519', Buffer.from(seed, 'hex')),
+    privateKey: secp256k1 ? privateKeyFromRaw(secret) : await generateKeyPairFromSeed('Ed25519', secret),
     addresses: { listen: ['/ip4/127.0.0.1/tcp/0'] },
     transports: [tcp()],
     connectionEncrypters: [noise()],

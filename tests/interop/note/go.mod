@@ -1,5 +1,5 @@
 module luxrelay-interop-note
 
-go 1.26.0
+go 1.27
 
 require golang.org/x/mod v0.44.0
