@@ -84,7 +84,7 @@ $(STAMPS)/chromium:
 $(STAMPS)/browser/node_modules/axe-core/axe.min.js:
 	@command -v npm >/dev/null 2>&1 || { echo "the browser tests need Node 26 or later with npm"; exit 1; }
 	@mkdir -p $(STAMPS)/browser
-	cd $(STAMPS)/browser && npm install --no-package-lock --no-save --ignore-scripts --loglevel=error --no-audit --no-fund axe-core@4.14.1
+	cd $(STAMPS)/browser && npm install --no-package-lock --no-save --ignore-scripts --loglevel=error --no-audit --no-fund axe-core@4.14.2
 
 # The peers of other languages, for the interop tests and the gossip benchmark.
 $(STAMPS)/interop-js/node_modules: tests/interop/js/package.json tests/interop/js/package-lock.json
@@ -135,7 +135,7 @@ $(STAMPS)/s3-jars: $(STAMPS)/jars
 # Apache-2.0; a tool of the tests only.
 $(STAMPS)/s3/versitygw:
 	@command -v $(GO) >/dev/null 2>&1 || { echo "the S3 server of the tests needs Go; name it: make GO=/path/to/go ..."; exit 1; }
-	GOBIN=$(CURDIR)/$(STAMPS)/s3 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.8.0
+	GOBIN=$(CURDIR)/$(STAMPS)/s3 $(GO) install github.com/versity/versitygw/cmd/versitygw@v1.12.0
 
 # What the benchmarks measure us against: Redis by the distribution, NATS by Go, Kafka by Maven.
 $(STAMPS)/peers: bench/support/install_peers.py | $(STAMPS)/packages

@@ -13,15 +13,22 @@ const BUNDLE = "dist/luxrelay.min.js";
 /** Members that no application, relay or store sees, so the page's bundle may shorten their names. */
 const INTERNAL = `refusedBy refusedAtMs sendings vacancy unproven isAwaited packBytesMax largestStored keepingOrder
   signersMin milliseconds headIsAtTolerance slotsToRead isUnanimous takeReconnect hasImpairedRelay noteImpaired
-  failedUpgrades hasStreamed keyIsShared keepsOrder
-  isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs unreadTo foundMs relayHorizonMs
-  beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo expiredTo reachedSeq deferredAt
-  behindSince expectsOldest precedesStart reportBeyond knownLimits receivedBytes clockMs periodMs ignoredUntil unsettled
-  newestSince windowMs storedOnly restsUntil isPatient isHandling isFull isWaiting hasWaited hasListed wasPaused setTime
-  openedAt beganAt retireOld heldTo hasStart forReader claimsOf setBack absentSince waitedUntil isShared movedAt
-  isWitness isAbsent storedAt replacedAt progressAt isWorking isSettled isListing isAsking hasWarned hasSigns hasWorked
-  askedAt mayPack isOpen arrivedAt`.split(/\s+/);
-const common = { bundle: true, format: "esm", target: "es2022", metafile: true };
+  failedUpgrades hasStreamed keyIsShared keepsOrder isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs
+  unreadTo foundMs relayHorizonMs beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo
+  expiredTo reachedSeq deferredAt behindSince expectsOldest precedesStart reportBeyond knownLimits receivedBytes clockMs
+  periodMs ignoredUntil unsettled newestSince windowMs storedOnly restsUntil isPatient isHandling isFull isWaiting
+  hasWaited hasListed wasPaused setTime openedAt beganAt retireOld heldTo hasStart forReader claimsOf setBack
+  absentSince waitedUntil isShared movedAt isWitness isAbsent storedAt replacedAt progressAt isWorking isSettled
+  isListing isAsking hasWarned hasSigns hasWorked askedAt mayPack isOpen arrivedAt lossy isOwed unmet withPublisher
+  busyAt noteSign noteBusy patient failoverMs untilBetter askOthers outageDuring offsetMs topicOfPage countMax
+  signedHeaders believed nextPage namesTopic tokenSource lastToken connectTimeoutMs discardToken openSocket oldestMs
+  congestion onTaken twins ownClock useClock lastDisputedSlot review abandon recall passTo setScope restoreTimes inbox
+  unansweredMs needsWarning warnedOfClock warnedOfToken slowdown askAll removeUpTo retentionMs takenBytes timedOut
+  allowedMs leadMs distrust obstacle withNewest lookUp reopen rewind addedAt givenTo doneTo isHeld keyBytes
+  signatureBytes handsOver otherOwner isLate doneFor allowance answered impairment retrying unnamed outbox trouble
+  spools holders withhold disputed lanesMax refill failing uplink recovered retire reconnect elsewhere carrier renewable
+  admits doubt quiet former waiters lookups pqMode cursors`.split(/\s+/);
+const common = { bundle: true, format: "esm", target: "es2025", metafile: true };
 
 /** An ES module has no `require`, so those of Node's own modules become imports. */
 const importBuiltins = {

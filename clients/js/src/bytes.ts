@@ -1,15 +1,15 @@
 /** Conversions between bytes and text. */
 
-import { hexToBytes } from "@noble/hashes/utils.js";
-import { toHex } from "#primitives";
-
 export { concatBytes as concat } from "@noble/hashes/utils.js";
-export { toHex };
 
 const encoder = new TextEncoder();
 
+export function toHex(bytes: Uint8Array): string {
+  return bytes.toHex();
+}
+
 export function fromHex(text: string): Uint8Array {
-  return hexToBytes(text.replace(/^0x/, ""));
+  return Uint8Array.fromHex(text.replace(/^0x/, ""));
 }
 
 export function randomHex(bytes: number): string {

@@ -1,6 +1,6 @@
 /** `Client`: one key and one connection for any number of topics. */
 
-import { connect, type Connection } from "./connection.js";
+import { connect } from "./connection.js";
 import { listTopics, type TopicInfo } from "./directory.js";
 import { ArgumentError, logWarning } from "./errors.js";
 import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js";
@@ -62,7 +62,7 @@ export class Client {
 
   /** Begins to send what an earlier run has left in the store. Nothing else is sent until a topic is used. */
   constructor(
-    readonly relay: Connection = connect(),
+    readonly relay = connect(),
     { owners, ...options }: ClientOptions = {},
   ) {
     healthOf.set(this, this.#health);

@@ -1,6 +1,6 @@
 /** Ed25519 with the rules of the relays, which are stricter than RFC 8032: see docs/reference/keys.md. */
 
-import { solves, solvesAsync, toHex } from "#primitives";
+import { solves, solvesAsync } from "#primitives";
 
 const P = 2n ** 255n - 19n;
 const Y_OF_ORDER_8 = 0x7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7n;
@@ -9,7 +9,7 @@ const SMALL_ORDER_YS = [0n, 1n, P - 1n, Y_OF_ORDER_8, P - Y_OF_ORDER_8];
 
 /** Returns whether an encoding is canonical and not that of a point of small order. */
 function isAllowed(point: Uint8Array): boolean {
-  const y = BigInt.asUintN(255, BigInt(`0x${toHex(new Uint8Array(point).reverse())}`));
+  const y = BigInt.asUintN(255, BigInt(`0x${point.toReversed().toHex()}`));
   return y < P && !SMALL_ORDER_YS.includes(y);
 }
 

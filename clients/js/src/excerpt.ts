@@ -65,7 +65,7 @@ export function signPack(rows: readonly Row[], key: SigningKey, place: Place, se
     });
     return sha256(concat(...leaves));
   });
-  blob.set(envelopeOf(btoa(String.fromCharCode(...seed, ...key.sign(hash)))));
+  blob.set(envelopeOf(concat(seed, key.sign(hash)).toBase64()));
   return blob;
 }
 

@@ -120,8 +120,7 @@ function eventOf(url: string, frame: JsonObject): StreamEvent | undefined {
       });
     case "gap": {
       if (frame["rest"]) {
-        const data = Uint8Array.from(atob(string(frame["rest"])), (each) => each.charCodeAt(0));
-        return { type: "rest", name: frame["topic"], data };
+        return { type: "rest", name: frame["topic"], data: Uint8Array.fromBase64(string(frame["rest"])) };
       }
       const topic = frame["topic"] ? string(frame["topic"]) : undefined;
       const gap = { type, lane: lane(), first: number("first"), last: number("last"), topic };

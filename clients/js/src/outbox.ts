@@ -400,7 +400,8 @@ export class Outbox {
       if (!isSigned(entry)) return false; // it follows one that has lost its slot
       const isAbsent = this.#isAbsent(entry, view.relay);
       const hasLost = entry.slot === "other" || (isExcused(entry.slot) && entry.verdict?.code === Code.contention);
-      if (hasLost && !isSigned(entry)) this.#unsignBehind(entry, refused, view.relay);
+      // `#isAbsent` may have taken its signature, which the narrowed type denies.
+      if (hasLost && !(entry as Entry).header) this.#unsignBehind(entry, refused, view.relay);
       return isAbsent;
     });
     const open = this.entries.filter(isSigned).filter((entry) => !entry.outcome);

@@ -13,12 +13,6 @@ const SEED_PREFIX = Buffer.from("302e020100300506032b657004220420", "hex");
 /** Electron has none. */
 const HAS_SHA3 = getHashes().includes("sha3-256");
 
-const bufferOf = (bytes: Uint8Array): Buffer => Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
-
-export function toHex(bytes: Uint8Array): string {
-  return bufferOf(bytes).toString("hex");
-}
-
 /** By way of a string, because a digest in a buffer of its own costs as much again as a short input. */
 const digest = (name: string, bytes: Uint8Array): Uint8Array => Buffer.from(hash(name, bytes, "binary"), "binary");
 
@@ -43,7 +37,7 @@ export function signerOf(seed: Uint8Array): Signer {
 }
 
 const importedKey = memoized(KEYS_MAX, (key) =>
-  createPublicKey({ key: { kty: "OKP", crv: "Ed25519", x: bufferOf(key).toString("base64url") }, format: "jwk" }),
+  createPublicKey({ key: { kty: "OKP", crv: "Ed25519", x: Buffer.from(key).toString("base64url") }, format: "jwk" }),
 );
 
 export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): boolean {

@@ -7,13 +7,12 @@
 import { getPublicKey, hashes, Point, sign } from "@noble/ed25519";
 import { sha512 } from "@noble/hashes/sha2.js";
 import { shake128 as shake } from "@noble/hashes/sha3.js";
-import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
+import { concatBytes } from "@noble/hashes/utils.js";
 
 import { memoized } from "./memoized.js";
 
 export { sha256 } from "@noble/hashes/sha2.js";
 export { sha3_256 } from "@noble/hashes/sha3.js";
-export { bytesToHex as toHex };
 
 const KEYS_MAX = 1024;
 
@@ -32,7 +31,7 @@ export function signerOf(seed: Uint8Array): Signer {
   return { publicKey: getPublicKey(seed), sign: (hash) => sign(hash, seed) };
 }
 
-const littleEndian = (bytes: Uint8Array): bigint => BigInt(`0x${bytesToHex(Uint8Array.from(bytes).reverse())}`);
+const littleEndian = (bytes: Uint8Array): bigint => BigInt(`0x${bytes.toReversed().toHex()}`);
 
 /** Not the library's `verify`, which multiplies by the cofactor and so accepts more than relays do. */
 export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): boolean {

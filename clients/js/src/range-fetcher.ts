@@ -3,7 +3,7 @@
 import type { Failover } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { isUnverifiable } from "./header.js";
-import { covers, intersect, minus, type Range } from "./ranges.js";
+import { covers, intersect, minus } from "./ranges.js";
 import type { Fetch } from "./reader/actions.js";
 import { type Answer, answerOfHead } from "./reader/verdicts.js";
 import { allOf, type MessageRecord } from "./records.js";
@@ -24,7 +24,7 @@ export async function fetchRanges(
   const head = await heads.head(gateway, lane);
   let answer: Answer = head ? answerOfHead(head) : { windowMs: 0, heldTo: 0 };
   const { earliestSeq = 0, latestSeq = 0, floorSeq = 0 } = head ?? {};
-  let spans: readonly Range[] = ranges;
+  let spans = ranges;
   if (storedOnly || !hasArchive) spans = intersect(ranges, earliestSeq, earliestSeq && latestSeq);
   // A queue's page may have a hole after each message.
   if (descending) spans = spans.slice(0, 1).map(([first]) => [first, spans.at(-1)?.[1] ?? first]);

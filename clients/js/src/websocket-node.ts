@@ -1,4 +1,4 @@
-/** A WebSocket for Node, which has none before version 22. */
+/** A WebSocket for Node, whose own has no options for the size of a frame or the wait at its end. */
 
 import NodeWebSocket from "ws";
 

@@ -203,7 +203,7 @@ test("each implementation of Ed25519 accepts exactly what relays accept", async 
 
 test("pages and Node derive the same keys, signatures and hashes", () => {
   const [seed, hash] = [new Uint8Array(32).fill(3), new Uint8Array(32).fill(4)];
-  const results = [portable, native].map(({ signerOf, sha256, sha3_256, shake128, toHex }) =>
+  const results = [portable, native].map(({ signerOf, sha256, sha3_256, shake128 }) =>
     [
       signerOf(seed).publicKey,
       signerOf(seed).sign(hash),

@@ -90,7 +90,7 @@ export function encodeReply(
   ok: boolean,
   content: ReplyContent,
 ): Uint8Array {
-  const isPlain = typeof content === "string" || !("payload" in Object(content));
+  const isPlain = typeof content === "string" || !("payload" in (Object(content) as object));
   const { payload, attributes } = isPlain
     ? { payload: content as Uint8Array | string }
     : (content as Exclude<ReplyContent, Uint8Array | string>);
