@@ -137,7 +137,7 @@ def commits_without_receipt(out: Root) -> list[Any]:
     """Return the commits to ``messages`` whose run has no row in ``runs``."""
     folder = open_folder(out)
     runs = {row["run_id"] for row in all_rows(folder, RUNS)}
-    commits = open_table(folder, MESSAGES).history()[:-1]
+    commits = [*open_table(folder, MESSAGES).history()][:-1]
     return [each for each in commits if json.loads(each["userMetadata"])["run_id"] not in runs]
 
 

@@ -129,7 +129,7 @@ def test_a_run_reads_what_is_new_and_its_changes_can_be_followed(team: Team) -> 
     assert done.derived is not None
     assert (done.derived.days, done.derived.remade, team.open_gaps()) == (1, 0, [(3, 3), (7, 7)])
     assert derived_differences(out) == []
-    last = DeltaTable(out / "roots").history(1)[0]
+    (last,) = DeltaTable(out / "roots").history(1)
     assert (last["operation"], json.loads(last["userMetadata"])["run_id"]) == ("MERGE", done.run_id)
     (receipt,) = ArchiveReader(out).sql(f"SELECT * FROM runs WHERE run_id = '{done.run_id}'")[5]  # noqa: S608
     assert json.loads(receipt.as_py())["offsets"] == {A.hex(): [5, 8]}

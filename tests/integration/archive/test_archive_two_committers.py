@@ -117,7 +117,7 @@ def test_a_table_as_it_was_made_needs_no_spark(
             )
             fitting = [each for each in rows if each[column.name] == value]
             assert counted(found, table) == counted(fitting, table), column.name
-    for commit in there.history()[:-1]:
+    for commit in [*there.history()][:-1]:
         assert json.loads(commit["userMetadata"])["run_id"] == run.folder.run_id
 
 
