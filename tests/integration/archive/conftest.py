@@ -42,5 +42,9 @@ def spark(request: pytest.FixtureRequest) -> Iterator[ArchiveSession]:
     """Spark with two tasks; ask for it before any gRPC server, because starting it forks."""
     if PROGRAM.exists():  # else the tests that ask for it fail, and say how it is built
         request.getfixturevalue("s3")  # a JVM gets its environment when it starts
-    with ArchiveSession(CONFIG) as session:
+    with pytest.MonkeyPatch.context() as own:
+        # A JVM without the server's keys would ask the machine's metadata service for some.
+        own.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        session = ArchiveSession(CONFIG)
+    with session:
         yield session
