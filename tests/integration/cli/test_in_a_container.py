@@ -76,7 +76,7 @@ def test_a_user_without_a_home_has_no_contexts():
 
 @pytest.mark.usefixtures("nameless")
 def test_spark_is_not_started_for_a_user_without_a_name(monkeypatch):
-    monkeypatch.setattr(java, "_major_version", lambda _: 21)
+    monkeypatch.setattr(java, "_major_version", lambda _: 25)
     monkeypatch.setattr(java.shutil, "which", lambda *_, **__: "java")
     with pytest.raises(ArchiveError, match=f"user id {os.getuid()} has none"):
         java.find_java({})
