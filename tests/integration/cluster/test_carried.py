@@ -345,7 +345,8 @@ def test_too_many_new_topics_refuse_a_subscription_for_now(doors: Callable[..., 
     assert refused.value.status == 429
     with pytest.raises(HTTPError, match="429") as answer:
         urlopen(f"http://{node.runtime.gateway}/v1/events?topic=/new/1/b", timeout=60)
-    assert limit in answer.value.read().decode()
+    with answer.value:
+        assert limit in answer.value.read().decode()
     wanted = SubscribeWanted(namespaces=[second])
     with (
         RelaySyncClient(node.runtime.sync) as relay,

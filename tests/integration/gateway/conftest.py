@@ -328,7 +328,8 @@ class RunningGateway:
             with urllib.request.urlopen(request, timeout=20) as answer:  # noqa: S310
                 return Answer(answer.status, dict(answer.headers), answer.read())
         except urllib.error.HTTPError as error:
-            return Answer(error.code, dict(error.headers), error.read())
+            with error:
+                return Answer(error.code, dict(error.headers), error.read())
 
     def raw(self, data: bytes, *, seconds: float = 120.0, admin: bool = False) -> bytes:
         """Send bytes, close our side, and return all that comes until the end."""

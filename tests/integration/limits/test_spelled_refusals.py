@@ -93,7 +93,8 @@ def post(door: Door, messages: list[Outgoing]) -> tuple[int, dict[str, str], dic
         with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
             return answer.status, dict(answer.headers), json.load(answer)
     except urllib.error.HTTPError as error:
-        return error.code, dict(error.headers), json.load(error)
+        with error:
+            return error.code, dict(error.headers), json.load(error)
 
 
 def items(messages: list[Outgoing]) -> list[PublishItem]:

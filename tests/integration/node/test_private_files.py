@@ -170,7 +170,8 @@ def answer(address: str, path: str, token: str) -> int:
         with urllib.request.urlopen(asked, timeout=20) as found:  # noqa: S310
             return int(found.status)
     except urllib.error.HTTPError as error:
-        return error.code
+        with error:
+            return error.code
 
 
 @pytest.mark.regression
@@ -401,7 +402,8 @@ def test_the_json_door_refuses_what_readers_take_differently(gateway: Any, body:
     with pytest.raises(urllib.error.HTTPError) as caught:
         urllib.request.urlopen(asked, timeout=20)  # noqa: S310
     assert caught.value.code == 400
-    assert "not JSON" in caught.value.read().decode()
+    with caught.value:
+        assert "not JSON" in caught.value.read().decode()
     assert answer(runtime.gateway, "/v1/status", token) == 200
 
 

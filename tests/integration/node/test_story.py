@@ -442,7 +442,8 @@ def post(story: Story, message: Outgoing) -> tuple[int, dict[str, Any]]:
         with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
             return answer.status, json.load(answer)
     except urllib.error.HTTPError as error:
-        return error.code, json.load(error)
+        with error:
+            return error.code, json.load(error)
 
 
 def the_command_refuses(story: Story) -> None:

@@ -266,7 +266,8 @@ def _doors(stack: ExitStack, place: RuntimeInfo, token: str) -> Iterator[tuple[s
             with urllib.request.urlopen(request, timeout=30) as answer:  # noqa: S310 - our node
                 (receipt,) = json.loads(answer.read())["receipts"]
         except urllib.error.HTTPError as refused:
-            (receipt,) = json.loads(refused.read())["receipts"]
+            with refused:
+                (receipt,) = json.loads(refused.read())["receipts"]
         return receipt["code"], receipt["stored"]
 
     yield "HTTP", by_http
