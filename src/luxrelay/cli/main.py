@@ -11,6 +11,7 @@ import errno
 import os
 import shutil
 import sys
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from importlib import import_module
@@ -128,6 +129,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             if "prepare" in arguments:
                 arguments.prepare(arguments)
             _warn_of_topics(arguments)
+            # PySpark warns of pandas 3, although the archive passes it only Arrow's tables.
+            warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas")
             code = _run(arguments)
         sys.stdout.flush()
     except (LuxRelayError, ImportError) as error:
