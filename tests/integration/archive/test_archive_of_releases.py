@@ -97,6 +97,9 @@ def test_ingest_goes_on_from_the_checkpoint(spark, folder, relay):
     assert sorted(archived) == sorted(header.encode() for header in (*old, new))
     assert states(out) == {1: 3, 2: 3, 3: 2}
     assert derived_differences(out) == []
+    # A higher protocol would lock other engines out.
+    protocols = [DeltaTable(log.parent).protocol() for log in out.glob("*/_delta_log")]
+    assert {(x.min_reader_version, x.min_writer_version) for x in protocols} == {(1, 4)}
 
     (third,) = (x for x in old if (x.namespace_id, x.seq) == (new.namespace_id, 3))
     rows = tuple(
