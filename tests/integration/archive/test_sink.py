@@ -178,10 +178,7 @@ def test_packs_of_columns_have_what_single_rows_would_give(relay, topic):
     names = {"attributesColumn": "headers", "idColumn": "id", "delayColumn": "wait"}
     writer = batch(relay, columns, pack="true", skipInvalidRows="true", **names)
     given = mixed_batch(random.Random(1), [f"{topic}/a", f"{topic}/b"])
-    single = [
-        (x["topic"], x["payload"], x["headers"] and dict(x["headers"]), x["id"], x["wait"])
-        for x in given.to_pylist()
-    ]
+    single = [given[n : n + 1] for n in range(len(given))]
 
     skipped = Task(0).run(writer, [given[:1_000], given[1_000:]]), Task(1).run(writer, single)
 
