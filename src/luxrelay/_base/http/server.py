@@ -20,6 +20,7 @@ import trio
 
 from luxrelay._base.http.connection import CHUNK_BYTES, BufferedResponse
 from luxrelay._base.limits.listening import AcceptPace
+from luxrelay._base.os.unsent import limit_unsent
 
 ACCEPT_PAUSE_S: Final = 0.1
 """The pause after ``accept`` has failed, in seconds: descriptors may be free by then."""
@@ -107,6 +108,7 @@ class HttpServer:
                 if handler is None:  # a refusal costs no task
                     await trio.aclose_forcefully(stream)
                 else:
+                    limit_unsent(stream.setsockopt)
                     nursery.start_soon(self._serve, stream, handler)
 
     async def _serve(self, stream: trio.SocketStream, handler: Handler) -> None:

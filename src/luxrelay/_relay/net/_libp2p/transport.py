@@ -30,6 +30,7 @@ from libp2p.utils.multiaddr_utils import multiaddr_from_socket
 from multiaddr import Multiaddr
 
 from luxrelay._base.gate import is_loopback
+from luxrelay._base.os.unsent import limit_unsent
 from luxrelay._relay.net._libp2p.resolver import connect
 from luxrelay._relay.net.addresses import parse_address, parse_listen_address
 from luxrelay._relay.net.guarded import Faults
@@ -97,6 +98,7 @@ class RelayTcpStream(ReadWriteCloser):
     """One TCP connection, read through a buffer so that small reads cost no system call."""
 
     def __init__(self, stream: trio.SocketStream, registry: SocketRegistry) -> None:
+        limit_unsent(stream.setsockopt)
         self._stream = stream
         self._registry = registry
         self._buffer, self._at = b"", 0
@@ -275,10 +277,7 @@ class RelayTcpStream(ReadWriteCloser):
 
     def narrow(self, unsent: int) -> None:
         """Limit the kernel's unsent bytes (TCP_NOTSENT_LOWAT); 0 for no limit."""
-        option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-        if option is not None:
-            with suppress(OSError):  # it is closed
-                self._stream.setsockopt(socket.IPPROTO_TCP, option, unsent or _UNBOUNDED)
+        limit_unsent(self._stream.setsockopt, unsent or _UNBOUNDED)
 
     @property
     def crowded(self) -> bool:
