@@ -1,7 +1,7 @@
 """Reads one version of a Delta table into Arrow, without Python objects in Arrow's threads.
 
 Those threads release what they have read after a scan has returned. If that takes the interpreter's
-lock while Python exits, the process aborts. So Arrow's scanner reads local files only, through its
+lock while Python exits, the process hangs. So Arrow's scanner reads local files only, through its
 own file system, and all else is read by threads of Python. So are payloads: the scanner decodes a
 row group whole, and one of well-compressed logs may have a gigabyte.
 """
