@@ -15,10 +15,10 @@ from importlib.metadata import version
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parents[1] / ".peers"
-NATS = "github.com/nats-io/nats-server/v2@v2.15.2"
+NATS = "github.com/nats-io/nats-server/v2@v2.15.4"
 GO_PLACES = ("/usr/local/go/bin/go", "/usr/lib/go/bin/go")
-KAFKA = "org.apache.kafka:kafka_2.13:4.1.0"
-KAFKA_CLIENT = "confluent-kafka==2.16.1"
+KAFKA = "org.apache.kafka:kafka_2.13:4.4.0"
+KAFKA_CLIENT = "confluent-kafka==2.16.2"
 KAFKA_CLIENT_FOLDER = FOLDER.parents[1] / ".make" / "kafka-python"
 """Outside bench, where every Python file is checked as ours."""
 KAFKA_CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13"
