@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.regression, pytest.mark.slow]
 SRC = Path(__file__).resolve().parents[2] / "src"
 ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {
+    "_relay/net/_libp2p/replaced.py:replace_modules": "its package calls it before libp2p loads",
     "archive/pipeline.py:ingest_segments": "public: `archive ingest --segments` for Python",
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "archive/source/_checkpoint/progress.py:stream_status": "public: the production guide",
