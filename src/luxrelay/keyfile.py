@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import keep_secret, write_whole
 from luxrelay._base.os.system import open_file
 from luxrelay._base.parsing.textfile import NotTextError, to_utf8
@@ -221,7 +222,7 @@ def read_or_create(path: Path) -> SigningKey:
     Raises:
         KeyFileError: see `read_key_file`; or the key is not Ed25519.
     """
-    if path.exists():
+    if fs.exists(path):
         key = read_key_file(path)
         if key.scheme is not SignatureScheme.ED25519:
             raise KeyFileError("a node's identity key is not Ed25519", where=str(path))

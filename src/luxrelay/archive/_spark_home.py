@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 
+from luxrelay._base.os import fs
+
 
 @contextmanager
 def unzipped_home(work: Path) -> Iterator[None]:
@@ -34,7 +36,7 @@ def _linked(home: Path) -> Path | None:
     from pyspark.find_spark_home import _find_spark_home  # noqa: PLC0415  # heavy
 
     packages = [Path(import_module(name).__path__[0]) for name in ("pyspark", "py4j")]
-    if not all(package.is_dir() for package in packages):
+    if not all(fs.is_dir(package) for package in packages):
         return None
     folder = home / "python" / "lib" / "pyspark.zip"  # Python does not go by the suffix
     real = Path(_find_spark_home()).absolute()

@@ -22,6 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.installation import install_command
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
@@ -112,7 +113,7 @@ def find_jars(folders: Sequence[Path]) -> list[Path]:
     """Return the jars of the first folder that has all of them; an empty list without one."""
     for folder in folders:
         jars = [folder / name for name in jar_set().names]
-        if all(jar.is_file() and jar.stat().st_size for jar in jars):
+        if all(fs.is_file(jar) and jar.stat().st_size for jar in jars):
             return jars
     return []
 
@@ -141,8 +142,8 @@ def fill_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> 
 def find_s3_jars(folders: Sequence[Path]) -> list[Path]:
     """Return the jars for ``s3://`` of the first folder that has them; an empty list without."""
     inner = (folder / "s3" for folder in folders)
-    whole = (folder for folder in inner if (folder / S3_JAR).is_file())
-    return next((sorted(folder.glob("*.jar")) for folder in whole), [])
+    whole = (folder for folder in inner if fs.is_file(folder / S3_JAR))
+    return next((sorted(fs.glob(folder, "*.jar")) for folder in whole), [])
 
 
 def fill_s3_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) -> list[Path]:
@@ -157,7 +158,7 @@ def fill_s3_folder(folder: Path, *, maven: str | None = None, ivy: bool = True) 
         inner = folder / "s3"
         with _fetched(packages, [S3_JAR], inner, maven, ivy=ivy) as work:
             # The one that is looked for comes last.
-            for jar in sorted(work.glob("*.jar"), key=lambda jar: jar.name == S3_JAR):
+            for jar in sorted(fs.glob(work, "*.jar"), key=lambda jar: jar.name == S3_JAR):
                 jar.replace(inner / jar.name)
     return find_s3_jars([folder])
 
@@ -173,7 +174,7 @@ def _fetched(
         if wanted:
             with tempfile.TemporaryDirectory(prefix=".jars-", dir=folder) as work:
                 failures.append(fetch(packages, Path(work), maven or ""))
-                if all(Path(work, name).is_file() for name in names):
+                if all(fs.is_file(Path(work, name)) for name in names):
                     yield Path(work)
                     return
     raise ArchiveError(
@@ -242,7 +243,7 @@ def _by_ivy(packages: _Packages, work: Path, _maven: str) -> str:
         gateway.shutdown()
         gateway.proc.stdin.close()
         gateway.proc.wait(timeout=FETCH_S)
-    for jar in (work / "ivy" / "jars").glob("*.jar"):
+    for jar in fs.glob(work / "ivy" / "jars", "*.jar"):
         if jar.name.startswith(tuple(packages.groups.split(","))):
             shutil.move(jar, work / jar.name.partition("_")[2])
     return "Ivy: a jar is missing from what it resolved"

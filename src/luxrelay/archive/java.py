@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay.errors import ArchiveError
 
 JAVA_MIN: Final = 25
@@ -41,7 +42,7 @@ def find_java(environ: Mapping[str, str] | None = None) -> Java:
     home = given.get("JAVA_HOME", "")
     if home:
         path = Path(home) / "bin" / "java"
-        if not path.is_file():
+        if not fs.is_file(path):
             raise ArchiveError(
                 "JAVA_HOME does not point to a Java installation", where=str(path), hint=_HINT
             )

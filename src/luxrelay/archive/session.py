@@ -26,6 +26,7 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.installation import install_command
 from luxrelay.archive._error_text import keep_texts
 from luxrelay.archive._locale import jvm_locale
@@ -458,7 +459,7 @@ def _require_own_spark() -> None:
     import pyspark  # noqa: PLC0415  # heavy; its absence was reported
 
     home = os.environ.get("SPARK_HOME", "")
-    if home and not list(Path(home, "jars").glob(f"spark-core_*-{pyspark.__version__}.jar")):
+    if home and not list(fs.glob(Path(home, "jars"), f"spark-core_*-{pyspark.__version__}.jar")):
         raise ArchiveError(
             f"SPARK_HOME is not Spark {pyspark.__version__}",
             where=home,

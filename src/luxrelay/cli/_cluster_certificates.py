@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from luxrelay._base.os import fs
 from luxrelay.cli._cluster_changes import add_authority_key, add_folder, print_lines, writing
 from luxrelay.cli.arguments import SubParsers, add_command
 from luxrelay.cli.output import print_json
@@ -77,7 +78,7 @@ def _holders(folder: Path, members: Sequence[ClusterMember]) -> list[Certificate
 
 def _renew(arguments: argparse.Namespace) -> int:
     folder: Path = arguments.dir
-    members, had_spark = members_of(folder), CertificateHolder.spark(folder).certificate.exists()
+    members, had_spark = members_of(folder), fs.exists(CertificateHolder.spark(folder).certificate)
     holders, key = _holders(folder, members), arguments.ca_key or folder / AUTHORITY_KEY_FILE
     with writing(folder):
         done = certificates.renew(

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._relay.core.resolved.retirement import RETIRED_FILE
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli._running_relay import status_of
@@ -195,9 +196,8 @@ def _remove(arguments: argparse.Namespace) -> int:
     with writing(arguments.dir):
         remove_member(gone, others)
     first = [f"Removed {gone.name}. Delete {gone.path.parent} and its copies: they hold its keys."]
-    if (store := gone.config.data_dir / STORE_FOLDER).is_dir() and not (
-        store / RETIRED_FILE
-    ).exists():
+    store = gone.config.data_dir / STORE_FOLDER
+    if fs.is_dir(store) and not fs.exists(store / RETIRED_FILE):
         first += ["It was not retired, so the others will report a possible loss."]
     else:
         first += ["Unless `cluster retire` has said yes, the others will report a possible loss."]

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay._relay.cluster.consortium.roster import read_roster
 from luxrelay.cli.arguments import local_path
@@ -46,7 +47,7 @@ def joined(plan: ClusterPlan, arguments: argparse.Namespace) -> ClusterPlan:
         what = "other firms cannot reach containers at the addresses that this command chooses"
         hint = "leave it out; then publish each gossip port, mount the roster and add [consortium]"
         raise UsageError(what, where="--roster", hint=hint)
-    if path.exists():
+    if fs.exists(path):
         read_roster(path, _HINT)
     # Relays on this machine watch the file itself; others get a copy with their folders.
     home = arguments.out.resolve() / plan.relays[0].name
@@ -58,7 +59,7 @@ def joined(plan: ClusterPlan, arguments: argparse.Namespace) -> ClusterPlan:
 
 def copy_roster(plan: ClusterPlan, arguments: argparse.Namespace) -> None:
     """Put the roster where the relays' files name it, if it exists."""
-    if plan.roster and arguments.roster.exists():
+    if plan.roster and fs.exists(arguments.roster):
         for path in _missing(plan, arguments.out):
             try:
                 write_whole(path, read_roster(arguments.roster, _HINT).encoded)
@@ -90,4 +91,4 @@ def _places(plan: ClusterPlan, out: Path) -> list[Path]:
 
 
 def _missing(plan: ClusterPlan, out: Path) -> list[Path]:
-    return [path for path in _places(plan, out) if not path.exists()]
+    return [path for path in _places(plan, out) if not fs.exists(path)]

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.bus._envelope import ENVELOPE_BYTES_MAX, unwrap
@@ -107,7 +108,7 @@ def preview_of(
 ) -> ErasePreview:
     """Search the store, also while its relay runs."""
     folder = config.data_dir / STORE_FOLDER
-    if not (folder / MARKER).exists():
+    if not fs.exists(folder / MARKER):
         return _Search(scope, targets, clock_ms()).finished()
     with RelayStore.open_read_only(folder, store_config_of(config), now_ms=clock_ms()) as store:
         search = _Search(scope, targets, clock_ms())

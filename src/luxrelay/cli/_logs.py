@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._base.os import fs
 from luxrelay.bus import SigningKey, sender_address
 from luxrelay.bus._storage_receipt import REPLICAS_MAX
 from luxrelay.cli._client_options import add_encrypted
@@ -102,7 +103,7 @@ def _ship(arguments: argparse.Namespace) -> int:
         what = "--new-key, --topic and --replicas need a spool's folder"
         raise InputError(what, hint="`luxrelay logs list` shows the folders")
     status = _visit(arguments, chosen_relays(arguments))
-    if not (status or arguments.folders or (root := spools_folder(_key_file(arguments))).exists()):
+    if not (status or arguments.folders or fs.exists(root := spools_folder(_key_file(arguments)))):
         raise InputError(f"no handler has used {root}", hint=_SAME_FOLDER)
     return status
 
@@ -138,7 +139,7 @@ def _visit(arguments: argparse.Namespace, relays: Connection | None) -> int:
     elif not status:
         absent = f"{root} does not exist; if you expect records, {_SAME_FOLDER}"
         places = ", ".join(map(str, arguments.folders or [root]))
-        exists = arguments.folders or root.exists()
+        exists = arguments.folders or fs.exists(root)
         print(printable(f"no log records are queued in {places}" if exists else absent))
     return status
 
@@ -153,7 +154,7 @@ def _spools(
     spools, folder = [], root.parent
     try:
         for folder in map(Path.resolve, named):
-            is_users = USER_FOLDER.fullmatch(folder.name) and not (folder / DESCRIPTION).exists()
+            is_users = USER_FOLDER.fullmatch(folder.name) and not fs.exists(folder / DESCRIPTION)
             if is_users:  # a running handler's records must not get another key, topic or relay
                 found = spools_in(folder, of_any_user=True)
                 spools += [each for each in found if with_served or not each.is_served()]
@@ -211,7 +212,7 @@ def _destination(
     except NewerSpoolError:
         raise
     except ClientFileError as error:
-        has_key = arguments.new_key or (spool.folder / SPOOL_KEY).exists()
+        has_key = arguments.new_key or fs.exists(spool.folder / SPOOL_KEY)
         if not (arguments.topic and has_key):
             error.hint = (
                 "start a handler with the spool's settings, or name this folder with --topic TOPIC "
@@ -232,7 +233,7 @@ def _keeping_owner(spool: LogSpool) -> Iterator[None]:
     finally:
         if not spool.is_own():
             folder, owner = spool.folder, spool.folder.stat()
-            for path in (*folder.iterdir(), *folder.parent.glob("lane-*.lock")):
+            for path in (*folder.iterdir(), *fs.glob(folder.parent, "lane-*.lock")):
                 with suppress(OSError):  # only root can give a file away
                     found = path.lstat()
                     # The owner could have linked one of root's files into the folder.
@@ -302,7 +303,7 @@ def _key_of(
         return candidates[0] if candidates else SigningKey.generate(), ""
     for key in candidates:
         if _address(key) == destination.sender:
-            is_saved = spool.is_own() and saved.is_file()
+            is_saved = spool.is_own() and fs.is_file(saved)
             return key, str(saved if is_saved or given is None else given.absolute())
     raise InputError(
         f"its records are to be signed by {destination.sender}",

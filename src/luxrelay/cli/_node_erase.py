@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from luxrelay._base.os import fs
 from luxrelay._relay.cluster.erasure.book import OrderAuthority
 from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay._relay.core.clock import wall_ms
@@ -207,7 +208,7 @@ def _older_peers(config: NodeConfig) -> list[str]:
     """Return the peers that a stopped relay has not met with a release that erases records."""
     known = KnownPeers(config.data_dir, "", store_is_new=False)
     older = set(map(peer_text, listed_peers(config))) - known.reading_records
-    if older and (identity := (config.keys_dir or config.data_dir) / IDENTITY_FILE).exists():
+    if older and fs.exists(identity := (config.keys_dir or config.data_dir) / IDENTITY_FILE):
         older.discard(peer_id_of(open_key(identity, None)))
     return sorted(older)
 
@@ -353,7 +354,7 @@ def _key(arguments: argparse.Namespace) -> SigningKey:
     if str(arguments.key) == "-":
         return decode_pem(sys.stdin.buffer.read(_KEY_BYTES_MAX), "standard input")
     beside = arguments.config.with_name(ERASE_KEY_FILE)
-    if arguments.key is None and not beside.exists():
+    if arguments.key is None and not fs.exists(beside):
         hint = f"`luxrelay cluster init` wrote {ERASE_KEY_FILE} into the cluster's folder"
         raise UsageError("an order needs --key", hint=hint)
     return open_key(arguments.key or beside, arguments.passphrase_file)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay.cli._deadline import Deadline
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
@@ -107,7 +108,7 @@ def _by_the_relay(
     """Have the process that holds the store repair it."""
     folder, request = config.data_dir, config.data_dir / REQUEST_FILE
     try:
-        if not request.exists():  # or it is under way
+        if not fs.exists(request):  # or it is under way
             (folder / REPORT_FILE).unlink(missing_ok=True)
             write_whole(request, b"")
     except OSError as error:
@@ -117,7 +118,7 @@ def _by_the_relay(
         request.unlink(missing_ok=True)
         hint = "it is no relay, or it hangs: stop it, and run this command again"
         raise StoreError(locked.what, where=locked.where, code=locked.code, hint=hint)
-    if why := _wait(pid, deadline, lambda: "the relay is repairing" * request.exists()):
+    if why := _wait(pid, deadline, lambda: "the relay is repairing" * fs.exists(request)):
         hint = "see the relay's log; it finishes the repair by itself, or at its next start"
         raise StoreError(f"the repair has not ended: {why}", where=str(folder), hint=hint)
     report = read_report(folder) or RepairReport()

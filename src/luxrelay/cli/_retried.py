@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, write_whole
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import MsgHeader
@@ -69,7 +70,7 @@ class RetryRecord:
             return True
         # A mark that is named after the job, and not the letter, stands for all groups.
         marks = _mark(header.content_id.hex()), _mark(found.id)
-        return any(each is not None and each.exists() for each in marks)
+        return any(each is not None and fs.exists(each) for each in marks)
 
     def add(self, letters: Sequence[PublishedLetter]) -> None:
         """Remember letters whose jobs were published."""

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import reduce
 from pathlib import Path
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import locked, write_whole
 from luxrelay._relay.cluster.consortium.branches import RosterBranches
 from luxrelay._relay.cluster.consortium.draft import RosterDraft
@@ -40,7 +41,7 @@ from luxrelay.keyfile import create_key_file
 
 def init(arguments: argparse.Namespace) -> int:
     """Run `consortium init`."""
-    exists = arguments.key is not None and arguments.key.exists()
+    exists = arguments.key is not None and fs.exists(arguments.key)
     key = open_key(arguments.key, arguments.passphrase_file) if exists else SigningKey.generate()
     if arguments.passphrase_file and not exists:
         hint = "make it with `luxrelay keys new FILE --passphrase`, and give it as --key"
@@ -189,7 +190,7 @@ def fetch(arguments: argparse.Namespace) -> int:
     if not path.name:
         raise UsageError("this is a folder", where="--roster", hint="name a file")
     with _changing(path):
-        if path.exists():  # it may have a change that no relay has seen
+        if fs.exists(path):  # it may have a change that no relay has seen
             roster = _joined(roster, path)
         write_branches(path, roster, 0o644)
     if roster is not in_force:
@@ -221,7 +222,7 @@ def _next_version(
     hint = "give the steward's file with --roster"
     steward = read_roster(path, hint).steward
     key_path = arguments.key or path.with_suffix(".key")
-    if not key_path.exists():
+    if not fs.exists(key_path):
         what, hint = "the steward's key is not here", "only the steward changes it; give --key"
         raise UsageError(what, where=str(key_path), hint=hint)
     key = open_key(key_path, arguments.passphrase_file)
@@ -265,7 +266,7 @@ def _writing(path: Path) -> Iterator[None]:
 
 
 def _only_roster() -> Path:
-    found = sorted(Path().glob(f"*{SUFFIX}"))
+    found = sorted(fs.glob(Path(), f"*{SUFFIX}"))
     if len(found) != 1:
         raise UsageError(
             f"this folder has {len(found) or 'no'} *{SUFFIX} files",

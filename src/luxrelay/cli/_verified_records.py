@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay.bus._envelope import unwrap
@@ -47,7 +48,7 @@ class VerifiedRecords:
 @contextmanager
 def verified_records(path: Path) -> Iterator[VerifiedRecords]:
     """Yield the collector for a file that does not exist yet; raises `InputError`."""
-    if path.exists():
+    if fs.exists(path):
         hint = "remove it, so that it cannot be taken for the result of this check"
         raise InputError("the file for the records exists", where=str(path), hint=hint)
     with _writing(path):

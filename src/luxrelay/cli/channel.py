@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import anyio
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import move_whole
 from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import SigningKey
@@ -527,7 +528,7 @@ class _IncomingFiles:
         path = self._scratch(sender, part)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with path.open("r+b" if path.exists() else "w+b") as file:
+            with path.open("r+b" if fs.exists(path) else "w+b") as file:
                 file.seek(part.part * PART_BYTES)
                 file.write(part.data)
         except OSError as error:
@@ -547,7 +548,7 @@ class _IncomingFiles:
         target = self._folder / plain[:200]
         number = 1
         try:
-            while target.exists():
+            while fs.exists(target):
                 if filecmp.cmp(scratch, target, shallow=False):
                     scratch.unlink()
                     return f" -> {target}", False

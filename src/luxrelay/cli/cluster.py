@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from luxrelay import __version__
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, sync_folder, write_whole
 from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay._relay.core.access.tokens import TOKENS_FILE, TokenFile
@@ -288,7 +289,7 @@ def _write_whole(
 ) -> dict[str, str]:
     """Make the folder, complete or not at all; return the peer ids by name."""
     try:
-        if out.exists() and any(out.iterdir()):
+        if fs.exists(out) and any(out.iterdir()):
             raise UsageError(
                 "the folder is not empty, and keys are never replaced",
                 where=str(out),
@@ -301,7 +302,7 @@ def _write_whole(
             peer_ids = _write(plan, draft, lone)
             for name, text in files.items():
                 write_whole(draft / name, text.encode())
-            if out.exists():  # it may be the working directory or a mount point, so it stays
+            if fs.exists(out):  # it may be the working directory or a mount point, so it stays
                 for entry in draft.iterdir():
                     shutil.move(entry, out)
             else:
@@ -324,7 +325,7 @@ def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, s
         create_key_file(
             first / IDENTITY_FILE, read_key_file(lone.config.tokens_dir / IDENTITY_FILE)
         )
-        if (kept := lone.config.tokens_dir / TOKENS_FILE).exists():
+        if fs.exists(kept := lone.config.tokens_dir / TOKENS_FILE):
             write_whole(first / TOKENS_FILE, kept.read_bytes())
     for relay in plan.relays:
         make_folder(keys := out / relay.name / KEYS_FOLDER)

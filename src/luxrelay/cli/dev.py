@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay._base.gate import is_loopback
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, write_whole
 from luxrelay._base.parsing.textfile import read_text
 from luxrelay._relay.cluster.erasure.order_file import ERASE_KEY_FILE
@@ -175,7 +176,7 @@ def _configure(path: Path, port: int | None) -> None:
     """Write the file, or change its ports unless somebody has edited that part."""
     if port and port + _OFFSETS[0] < 1:
         raise UsageError("there are no three ports below it", where="--port")
-    if path.exists():
+    if fs.exists(path):
         known = int(load_config(path).gateway.listen.rpartition(":")[2] or 0)
         if port is None or port == known:
             return
@@ -190,7 +191,7 @@ def _configure(path: Path, port: int | None) -> None:
         return
     make_folder(path.parent)
     # Not for a store that is older than this file: its senders know it without an id.
-    if not path.with_name("data").exists():
+    if not fs.exists(path.with_name("data")):
         write_whole(path.with_name(_NETWORK_ID_FILE), f"{secrets.token_hex(16)}\n".encode())
     write_whole(path, _text(_PORT if port is None else port))
 

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import read_bounded
 from luxrelay._base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
@@ -229,7 +230,7 @@ def _of_folder(
             "user"
         )
         yield Finding("node", "fail", f"no running relay was found on {config.data_dir}", remedy)
-        if pending := sorted(each.name for each in config.data_dir.glob("*.pending")):
+        if pending := sorted(each.name for each in fs.glob(config.data_dir, "*.pending")):
             found = "its store is new or restored, and waits for a peer that has kept its data"
             orders = "give it a current erasures.jsonl, and " if config.erase_keys else ""
             files = " and ".join(pending)

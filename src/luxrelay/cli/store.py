@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
@@ -139,7 +140,7 @@ def _add_folder(parser: argparse.ArgumentParser) -> None:
 
 def _store_folder(given: Path) -> Path:
     inner = given / STORE_FOLDER
-    return inner if (inner / MARKER).exists() else given
+    return inner if fs.exists(inner / MARKER) else given
 
 
 def _claimed_folder(given: Path) -> Path:
@@ -150,7 +151,7 @@ def _claimed_folder(given: Path) -> Path:
 
     """
     folder = _store_folder(given)
-    if not (folder / MARKER).exists():
+    if not fs.exists(folder / MARKER):
         raise InputError(
             "there is no store here",
             where=str(given),
@@ -239,7 +240,7 @@ def _verify(arguments: argparse.Namespace) -> int:
 
 def _repair(arguments: argparse.Namespace) -> int:
     old, new = _claimed_folder(arguments.folder), arguments.out
-    if new.exists() and (not new.is_dir() or any(new.iterdir())):
+    if fs.exists(new) and (not fs.is_dir(new) or any(new.iterdir())):
         raise UsageError("the folder for the repaired store is not empty", where=str(new))
     found = salvage(old, new / STORE_FOLDER, RelayStoreConfig())
     print(complete_folder(new, old.parent if old.name == STORE_FOLDER else None), file=sys.stderr)
@@ -341,7 +342,7 @@ def _write_lines(path: Path, lines: Iterable[bytes]) -> None:
     """
     try:
         target = path.resolve()  # behind a link, which stays
-        if target.exists() and not target.is_file():
+        if fs.exists(target) and not fs.is_file(target):
             with target.open("wb") as stream:
                 stream.writelines(lines)
         else:

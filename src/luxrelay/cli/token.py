@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay._base.parsing.text import is_text
 from luxrelay._base.times import iso_text, time_text
@@ -181,7 +182,7 @@ def _file(arguments: argparse.Namespace) -> TokenFile:
 
 def _new(arguments: argparse.Namespace) -> int:
     tokens = _file(arguments)
-    if arguments.out is not None and arguments.out.exists():
+    if arguments.out is not None and fs.exists(arguments.out):
         raise _exists(arguments.out)
     text, token = tokens.new(
         arguments.name,

@@ -6,6 +6,7 @@ import argparse
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay._base.parsing.wire import to_hex
 from luxrelay._base.times import time_text
@@ -132,7 +133,7 @@ def _blob(proof: MessageProof) -> bytes | None:
 
 
 def _is_export(path: Path) -> bool:
-    if not path.is_file():
+    if not fs.is_file(path):
         return False
     with path.open("rb") as file:
         return FORMAT.encode() in file.read(128).replace(b"\0", b"")  # also in UTF-16

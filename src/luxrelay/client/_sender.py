@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from luxrelay._base.os import fs
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client._config import PublisherConfig
@@ -28,11 +29,11 @@ def sender_key(key: SigningKey | Path | str | None) -> SigningKey:
     if not isinstance(key, Path | str):
         return key or SigningKey.generate()
     path = Path(key)
-    if not path.exists():
+    if not fs.exists(path):
         try:
             create_key_file(path, SigningKey.generate())
         except KeyFileError:
-            if not path.exists():  # else another process was faster
+            if not fs.exists(path):  # else another process was faster
                 raise
     return read_key_file(path)
 

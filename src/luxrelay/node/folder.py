@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, make_private, read_bounded, write_whole
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.cluster.consortium.files import SAVED_FILES
@@ -138,7 +139,7 @@ class DataFolder:
             NodeError: the disk refuses the pending files (``store.io``).
 
         """
-        is_new = not (self.store / MARKER).exists()
+        is_new = not fs.exists(self.store / MARKER)
         if is_new and in_cluster:
             _await_revocations(self.path)
         return is_new
@@ -187,9 +188,9 @@ def _await_revocations(path: Path) -> None:
 
 def _require_ours(path: Path) -> None:
     """Refuse a folder that is neither empty nor a node's; raises `NodeError` or `OSError`."""
-    if path.exists() and not path.is_dir():
+    if fs.exists(path) and not fs.is_dir(path):
         raise NodeError("the data folder is a file", where=str(path), code="store.foreign")
-    names = {entry.name for entry in path.iterdir()} if path.exists() else set()
+    names = {entry.name for entry in path.iterdir()} if fs.exists(path) else set()
     # A first start that was killed leaves the unfinished identity behind, and nothing else.
     names -= {name for name in names if name.startswith(f".{IDENTITY_FILE}.")}
     if IDENTITY_FILE not in names and not all(_is_saved_state(path / x) for x in names):
@@ -198,7 +199,7 @@ def _require_ours(path: Path) -> None:
 
 def _given_identity(path: Path) -> SigningKey:
     """Return the identity in ``node.keys_dir``."""
-    if not path.exists():  # a new key would lock the relay out of its peers' lists
+    if not fs.exists(path):  # a new key would lock the relay out of its peers' lists
         raise NodeError(
             f"node.keys_dir has no {IDENTITY_FILE}",
             where=str(path.parent),
@@ -213,7 +214,7 @@ def _check_folder(path: Path, keys_dir: Path | None) -> None:
     _require_ours(path)
     if keys_dir is not None:
         _given_identity(keys_dir / IDENTITY_FILE)
-    elif (path / IDENTITY_FILE).exists():
+    elif fs.exists(path / IDENTITY_FILE):
         read_or_create(path / IDENTITY_FILE)
 
 
@@ -246,12 +247,13 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
     """
     try:
-        if old is not None and (old / IDENTITY_FILE).exists():
+        if old is not None and fs.exists(old / IDENTITY_FILE):
             # The identity comes last: a node refuses a folder that was left half done.
             apart = {STORE_FOLDER, RUNTIME_FILE, IDENTITY_FILE}
             for entry in old.iterdir():
                 if entry.name not in apart and not path.resolve().is_relative_to(entry.resolve()):
-                    (shutil.copytree if entry.is_dir() else shutil.copy2)(entry, path / entry.name)
+                    copy = shutil.copytree if fs.is_dir(entry) else shutil.copy2
+                    copy(entry, path / entry.name)
             shutil.copy2(old / IDENTITY_FILE, path / IDENTITY_FILE)
             return f"{path} has the identity and the tokens of {old}: run one of the two only"
         names = {entry.name for entry in path.iterdir()}
@@ -278,7 +280,7 @@ def _is_saved_state(folder: Path) -> bool:
     if folder.name in {*files, ONLY_COPIES_FILE}:
         return True
     suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}
-    if folder.name not in suffixes or not folder.is_dir():
+    if folder.name not in suffixes or not fs.is_dir(folder):
         return False
     return any(each.name.endswith(suffixes[folder.name]) for each in folder.iterdir())
 

@@ -30,6 +30,7 @@ from rocksdict import (
     WriteBatch,
 )
 
+from luxrelay._base.os import fs
 from luxrelay.errors import StoreError
 
 MIB: Final = 1024 * 1024
@@ -322,7 +323,7 @@ class Database:
         try:
             names = dict.fromkeys(self._families)
             with _linked(path) if read_only else nullcontext(path) as path:
-                if read_only or (path / _CURRENT).exists():
+                if read_only or fs.exists(path / _CURRENT):
                     names |= dict.fromkeys(Rdict.list_cf(str(path), Options(raw_mode=True)))
                 root = Rdict(
                     str(path),
@@ -341,7 +342,7 @@ class Database:
             self._tables = {name: self._tables[name] for name in names}
         except Exception as error:
             text = str(error).strip().replace(str(path), str(self._path))
-            if _FILE_GONE in text and self._path.is_dir():
+            if _FILE_GONE in text and fs.is_dir(self._path):
                 raise StoreError(
                     f"a file of the database is gone: RocksDB reports: {text}",
                     where=str(self._path),

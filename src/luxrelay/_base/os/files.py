@@ -26,6 +26,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.system import (
     HAS_FLOCK,
     OTHERS,
@@ -352,7 +353,7 @@ def make_folder(folder: Path) -> None:
         OSError: It cannot be made.
 
     """
-    if not folder.is_dir():
+    if not fs.is_dir(folder):
         folder.parent.mkdir(parents=True, exist_ok=True)
         folder.mkdir(mode=0o700, exist_ok=True)
         sync_folder(folder.parent)

@@ -25,6 +25,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from luxrelay._base.os import fs
 from luxrelay.archive.jvm_errors import carried
 from luxrelay.archive.rows.finished_rows import (
     admitted,
@@ -171,7 +172,7 @@ class StagingTask:
 
     def _require_folder(self) -> None:
         # Spark would write to any folder's name, on the executor's own disk.
-        if isinstance(self.folder.checkpoint, Path) and not self.folder.checkpoint.is_dir():
+        if isinstance(self.folder.checkpoint, Path) and not fs.is_dir(self.folder.checkpoint):
             raise ArchiveError(
                 "an executor does not see the archive's folder",
                 where=str(self.folder.path),

@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.formats import check_version
 from luxrelay.archive.rows.schema import Table
 from luxrelay.archive.source._checkpoint.position import Position
@@ -251,7 +252,7 @@ def _require_own(path: Location) -> None:
             where=str(path),
             hint="name a folder without it; an existing archive can be moved",
         )
-    if isinstance(path, Path) and path.is_file():
+    if isinstance(path, Path) and fs.is_file(path):
         raise ArchiveError("this is a file", where=str(path), code="archive.foreign")
     names = names_in(path)
     if MARKER in names:

@@ -20,7 +20,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from luxrelay._base.os import files
+from luxrelay._base.os import files, fs
 from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.tables import _aws
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
@@ -153,7 +153,7 @@ def require_local(path: Path | str) -> Path:
 def names_in(folder: Location) -> set[str]:
     """Return the names of the files and folders in a folder; none when it is absent."""
     if isinstance(folder, Path):
-        return {entry.name for entry in folder.iterdir()} if folder.is_dir() else set()
+        return {entry.name for entry in folder.iterdir()} if fs.is_dir(folder) else set()
     with _bucket(folder) as store:
         found = store.list_with_delimiter(folder.key or None)
     paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
@@ -212,7 +212,7 @@ def remove_folder(folder: Location) -> None:
     """Remove a folder with all that is in it, if there is one."""
     if isinstance(folder, S3Path):
         remove_files(folder, files_below(folder))
-    elif folder.exists():
+    elif fs.exists(folder):
         shutil.rmtree(folder)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import uri_fault
 from luxrelay.channel.state import ChannelScope, Row, RowStore, StateTable
 from luxrelay.errors import ChannelArgumentError, ChannelError
@@ -73,7 +74,7 @@ class SqlitePersistence:
 
         """
         path = self.path(scope)
-        if not path.exists():
+        if not fs.exists(path):
             return
         self.open(scope).close()
         for suffix in _SUFFIXES:

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TextIO
 
+from luxrelay._base.os import fs
 from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.demo.archiving import ArchivingAct, archive, missing_extra, require_java
 from luxrelay.cli.demo.outcome import CorruptOutcome, DemoOutcome
@@ -239,7 +240,7 @@ def _prepare(out: Path) -> TextIO:
             hint="choose another with --out",
         )
     try:
-        if out.exists() and any(out.iterdir()) and not (out / MARKER).exists():
+        if fs.exists(out) and any(out.iterdir()) and not fs.exists(out / MARKER):
             raise DemoError(
                 "the folder contains other files; nothing was changed",
                 where=str(out),
@@ -251,7 +252,7 @@ def _prepare(out: Path) -> TextIO:
             _lock(marker, out)
             for name in _OURS:
                 path = out / name
-                if path.is_dir():
+                if fs.is_dir(path):
                     shutil.rmtree(path)
                 else:
                     path.unlink(missing_ok=True)

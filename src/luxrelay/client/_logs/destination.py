@@ -11,6 +11,7 @@ from hashlib import sha3_256
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import read_bounded
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.os.system import open_file
@@ -94,7 +95,7 @@ class LogDestination:
         data = json.dumps({"version": _VERSION, **asdict(self)}).encode()
         _overwrite(folder / DESCRIPTION, data)
         with suppress(OSError):
-            if not (copy := folder / COPY).exists() or not copy.stat().st_size:
+            if not fs.exists(copy := folder / COPY) or not copy.stat().st_size:
                 _overwrite(copy, data)
 
 

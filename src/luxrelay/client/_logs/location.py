@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay.client._logs.reports import report
 from luxrelay.client._state.lane_mark import state_folder, state_home
 
@@ -100,7 +101,7 @@ def _can_hold_files(folder: Path) -> bool:
         return False
     nearest = next(filter(os.path.exists, (folder, *folder.parents)))
     effective = os.access in os.supports_effective_ids
-    return nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK, effective_ids=effective)
+    return fs.is_dir(nearest) and os.access(nearest, os.W_OK | os.X_OK, effective_ids=effective)
 
 
 def _is_own_folder(folder: Path) -> bool:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import locked, sync_folder
 from luxrelay.client._logs.location import temporary_state_folders
 from luxrelay.client._logs.spool import STORED, LogSpool, sync_file
@@ -31,7 +32,7 @@ def _move_from_temporary_folder(spool: LogSpool) -> None:
         if old.folder == folder or not old.is_own():
             continue
         with locked(state / "migration", wait_s=_MOVE_WAIT_S):
-            if folder.exists() or old.is_served():
+            if fs.exists(folder) or old.is_served():
                 continue
             # The draft is outside the spools' folder, where it would be taken for a spool.
             draft = folder.parent.with_name(f".{folder.name}.draft")
@@ -56,5 +57,5 @@ def _delete_lengths_of_shipped_segments(spool: LogSpool) -> None:
     if (spool.folder / STORED).stat().st_mtime_ns >= shipped_ns:
         return
     for segment in chain.from_iterable(spool.slots().values()):
-        if not segment.path.exists() and segment.length_path.stat().st_mtime_ns <= shipped_ns:
+        if not fs.exists(segment.path) and segment.length_path.stat().st_mtime_ns <= shipped_ns:
             segment.delete()

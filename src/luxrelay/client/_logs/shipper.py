@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, cast
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.system import FileLock
 from luxrelay.bus import Code, SigningKey
 from luxrelay.bus._pack import Row, rows_of
@@ -277,7 +278,7 @@ class LogShipper:
                 return sender_key(path)
             except KeyFileError as error:
                 # Without the file the disk is full, which the writer reports.
-                if self._own_key is None and path.exists():
+                if self._own_key is None and fs.exists(path):
                     report(f"{path}: {error.what}; this process signs with a key of its own")
         self._own_key = self._own_key or SigningKey.generate()
         return self._own_key

@@ -31,6 +31,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import DISK
 from luxrelay._base.os.system import FileLock, is_locked, open_file, open_to_others
 from luxrelay.bus._pack import Row
@@ -80,7 +81,7 @@ def try_lock(path: Path) -> FileLock | None:
 
 def spools_in(folder: Path, *, of_any_user: bool = False) -> list[LogSpool]:
     """Return the spools in a `spools_folder`; raises OSError."""
-    return [LogSpool(x, of_any_user=of_any_user) for x in sorted(folder.iterdir()) if x.is_dir()]
+    return [LogSpool(x, of_any_user=of_any_user) for x in sorted(folder.iterdir()) if fs.is_dir(x)]
 
 
 def write_private(path: Path, data: bytes) -> None:
@@ -126,7 +127,7 @@ class LogSpool:
         """Make or repair the folder; raises OSError."""
         if not self.folder.is_absolute():
             raise OSError(errno.ENOENT, "there is no home folder")
-        is_new = not self.folder.exists()
+        is_new = not fs.exists(self.folder)
         for folder in (self.folder.parent, self.folder):
             folder.mkdir(0o700, parents=True, exist_ok=True)
             _require_own(folder)
@@ -290,7 +291,7 @@ class LogSpool:
         try:
             for name, end in ends.items():
                 stored, written = self._positions(segment := SpoolSegment(self.folder, name))
-                is_over = stored.covers(written) and (or_lost or not segment.path.exists())
+                is_over = stored.covers(written) and (or_lost or not fs.exists(segment.path))
                 if not (stored.covers(end) or is_over):
                     return False
         except OSError:

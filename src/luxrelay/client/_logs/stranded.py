@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.system import open_file
 from luxrelay.client._blocking.threads import start_beside
 from luxrelay.client._logs.destination import LogDestination
@@ -185,7 +186,7 @@ def note_if_empty(own: Path, key_file: str = "") -> None:
                 link_spools(own, key_file)
     marker = empty_marker(own)
     with suppress(OSError):
-        if own.is_absolute() and not marker.exists() and is_empty():
+        if own.is_absolute() and not fs.exists(marker) and is_empty():
             handle = open_file(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
             with suppress(OSError, AttributeError):  # the user must be able to remove root's marker
                 os.fchown(handle, own.stat().st_uid, -1)

@@ -27,6 +27,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, read_bounded, write_whole
 from luxrelay._base.os.system import FileLock, open_file, sync
 from luxrelay._base.parsing.text import parse_json
@@ -87,7 +88,7 @@ class _Record:
     def release(self) -> None:
         """Leave it to others, with any draft of a killed process removed."""
         with suppress(OSError):
-            for draft in self.path.parent.glob(f".{self.path.name}.*.new"):
+            for draft in fs.glob(self.path.parent, f".{self.path.name}.*.new"):
                 draft.unlink()
             self._lock_path.unlink()
         self._lock.close()
@@ -116,7 +117,7 @@ class PublisherOutbox:
     def has_records(self) -> bool:
         """Return whether any publisher of the lane has one; it creates nothing."""
         with suppress(OSError):
-            return any(self._folder.glob(f"{self._lane.hex()}.*.json"))
+            return any(fs.glob(self._folder, f"{self._lane.hex()}.*.json"))
         return False
 
     async def open(self) -> None:

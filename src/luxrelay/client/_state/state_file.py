@@ -11,6 +11,7 @@ from typing import Any, Final
 import anyio
 import anyio.to_thread
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import locked, read_bounded, write_whole
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import parse_json
@@ -55,7 +56,7 @@ class StateFile:
             if (path := self.path) is not None:
                 with self.errors():
                     stack.enter_context(locked(path.with_name(f"{path.name}.lock"), wait_s=0))
-                    if path.exists():
+                    if fs.exists(path):
                         load(read_bounded(path, bytes_max))
             yield
 

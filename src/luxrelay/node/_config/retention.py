@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ConfigError, StoreError
@@ -79,7 +80,7 @@ def _forecast(
     path = config.data_dir / STORE_FOLDER
     names = {each.namespace_id: each.content_topic for each in config.namespaces}
     with suppress(StoreError, OSError):  # `deletion_warnings` reports it
-        if (path / MARKER).exists():
+        if fs.exists(path / MARKER):
             return describe(path, store_config_of(config), names)
     return ""
 
@@ -89,7 +90,7 @@ def deletion_warnings(config: NodeConfig, now_ms: int) -> list[str]:
     path = config.data_dir / STORE_FOLDER
     names = {each.namespace_id: each.content_topic for each in config.namespaces}
     try:
-        if not (path / MARKER).exists():
+        if not fs.exists(path / MARKER):
             return []
         return early_deletions(path, store_config_of(config), names, now_ms)
     except (StoreError, OSError) as error:

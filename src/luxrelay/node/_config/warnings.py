@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.settings.load import Document
 from luxrelay._base.settings.units import duration_text
 from luxrelay._relay.core.limits.capacity import Capacity
@@ -233,4 +234,4 @@ def _is_address(text: str) -> bool:
 
 def _is_module(name: str) -> bool:
     path = _PACKAGE.joinpath(*name.split("."))
-    return name in _MOVED or path.is_dir() or path.with_suffix(".py").is_file()
+    return name in _MOVED or fs.is_dir(path) or fs.is_file(path.with_suffix(".py"))

@@ -16,6 +16,7 @@ from functools import partial
 from itertools import combinations
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._relay.core.clock import wall_ms
 from luxrelay._relay.core.resolved.outlook import STALE_MS
 from luxrelay._relay.core.resolved.service import saved_table
@@ -173,7 +174,7 @@ def _holdings(config: NodeConfig) -> tuple[dict[NamespaceId, _Holdings], Resolve
     """Return what the store holds, and its table of the resolved time."""
     path, now_ms = config.data_dir / STORE_FOLDER, wall_ms()
     held: dict[NamespaceId, _Holdings] = {}
-    if config.data_dir.is_dir() and not (path / MARKER).exists():
+    if fs.is_dir(config.data_dir) and not fs.exists(path / MARKER):
         return held, None  # without the data folder, the command runs on the wrong machine
     histories = read_histories(config.data_dir, now_ms)
     with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:

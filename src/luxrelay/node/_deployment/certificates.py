@@ -20,6 +20,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, write_whole
 from luxrelay._base.parsing.textfile import read_utf8
 from luxrelay.errors import UsageError
@@ -230,7 +231,7 @@ def _change_trust(
     add: Sequence[x509.Certificate] = (),
     drop: Sequence[x509.Certificate] = (),
 ) -> None:
-    copies = [each.authorities for each in holders if each.authorities.exists()]
+    copies = [each.authorities for each in holders if fs.exists(each.authorities)]
     for path in (*copies, folder / AUTHORITY_FILE):  # the folder's last: it says what is left to do
         _trust(path, add, drop)
 
@@ -261,7 +262,7 @@ def _read(path: Path) -> bytes:
 
 def _replace(path: Path, data: bytes) -> None:
     """Write a file with the owner and mode that it has, so that a relay can still read it."""
-    if not path.exists():
+    if not fs.exists(path):
         write_whole(path, data)
     elif _read(path) != data:
         target, before = path.resolve(), path.stat()

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import tomlkit
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, sync_folder, write_whole
 from luxrelay._base.parsing.textfile import read_text
 from luxrelay._relay.core.access.tokens import TOKENS_FILE
@@ -96,7 +97,7 @@ def members_of(folder: Path) -> list[ClusterMember]:
 
     """
     paths = [folder / f"relay-{number}" / CONFIG_FILE for number in _numbers(folder)]
-    members = [_member(path) for path in paths if path.exists()]
+    members = [_member(path) for path in paths if fs.exists(path)]
     if not members:
         hint = "give the folder that `luxrelay cluster init` wrote with --dir"
         raise UsageError(f"there is no relay-N/{CONFIG_FILE}", where=str(folder), hint=hint)
@@ -105,12 +106,12 @@ def members_of(folder: Path) -> list[ClusterMember]:
 
 def runs_in_containers(folder: Path) -> bool:
     """Return whether a cluster's folder was written for Compose or Kubernetes."""
-    return any((folder / name).exists() for name in (COMPOSE_FILE, KUSTOMIZATION_FILE))
+    return any(fs.exists(folder / name) for name in (COMPOSE_FILE, KUSTOMIZATION_FILE))
 
 
 def _numbers(folder: Path) -> list[int]:
     """Return the numbers of all relays, removed ones too: a name is never used again."""
-    found = (_NAME.fullmatch(each.name) for each in folder.glob("relay-*"))
+    found = (_NAME.fullmatch(each.name) for each in fs.glob(folder, "relay-*"))
     return sorted(int(each[1]) for each in found if each)
 
 
@@ -143,7 +144,7 @@ def add_member(
         # The cluster has a past, for which this relay must not vouch as at a first start.
         write_whole(draft / KEYS_FOLDER / HAS_RUN_FILE, b"")
         tokens = [each.config.tokens_dir / TOKENS_FILE for each in members]
-        if tokens := [each for each in tokens if each.exists()]:
+        if tokens := [each for each in tokens if fs.exists(each)]:
             # The newest, because tokens are changed at one relay and copied to the others.
             newest = max(tokens, key=lambda each: each.stat().st_mtime_ns)
             write_whole(draft / KEYS_FOLDER / TOKENS_FILE, newest.read_bytes())
@@ -247,7 +248,7 @@ def _copy_named_files(document: Any, source: Path, target: Path) -> None:
     for text in _texts(document.unwrap()):
         path = Path(text)
         inside = len(text) < 256 and not path.is_absolute() and ".." not in path.parts
-        if inside and (source / path).is_file() and not (target / path).exists():
+        if inside and fs.is_file(source / path) and not fs.exists(target / path):
             make_folder((target / path).parent)
             shutil.copy2(source / path, target / path)
 

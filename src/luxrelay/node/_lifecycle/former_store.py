@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import write_whole
 from luxrelay.node._lifecycle.known_peers import KnownPeers
 from luxrelay.node.config import NodeConfig
@@ -16,7 +17,7 @@ def has_run_before(config: NodeConfig, known: KnownPeers) -> bool:
     """Return False only if the relay's identity is known to be unused; note this run."""
     if config.keys_dir is None:
         return known.unknown or known.names_another_store
-    if (path := config.keys_dir / HAS_RUN_FILE).exists():
+    if fs.exists(path := config.keys_dir / HAS_RUN_FILE):
         return True
     try:
         write_whole(path, b"")

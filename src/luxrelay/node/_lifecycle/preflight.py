@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from luxrelay._base.gate import is_loopback
+from luxrelay._base.os import fs
 from luxrelay._relay.cluster.consortium.files import RosterFiles
 from luxrelay._relay.cluster.consortium.problems import roster_problems
 from luxrelay._relay.core.access.revocations import Revocations
@@ -73,7 +74,7 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
     Its own entry beside others is fine, so that all relays can have the same list.
     """
     own, peers = None, [parse_peer_address(each) for each in config.gossip_peers]
-    if (identity := config.tokens_dir / IDENTITY_FILE).exists():
+    if fs.exists(identity := config.tokens_dir / IDENTITY_FILE):
         with suppress(LuxRelayError, OSError):  # `start_problems` reports it
             own = peer_id_from_text(peer_id_of(read_key_file(identity)))
     yield from _roster_doubts(config, own, [peer for _, peer in peers])
@@ -101,7 +102,7 @@ def _stored_topics(config: NodeConfig) -> Mapping[str, int]:
     path = config.data_dir / STORE_FOLDER
     names = {x.namespace_id: x.content_topic for x in config.namespaces if x.content_topic}
     with suppress(StoreError, OSError):  # `deletion_warnings` reports it
-        if (path / DATABASE).exists():
+        if fs.exists(path / DATABASE):
             return stored_topics(path, store_config_of(config), names)
     return {}
 
@@ -132,7 +133,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
 
 def _on_copy(path: Path, load: Callable[[Path], object]) -> None:
     """Load a copy of a file whose loader would move a damaged one aside."""
-    if path.exists():
+    if fs.exists(path):
         with tempfile.TemporaryDirectory() as folder:
             try:
                 load(shutil.copyfile(path, Path(folder, path.name)))
@@ -142,7 +143,7 @@ def _on_copy(path: Path, load: Callable[[Path], object]) -> None:
 
 def _read_groups(folder: Path) -> None:
     for pattern, read in ((f"*{SUFFIX}", read_group), (DELETED_FILE, read_deleted)):
-        for path in folder.glob(pattern):
+        for path in fs.glob(folder, pattern):
             # A start sets a damaged file aside, and a running relay may delete one.
             with suppress(ValueError, FileNotFoundError):
                 read(path)
@@ -150,8 +151,8 @@ def _read_groups(folder: Path) -> None:
 
 def _open_store(config: NodeConfig, now_ms: int) -> None:
     path = config.data_dir / STORE_FOLDER
-    is_new = not (path / DATABASE).exists() and not holds_no_store(path)
-    if is_new or (config.data_dir / REQUEST_FILE).exists():
+    is_new = not fs.exists(path / DATABASE) and not holds_no_store(path)
+    if is_new or fs.exists(config.data_dir / REQUEST_FILE):
         return  # the start makes or repairs it
     try:
         with RelayStore.open_read_only(path, store_config_of(config), now_ms=now_ms) as store:

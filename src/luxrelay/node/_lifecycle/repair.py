@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import read_bounded, write_whole
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.core.log import field_log
@@ -66,7 +67,7 @@ def repair_store(config: NodeConfig) -> RepairReport:
 
 def accept_request(data_dir: Path) -> bool:
     """Return whether a repair is requested; if so, tell the command that it was seen."""
-    requested = (data_dir / REQUEST_FILE).exists()
+    requested = fs.exists(data_dir / REQUEST_FILE)
     if requested:
         _write(data_dir, RepairReport())
     return requested

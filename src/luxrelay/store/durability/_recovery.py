@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from luxrelay._base.observers import Observers
+from luxrelay._base.os import fs
 from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.rocks import Database
@@ -88,10 +89,10 @@ class Recovery:
         """Return True if the database is still failed, and its disk can take what it writes."""
         folder = self._database.path
         # A database that was closed on a read-only disk may not open again, even for reading.
-        if not self._database.failed or (folder.exists() and not os.access(folder, os.W_OK)):
+        if not self._database.failed or (fs.exists(folder) and not os.access(folder, os.W_OK)):
             return False
         try:
-            log = sum(each.stat().st_size for each in folder.glob("*.log"))
+            log = sum(each.stat().st_size for each in fs.glob(folder, "*.log"))
             free = os.statvfs(folder)
         except OSError as error:
             raise StoreError(

@@ -16,6 +16,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import holder, make_folder, read_bounded, sync_folder, uri_fault
 from luxrelay.errors import StoreArgumentError, StoreError
 
@@ -87,7 +88,7 @@ class Folder:
         try:
             text = read_bounded(path / MARKER, MARKER_BYTES_MAX)
         except (FileNotFoundError, NotADirectoryError) as error:
-            raise (_foreign(path) if path.exists() else _missing(path)) from error
+            raise (_foreign(path) if fs.exists(path) else _missing(path)) from error
         except OSError as error:
             if error.errno in {errno.EFBIG, errno.EINVAL, errno.EISDIR}:
                 raise _foreign(path) from error
@@ -138,7 +139,7 @@ def holds_no_store(path: Path) -> bool:
         OSError: it cannot be listed.
 
     """
-    names = {entry.name for entry in path.iterdir()} if path.is_dir() else set()
+    names = {entry.name for entry in path.iterdir()} if fs.is_dir(path) else set()
     return bool(names) and MARKER not in names
 
 

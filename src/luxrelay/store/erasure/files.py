@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay.errors import StoreError
 from luxrelay.store.rocks import MIB, Database, RocksTable
 
@@ -48,7 +49,7 @@ def rewrite(database: Database, table: RocksTable, *, overwritten: bool = False)
 
 def written_files(database: Database, suffix: str) -> set[Path]:
     """Return the files of one kind that are not empty."""
-    return {path for path in database.path.glob(f"*{suffix}") if _size(path)}
+    return {path for path in fs.glob(database.path, f"*{suffix}") if _size(path)}
 
 
 def wait_until_deleted(paths: Collection[Path], live: Callable[[], Collection[str]]) -> None:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import sync_folder
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
@@ -66,7 +67,7 @@ def finish_swap(store: Path) -> None:
     """Put the repaired store in place if a crash came between the two renames."""
     store = store.resolve()
     new = store.with_name(store.name + _NEW)
-    if new.is_dir() and damaged_copy(store).is_dir() and not store.exists():
+    if fs.is_dir(new) and fs.is_dir(damaged_copy(store)) and not fs.exists(store):
         new.rename(store)
 
 
@@ -84,12 +85,12 @@ def _salvaged(store: Path, new: Path, config: RelayStoreConfig, *, or_empty: boo
 @contextmanager
 def _locked(store: Path) -> Iterator[None]:
     """Hold the store's lock, also if the text of its marker is what was damaged."""
-    if not (store / DATABASE).is_dir():
+    if not fs.is_dir(store / DATABASE):
         raise StoreError("there is no store here", where=str(store), code="store.foreign")
     try:
         release = Folder.claim(store, layout.LAYOUT_VERSION).release
     except StoreError as error:
-        if error.code != "store.foreign" or not (store / MARKER).is_file():
+        if error.code != "store.foreign" or not fs.is_file(store / MARKER):
             raise
         with (store / MARKER).open("rb") as marker:
             fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -30,6 +30,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay.bus import MsgHeader, NamespaceId, VerdictKind, check_sidecar, sha3_commitment
 from luxrelay.bus import constants as c
 from luxrelay.bus._erasure import omitted_by
@@ -87,7 +88,7 @@ def salvage(old: Path, new: Path, config: RelayStoreConfig) -> Salvage:
         StoreError: ``store.foreign`` or ``store.locked`` for ``old``; ``store.io``.
 
     """
-    if new.exists() and any(new.iterdir()):
+    if fs.exists(new) and any(new.iterdir()):
         raise StoreArgumentError("the folder for the repaired store is not empty", where=str(new))
     source = Folder.claim(old, layout.LAYOUT_VERSION)
     try:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import read_bounded, write_whole
 from luxrelay._base.parsing.text import parse_json
 from luxrelay._relay.cluster.consortium.branches import BRANCHES_MAX, SEPARATOR, RosterBranches
@@ -91,7 +92,7 @@ class RosterFiles:
             self.at_start = each.joined(self.at_start.versions)
 
     def _read_saved(self, path: Path) -> RosterBranches | None:
-        if not path.exists():
+        if not fs.exists(path):
             return None
         try:
             saved = read_roster(path, _REPLACE)

@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from luxrelay._base.os import fs
 from luxrelay._relay.cluster.erasure.book import (
     EARLY,
     LOGGED_MAX,
@@ -180,7 +181,7 @@ class Eraser:
         if self._spare is not None:
             self._spare.save(state.length)
         # It may be the only copy of what the repair could not read, so the operator deletes it.
-        if state.length and self._damaged.exists():
+        if state.length and fs.exists(self._damaged):
             self._faults["copy"] = (
                 f"{self._damaged} may have the messages",
                 f"delete {self._damaged}",

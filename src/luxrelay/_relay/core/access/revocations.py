@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import LOCK_WAIT_S, locked, read_bounded, write_whole
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import clean, parse_json
@@ -142,7 +143,7 @@ class Revocations:
 
     def is_pending(self) -> bool:
         """Return whether the relay has to hear a peer before it admits anybody. Blocks."""
-        return self._pending_path.exists()
+        return fs.exists(self._pending_path)
 
     def pending(self) -> Pending | None:
         """Return why it has to, if it does. Blocks."""

@@ -18,6 +18,7 @@ from hashlib import sha3_256
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import DISK, make_folder, read_bounded, sync_folder, write_whole
 from luxrelay._base.os.formats import check_version, log_lines, log_records, log_seed
 from luxrelay._base.os.system import open_file
@@ -133,7 +134,7 @@ class GroupFile:
         """Remove the file, durably."""
         self._free_bytes = 0
         self.path.unlink(missing_ok=True)
-        if self.path.parent.exists():
+        if fs.exists(self.path.parent):
             sync_folder(self.path.parent)
 
 

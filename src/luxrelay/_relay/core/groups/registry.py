@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from luxrelay._base.os import fs
 from luxrelay._relay.core.access.auth import Caller, Scope, authorize
 from luxrelay._relay.core.fitness.rules import REFILL
 from luxrelay._relay.core.groups import access
@@ -571,7 +572,7 @@ def _load(
 def _read_all[Loaded](folder: Path, pattern: str, read: Callable[[Path], Loaded]) -> list[Loaded]:
     found = []
     try:
-        for path in sorted(folder.glob(pattern)):
+        for path in sorted(fs.glob(folder, pattern)):
             try:
                 found.append(read(path))
             except ValueError as error:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay._relay.core.fitness.rules import RETIRED
 
@@ -28,7 +29,7 @@ class RetirementOrder:
     def look(self) -> None:
         """Read the order from the disk."""
         with suppress(OSError):  # health reports the disk
-            self.is_ordered = self._path.exists()
+            self.is_ordered = fs.exists(self._path)
 
     def problems(self) -> Iterator[Problem]:
         """Report the order as the trouble that makes the relay refuse publishers."""

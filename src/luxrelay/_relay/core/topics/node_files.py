@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, read_bounded, write_whole
 from luxrelay.bus._id_list import NODE_BYTES_MAX, Nodes, children, height_of, node_hash
 from luxrelay.errors import PolicyError
@@ -25,7 +26,7 @@ class NodeFiles(Nodes):
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        paths = folder.glob("[0-9a-f]" * 2 * ID_BYTES + _SUFFIX)
+        paths = fs.glob(folder, "[0-9a-f]" * 2 * ID_BYTES + _SUFFIX)
         self._held = {bytes.fromhex(each.stem) for each in paths}
         self._whole: set[bytes] = set()
         """The roots of the lists that lack no node."""

@@ -17,6 +17,7 @@ from typing import Final
 
 from luxrelay._base.metrics import counter, gauge
 from luxrelay._base.observers import Observers
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, read_bounded, sync_folder, write_whole
 from luxrelay._relay.core.clock import wall_ms
 from luxrelay._relay.core.log import field_log
@@ -295,7 +296,7 @@ def read_chains(folder: Path) -> dict[NamespaceId, SavedChain]:
     error, found = partial(NodeError, code="store.io"), dict[NamespaceId, SavedChain]()
     try:
         for suffix in SUFFIXES:
-            for path in folder.glob("[0-9a-f]" * 40 + suffix):
+            for path in fs.glob(folder, "[0-9a-f]" * 40 + suffix):
                 name = NamespaceId(bytes.fromhex(path.name.removesuffix(suffix)))
                 data = read_bounded(path, FILE_BYTES_MAX)
                 found[name] = found.get(name, SavedChain()).read(suffix, data, path, error)

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay._base.os import fs
 from luxrelay._base.os.files import make_folder, sync_folder
 from luxrelay._base.os.system import open_file
 from luxrelay._relay.core.groups.saved_jobs import pack_json, pack_of
@@ -312,7 +313,7 @@ class WaitingTable:
             self._unlink()  # of a group that was lost, or whose file names no table
             os.close(open_file(self.path, os.O_WRONLY | os.O_CREAT))  # for its mode
             sync_folder(self.path.parent)
-        elif not self.path.exists():
+        elif not fs.exists(self.path):
             return None
         database = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
         try:
