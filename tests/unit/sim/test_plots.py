@@ -37,5 +37,5 @@ def test_without_matplotlib_it_says_what_to_install(
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     report = simulate(small(nodes=4, duration_s=0.5, messages=0))
 
-    with pytest.raises(SimulationError, match=r"luxrelay\[plots\]"):
+    with pytest.raises(SimulationError, match=r"uv pip install .*\[plots\]"):
         write_plots(report, tmp_path)

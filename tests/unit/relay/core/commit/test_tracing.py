@@ -84,7 +84,7 @@ def test_off_is_off() -> None:
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The message says what to install."""
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
-    with pytest.raises(ConfigError, match=r"luxrelay\[traces\]"):
+    with pytest.raises(ConfigError, match=r"uv pip install .*\[traces\]"):
         open_traces("http://127.0.0.1:4318", "relay-1", "0")
 
 
