@@ -155,6 +155,8 @@ def requester(place, topic, text):
 
 def sink(place, topic, text):
     types = pytest.importorskip("pyspark.sql.types")
+    import pyarrow as pa
+
     from luxrelay.archive._sink import writer
 
     options = {"topic": topic, "gateway": place.runtime.gateway, "tokenFile": str(place.token_file)}
@@ -162,7 +164,8 @@ def sink(place, topic, text):
     options |= {"sidecarColumn": "Secret", "sidecarType": "u64"}
     schema = types.StructType().add("payload", types.StringType()).add("secret", types.BinaryType())
     task = SimpleNamespace(partitionId=int, taskAttemptId=int, getLocalProperty=lambda _: None)
-    rows = [(text, CIPHERTEXT.data if topic == TFHE else None)]
+    secret = pa.array([CIPHERTEXT.data if topic == TFHE else None], pa.binary())
+    rows = [pa.record_batch({"payload": [text], "secret": secret})]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer.TaskContext, "get", lambda: task)
         writer.RelayWriter(options, schema, overwrite=False).write(iter(rows))

@@ -221,7 +221,7 @@ def test_a_full_queue_blocks_if_asked_to(audit, node, pausable, topic):
         waiting = wait(calls, 1).not_done
         node.process.send_signal(signal.SIGCONT)
     handler.flush()
-    assert len(waiting) > 900
+    assert len(waiting) >= 1000 - 60 - 64  # what fits, and one of each thread that has seen room
     assert sorted(texts_in(pausable, topic)) == sorted(numbers(1000))
 
 
