@@ -26,7 +26,6 @@ from hostile_bytes import (
     steps_of,
 )
 from hostile_play import RECENT
-from libp2p.exceptions import BaseLibp2pError
 
 from luxrelay._base.proto import relay_sync_pb2 as pb
 from luxrelay._base.proto.rpc_pb2 import RPC
@@ -57,6 +56,9 @@ from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind
 from luxrelay.testing.cases._policy_sync import offer, version
 from luxrelay.testing.messages import signing_key
+
+# isort: split
+from libp2p.exceptions import BaseLibp2pError  # it loads only after our package `net`
 
 IDENTIFY, IDENTIFY_PUSH, PING = "/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0"
 NETWORK = "test"
