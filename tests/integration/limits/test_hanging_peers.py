@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -289,7 +290,10 @@ def test_an_archive_that_hangs_does_not_hold_the_end(
 def blob_of(gateway: str) -> None:
     """Ask for a blob that nobody has."""
     with contextlib.suppress(OSError, ValueError):
-        urllib.request.urlopen(f"http://{gateway}/v1/blobs/{'ab' * 32}", timeout=60).close()
+        try:
+            urllib.request.urlopen(f"http://{gateway}/v1/blobs/{'ab' * 32}", timeout=60).close()
+        except urllib.error.HTTPError as error:
+            error.close()
 
 
 NAMES_HANG = """

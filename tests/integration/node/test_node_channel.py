@@ -194,7 +194,7 @@ def test_a_killed_node_goes_on_with_what_it_had_to_send(
         assert len(set(heard)) == len(heard)
         expected = [f"alone {n}" for n in range(10)] + [f"heard {n}" for n in range(200)]
         assert heard[:taken] == expected[:taken]
-        assert heard[taken:] in (["last"], [expected[taken], "last"])
+        assert heard[taken:] in (["last"], [*expected[taken : taken + 1], "last"])
 
     async def listen_started(*, task_status: Any) -> None:
         await listen(task_status)
