@@ -301,7 +301,7 @@ def _subcommands(
 
 
 def _argument(action: argparse.Action) -> str:
-    names = ", ".join(f"`{name}`" for name in action.option_strings) or f"`{action.metavar}`"
+    names = ", ".join(f"`{name}`" for name in action.option_strings) or f"`{_operand(action)}`"
     value = f" `{_value(action)}`" if _value(action) else ""
     fields = {"default": action.default}
     return f"| {names}{value} | {_sentence((action.help or '') % fields)} |"
@@ -311,6 +311,11 @@ def _value(action: argparse.Action) -> str:
     """Return what stands for an option's value, as in ``--help``."""
     if not action.option_strings or action.nargs == 0:
         return ""
+    return _operand(action)
+
+
+def _operand(action: argparse.Action) -> str:
+    """Return what stands for a positional argument or a value."""
     if action.choices and not action.metavar:
         return "{" + ",".join(map(str, action.choices)) + "}"
     return str(action.metavar or action.dest.upper())
@@ -339,7 +344,7 @@ def manual_page() -> str:
         for action in parser._actions:
             if action.dest == "help":
                 continue
-            names = ", ".join(action.option_strings) or str(action.metavar)
+            names = ", ".join(action.option_strings) or _operand(action)
             value = f" {_value(action)}".rstrip()
             meaning = _sentence((action.help or "") % {"default": action.default})
             lines += [".TP", f".B {_roff(names + value)}", _roff(meaning)]
