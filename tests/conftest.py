@@ -5,6 +5,7 @@ import gzip
 import json
 import logging
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 from forked import ForkedCommand, may_fork, run_command  # in tests/support
 from hypothesis import HealthCheck, settings
+from nacl import bindings
 
 import luxrelay._relay.net  # noqa: F401  libp2p loads only after this
 from luxrelay.node.folder import RuntimeInfo, read_runtime
@@ -38,6 +40,24 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell starts what runs in its background so, and the commands under test inherit it.
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _seed_keys(name: str) -> None:
+    """Make `SigningKey.generate` repeat itself, since a key decides which rival keeps a slot."""
+    if settings().derandomize:  # the nightly run draws new keys with its new examples
+        rng, pid = random.Random(name), os.getpid()
+        bindings.randombytes = lambda n: rng.randbytes(n) if os.getpid() == pid else os.urandom(n)
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """The keys of a module are the same in every run."""
+    _seed_keys(collector.nodeid)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """So are those of a test, whatever ran before it."""
+    _seed_keys(item.nodeid)
 
 
 def pytest_collection_finish() -> None:
