@@ -27,7 +27,8 @@ const INTERNAL = `refusedBy refusedAtMs sendings vacancy unproven isAwaited pack
   allowedMs leadMs distrust obstacle withNewest lookUp reopen rewind addedAt givenTo doneTo isHeld keyBytes
   signatureBytes handsOver otherOwner isLate doneFor allowance answered impairment retrying unnamed outbox trouble
   spools holders withhold disputed lanesMax refill failing uplink recovered retire reconnect elsewhere carrier renewable
-  admits doubt quiet former waiters lookups pqMode cursors`.split(/\s+/);
+  admits doubt quiet former waiters lookups pqMode cursors succeeded presence witnesses dueAt floorMs outdated
+  hasArchive drain`.split(/\s+/);
 const common = { bundle: true, format: "esm", target: "es2025", metafile: true };
 
 /** An ES module has no `require`, so those of Node's own modules become imports. */

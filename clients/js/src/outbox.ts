@@ -8,7 +8,8 @@
  *
  * A payload gets a second sequence only if `mayRenumber` allows it. A refusal without proof counts once the same
  * bytes were offered to all relays that answer, and the relay in use has repeated it. Proof that another writer has
- * taken a slot counts for the later messages too, which are signed again in their order.
+ * taken a slot counts for the later messages too, which are signed again in their order. A refused date is proven by
+ * the other's message below it with a later one.
  */
 
 import { fromHex, toHex } from "./bytes.js";
@@ -229,6 +230,8 @@ export class Outbox {
   #resumeSeq = 0;
   /** Of the last message that is stored. */
   #stored: Header | undefined;
+  /** Of the key's headers that a relay has shown last. */
+  #lastShown: Header | undefined;
   #timestamp = 0;
   #headMs = 0;
   #offsetMs = 0;
@@ -291,7 +294,8 @@ export class Outbox {
       const { seq } = entry.header;
       const taken = entry.verdict?.code === Code.contention || (seq <= head.latestSeq && !covers(holes, seq));
       entry.slot = taken ? (hasDeleted(head, seq) ? "deleted" : "unshown") : "free";
-      return taken ? [seq, ...entry.earlier.map((each) => each.header.seq)] : [];
+      if (taken) return [seq, ...entry.earlier.map((each) => each.header.seq)];
+      return this.shared !== false && entry.header.timestamp < head.latestTimestamp ? head.latestSeq : [];
     });
     return seqs.length ? [Math.min(...seqs), Math.max(...seqs)] : undefined;
   }
@@ -300,6 +304,7 @@ export class Outbox {
   shown(refused: readonly Signed[], headers: readonly Header[] | undefined): void {
     const ids = new Set(headers?.map(({ contentId }) => contentId));
     const last = this.#stored;
+    this.#lastShown = headers?.at(-1);
     // Another writer's clock may be behind ours, by as much as relays tolerate on both sides.
     const slackMs = this.shared === false ? 0 : 2 * TOLERANCE_MS;
     for (const entry of refused.filter(({ slot }) => slot !== "free")) {
@@ -542,7 +547,7 @@ export class Outbox {
     const contended = slot === "other" || verdict?.code === Code.contention;
     if (slot === "free" || contended) holders.delete(relay);
     if (slot === "free") entry.vacancy = verdict;
-    const lastWord = this.isUnanimous(entry, relay);
+    const lastWord = this.isUnanimous(entry, relay) || this.#isDatedTooEarly(entry);
     if (slot !== "free" && !holders.size && this.#renumbers(entry, lastWord && !entry.vacancy)) return false;
     entry.asked.add(relay);
     if (slot !== "own" && holders.size && !holders.has(relay)) {
@@ -565,12 +570,23 @@ export class Outbox {
     return false;
   }
 
+  /** Returns whether a relay has proven that a message needs the date of its head. */
+  #isDatedTooEarly({ header, slot, holders, verdict }: Signed): boolean {
+    const proof = this.#lastShown;
+    if (verdict?.code !== Code.timestampInvalid || slot !== "free" || holders.size || !proof) return false;
+    return proof.seq < header.seq && header.timestamp < proof.timestamp && this.#headReaches(proof.timestamp);
+  }
+
+  /** Returns whether the head is dated at or after a time, and not so far ahead that relays would refuse its date. */
+  #headReaches(timeMs: number): boolean {
+    return timeMs <= this.#headMs && this.#headMs <= this.ownClock() + this.#offsetMs + TOLERANCE_MS;
+  }
+
   /** Returns whether a new header may pass where this one did not. */
-  #isOutdated({ header, sendings, verdict, erasure }: Signed, { head, policyHash }: LaneView): boolean {
+  #isOutdated({ header, sendings, verdict, erasure }: Signed, { policyHash }: LaneView): boolean {
     if (header.policyHash !== policyHash) return !erasure;
-    const nowMs = this.ownClock() + this.#offsetMs;
-    const overtaken = header.timestamp < head.latestTimestamp && head.latestTimestamp <= nowMs + TOLERANCE_MS;
-    const aged = sendings > 1 || Math.abs(nowMs - header.timestamp) > AGED_MS;
+    const overtaken = this.#headReaches(header.timestamp + 1);
+    const aged = sendings > 1 || Math.abs(this.ownClock() + this.#offsetMs - header.timestamp) > AGED_MS;
     return STALE.includes(verdict?.code ?? 0) && (aged || overtaken || this.headIsAtTolerance);
   }
 

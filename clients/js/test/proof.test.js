@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { decodeHeader } from "../dist/header.js";
+import { Entry, Outbox } from "../dist/outbox.js";
 import { memoryStore } from "../dist/store.js";
 import { a, b, inSequence, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
 import { put, signed, storedIn, strict } from "./support.js";
@@ -202,3 +203,26 @@ test("messages behind one that another writer has displaced follow it", async (t
   const texts = ["message 0", "another's", "message 1", "message 2", "message 3"];
   assert.deepEqual(await storedIn(a, publisher.lane), inSequence(texts));
 });
+
+for (const [name, aheadMs, unasked] of [
+  ["proof of a later date keeps a sender at its relay", 200, []],
+  ["a later date without proof is put to the other relays", 0, ["b"]],
+]) {
+  test(name, (t) => {
+    const nowMs = Date.now();
+    const sign = (_, seq, timestamp) => signed(t, key, seq, "order", { timestamp });
+    const outbox = new Outbox(sign, () => nowMs, true, ["a", "b"]);
+    outbox.follow({ latestSeq: 1, latestTimestamp: nowMs });
+    outbox.take("queue", [new Entry(Buffer.from("order"), 1)]);
+    const refused = outbox.answered(outbox.batch("a", 1), [{ stored: false, code: 1008 }], "a");
+    const head = { latestSeq: 1, latestTimestamp: nowMs + 200 };
+
+    assert.deepEqual(outbox.slotsToRead(refused, head, []), [1, 1]);
+    outbox.shown(refused, [sign(undefined, 1, nowMs + aheadMs).header]);
+    outbox.review(refused, { relay: "a", head, policyHash: refused[0].header.policyHash });
+
+    assert.deepEqual(outbox.unasked, unasked);
+    const [{ header }] = outbox.batch("a", 1);
+    assert.deepEqual([header.seq, header.timestamp], [2, nowMs + aheadMs]);
+  });
+}

@@ -10,7 +10,7 @@ import trio
 from luxrelay._relay.core.commit import shared_lanes
 from luxrelay._relay.core.commit.batch import Batch
 from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
-from luxrelay.bus import Code, SigningKey
+from luxrelay.bus import Code, SignatureScheme, SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.client._core.lanes import backlog
 from luxrelay.client._core.lanes.backlog import PublishBacklog
@@ -50,6 +50,12 @@ def test_an_equal_message_is_not_taken_for_one_that_another_relay_has_refused(st
     history = History(stores, 218)
     history.plan = Plan(2, 3, 6, equal=True)
     history.run().check()
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("seed", [941, 4402])
+def test_a_date_before_another_process_s_message_is_corrected_at_the_same_relay(stores, seed):
+    History(stores, seed).run().check()
 
 
 def put_each_by_itself(store, messages, now_ms, put=RelayStore.put_many):
@@ -169,16 +175,19 @@ def test_a_process_that_does_not_use_its_turn_loses_it(stores, stack):
     assert in_virtual_time(run) == [Code.OK] * 4 + [Code.RATE_LIMITED] * 12 + [Code.OK] * 4
 
 
+@pytest.mark.parametrize("payloads", [(b"a", b"b"), (b"b", b"a")], ids=["a first", "b first"])
 @pytest.mark.parametrize("yields", [False, True])
-def test_after_a_contest_one_relay_takes_the_lane_for_a_while(stores, stack, yields):
+def test_after_a_contest_one_relay_takes_the_lane_for_a_while(stores, stack, yields, payloads):
     async def run():
-        relay, key = Relay(stores[0], stack, yields=yields), SigningKey.generate()
-        relay.publish(first := signed(key, 1, b"here"))
-        relay.bring(signed(key, 1, b"there"))
+        relay = Relay(stores[0], stack, yields=yields)
+        key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))  # so one order displaces
+        relay.publish(first := signed(key, 1, payloads[0]))
+        relay.bring(signed(key, 1, payloads[1]))
         assert relay.publish(first)[0].stored
         assert codes(relay.publish(signed(SigningKey.generate(), 1, b"other"))) == [Code.OK]
         during = relay.publish(signed(key, 2, b"next"))
-        await trio.sleep(shared_lanes.CONTESTED_MS / 1000)
+        # A displacement is dated a millisecond after the arrival of its loser.
+        await trio.sleep((shared_lanes.CONTESTED_MS + 2) / 1000)
         return codes(during + relay.publish(signed(key, 2 if yields else 3, b"later")))
 
     assert in_virtual_time(run) == [Code.CATCHING_UP if yields else Code.OK, Code.OK]

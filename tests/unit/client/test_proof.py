@@ -127,6 +127,22 @@ async def test_what_one_relay_calls_erased_is_not_signed_again_for_another(code)
 
 
 @virtual
+async def test_a_later_date_that_is_only_claimed_gains_no_second_signature():
+    class Postdating(Relay):
+        def _head(self, lane):
+            return replace(super()._head(lane), latest_timestamp=true_ms() + 200 * bool(self.sent))
+
+    liar, honest = Postdating(code=Code.TIMESTAMP_INVALID), Relay()
+    lane, key = await with_key_file(liar, honest)
+    for relay in liar, honest:
+        put(relay, key, 1)
+    liar.denials, liar.stores = 1, False
+    await lane.publish(b"order")
+    assert len({*liar.sent, *honest.sent}) == 1
+    assert numbers(honest) == [2]
+
+
+@virtual
 async def test_a_channel_gives_up_what_is_erased():
     _, lanes = await opened(Relay(denials=9, code=Code.ERASED, stores=False))
     lane = lanes.lane(TOPIC)

@@ -19,7 +19,9 @@ back.
 *Two publishers with one key* can sign the same bytes: equal payloads, one sequence, one
 millisecond. If the relay knows a message that no other has got from us, it is the other's, and ours
 is signed again. *After a lost slot* the relay has stored nothing behind that message, so all are
-signed again in their order.
+signed again in their order. *A refused date* is proven by the other's message below it with a later
+one. Without that proof the lane would go to a relay that has not heard of the other yet, and from
+there its messages could pass those that it has sent before.
 
 A nearly full relay can store a message above one that it refused. The gap closes when it accepts
 the resent message.
@@ -91,6 +93,8 @@ class PublishBacklog(SigningQueue):
         """Relays that must have signed for a stored message; with fewer it is sent again."""
         self._refusing_ms = 0
         """The date of the head at the last relay that has refused a message."""
+        self._newest_shown: MsgHeader | None = None
+        """Of the key's headers that a relay has shown last."""
         self._keeping_order: set[int] = set()
         """The relays that store nothing behind a message that has lost its slot; 0.7.0 does."""
 
@@ -182,11 +186,18 @@ class PublishBacklog(SigningQueue):
                     ShownSlot.DELETED if has_deleted(head, message.seq) else ShownSlot.UNSHOWN
                 )
                 seqs |= {header.seq for header, *_ in message.headers()}
+            elif (
+                code == Code.TIMESTAMP_INVALID
+                and self.shared is not False
+                and MsgHeader.decode(message.header).timestamp < head.latest_timestamp
+            ):
+                seqs.add(head.latest_seq)
         return seqs
 
     def shown(self, refused: Sequence[QueuedMessage], headers: Iterable[MsgHeader] | None) -> None:
         """Note the key's headers that a relay has shown; None if it refuses to be read."""
         found = {each.content_id: each for each in headers or ()}
+        self._newest_shown = max(found.values(), key=lambda each: each.timestamp, default=None)
         # One that is dated before a lower message of ours is from before the lane began again,
         # unless another process has signed it at about the same time.
         slack_ms = 0 if self.shared is False else 2 * LIVE_TOLERANCE_MS
@@ -360,7 +371,7 @@ class PublishBacklog(SigningQueue):
             message.holders.discard(relay)
         if slot is ShownSlot.FREE:
             message.vacancy = message.receipt
-        last_word = self.is_unanimous(message, relay)
+        last_word = self.is_unanimous(message, relay) or self._is_dated_too_early(message, now_ms)
         message.asked |= {relay}
         if slot is not ShownSlot.OWN and message.holders and relay not in message.holders:
             self._awaits_holder(message, relay, now_ms)
@@ -376,6 +387,17 @@ class PublishBacklog(SigningQueue):
             message.receipt = message.erasure or message.vacancy
             return True
         return False
+
+    def _is_dated_too_early(self, message: QueuedMessage, now_ms: int) -> bool:
+        """Return whether a relay has proven that a message needs the date of its head."""
+        assert message.receipt is not None
+        is_refused = message.receipt.code == Code.TIMESTAMP_INVALID
+        proof = self._newest_shown
+        if not is_refused or message.slot is not ShownSlot.FREE or message.holders or not proof:
+            return False
+        signed_ms = MsgHeader.decode(message.header).timestamp
+        is_later = signed_ms < proof.timestamp <= self._head_ms <= now_ms + LIVE_TOLERANCE_MS
+        return is_later and proof.seq < message.seq
 
     def _found(self, message: QueuedMessage) -> None:
         """Count a message as stored, because the relay that refused it has shown it."""
