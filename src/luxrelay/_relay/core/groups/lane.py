@@ -18,12 +18,13 @@ from luxrelay._relay.core.groups.values import (
     Slot,
     WaitingRow,
 )
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, union, within
 
 CONTESTED_MAX: Final = 256
-"""Finished contents of contested slots that a lane remembers; a restart may repeat further ones."""
+"""Finished contents of contested slots that a lane remembers; a restart may repeat further ones.
+Also the jobs that an ordered lane keeps back for older ones; further ones go by their sequences."""
 _NONE: Final[Mapping[Any, Any]] = {}
 """Shared by all saved lanes, of which a group has as many as the store has senders."""
 _NO_ROWS: Final = OnDisk()
@@ -48,7 +49,11 @@ class GroupLaneState:
     current: GroupJob | None = None
     """In an ordered group, the one job that the dispatcher has."""
     last_read: tuple[int, int] = (0, 0)
-    """The sequence of the last job, and its time in the order of delivery."""
+    """The last slot that was read, and its oldest message's time in the order of delivery."""
+    has_more: bool = False
+    """Its next read is due, and not kept back by a missing message."""
+    begun_ms: int = 0
+    """In an ordered group, that time of the newest job that has begun in a contested slot."""
     on_disk: OnDisk = _NO_ROWS
     unreported: Sequence[LostJobs] = ()
     given_up_to: int = 0
@@ -144,13 +149,35 @@ class GroupLaneState:
             rows.append(WaitingRow((name, seq), ContentId(b""), due_ms, 0, attempts, *state))
         return rows
 
-    def order_ms(self, seq: int, timestamp: int, now_ms: int) -> int:
+    def order_ms(self, header: MsgHeader, now_ms: int) -> int:
         """Return the time by which a new job is ordered; a sender's clock may have gone back."""
-        if timestamp > now_ms + LIVE_TOLERANCE_MS:
-            timestamp = 0  # or the rest of the lane would wait for the jobs of all others
+        seq, timestamp = header.seq, _believed(header.timestamp, now_ms)
         last_seq, last_ms = self.last_read
         self.last_read = seq, max(timestamp, last_ms) if seq >= last_seq else timestamp
         return self.last_read[1]
+
+    def order_rivals(self, rivals: Sequence[MsgHeader], now_ms: int) -> dict[ContentId, int]:
+        """Return the same for all messages of a slot that its sender has signed more than once.
+
+        The next slot follows the oldest of them, since the process that signed it may have gone on.
+        """
+        seq, (last_seq, last_ms) = rivals[0].seq, self.last_read
+        least_ms = last_ms if seq > last_seq else 0
+        times = {x.content_id: max(least_ms, _believed(x.timestamp, now_ms)) for x in rivals}
+        self.last_read = seq, min(times.values())
+        return times
+
+    def may_have_older(self, job: GroupJob) -> bool:
+        """Return whether the next read may bring a job that was signed before this one."""
+        is_newer = job.contested and job.order[0] > self.last_read[1]
+        return is_newer and self.has_more and len(self.jobs) < CONTESTED_MAX
+
+    def begin(self, job: GroupJob) -> None:
+        """Make a job the current one; it is late if a later one has gone before it."""
+        self.current = job
+        job.late = job.late or job.order[0] < self.begun_ms or self._is_overtaken(job.seq)
+        if job.contested:
+            self.begun_ms = max(self.begun_ms, job.order[0])
 
     def unfinished(self, *, span: bool = True) -> list[tuple[int, int]]:
         """Return the sequences up to the position that may still have to be handled.
@@ -176,7 +203,7 @@ class GroupLaneState:
         """Return the deleted jobs before a sequence that a peer may still hand out."""
         return within(((x.first, x.last) for x in self.unreported), self.given_up_to + 1, seq - 1)
 
-    def is_overtaken(self, seq: int) -> bool:
+    def _is_overtaken(self, seq: int) -> bool:
         """Return whether a later job was handled, at whichever relay."""
         return bool(within(minus(self.finished(), self.erased), seq + 1, self.progress.position))
 
@@ -195,3 +222,8 @@ class GroupLaneState:
         if self.attempts or self.saved_jobs:
             self.attempts = {x: n for x, n in self.attempts.items() if inside(unread, x)}
             self.saved_jobs = {x: job for x, job in self.saved_jobs.items() if inside(unread, x)}
+
+
+def _believed(timestamp: int, now_ms: int) -> int:
+    """Return 0 for a future time, or the rest of its lane would wait for the jobs of all others."""
+    return 0 if timestamp > now_ms + LIVE_TOLERANCE_MS else timestamp

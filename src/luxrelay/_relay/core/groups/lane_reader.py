@@ -166,10 +166,12 @@ class GroupReader:
         lane.forget_read()
         if moved := before != (progress.position, progress.unread):
             self._lanes.changed.add(name)
+        lane.has_more = False
         if (rest := page.messages[len(messages) :]) or (page.stalled and not moved):
             poll_s = min(CATCH_UP_POLL_S, wait_ms / 1000 or CATCH_UP_POLL_S)
             self._schedule.wait(name, rest[0].timestamp if rest else 0, now + poll_s)
         elif page.more or read.to:
+            lane.has_more = True
             has_enough = ordered and len(lane.jobs) >= LANE_READ_MAX
             from_ms = page.next_ms or (messages[-1].timestamp if messages else 0)
             (self._schedule.pause if has_enough else self._schedule.add)(name, from_ms)

@@ -5,14 +5,19 @@ next one. Only then can it become the first of its id, so two senders never wait
 
 An ordered lane is *held* while a peer may have earlier jobs that were deleted here; see `losses`.
 Its jobs end in their order, copies too, so a job that has a finished one behind it is late.
+
+A sender that has lost its state may sign sequences again. These then say nothing of the order
+between its two processes, so an ordered lane goes by their timestamps: it keeps back the jobs of
+the later process, and *reads ahead* until those of the earlier one end.
 """
 
 from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import groupby, pairwise
+from operator import attrgetter
 from typing import Final
 
 from luxrelay._relay.core.groups.dispatch import Dispatcher
@@ -31,7 +36,7 @@ from luxrelay._relay.core.groups.values import (
     WaitingRow,
 )
 from luxrelay._relay.core.groups.waiting.ids import JobIds
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus._model.groups import REQUEST_LINE
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.store import StoredMessage
@@ -75,6 +80,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self._new: list[GroupJob] = []
         self._read: list[GroupLaneState] = []
         self.held: dict[NamespaceId, None] = {}
+        self.reading_ahead: dict[NamespaceId, None] = {}
         self.doubted: dict[GroupJob, None] = {}
         """Copies whose first may be gone; only a new read, with its look at the table, tells."""
         self.packs = OpenPacks(
@@ -108,12 +114,18 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self._follow_clock(now, now_ms)
         headers = [message.header for message in messages]
         shared = {one.seq for one, other in pairwise(headers) if one.seq == other.seq}
+        # In the topic's own namespace, the messages of one slot are those of different senders.
+        rivals = _by_slot(headers, shared) if ordered and page.head.parent != name else {}
+        times: dict[ContentId, int] = {}
         for message, header in zip(messages, headers, strict=True):
             seq, content_id, only = header.seq, header.content_id, lane.only.get(header.seq)
             contested, marks = bool(only) or seq in shared, page.marks.get(content_id)
+            if seq in rivals:
+                times = self._order_rivals(lane, rivals.pop(seq), now_ms)
             if (only is None or content_id in only) and self.is_new(content_id):
                 late = bool(only) or content_id in page.displaced or inside(was_missing, seq)
-                time_ms = lane.order_ms(seq, header.timestamp, now_ms)
+                time_ms = times.get(content_id) or lane.order_ms(header, now_ms)
+                late |= time_ms > lane.last_read[1]  # it follows another job with its sequence
                 saved = lane.saved_jobs.get(seq)
                 if saved and saved.due_ms and not ordered:  # or endless retries keep all others out
                     time_ms = max(time_ms, min(saved.due_ms, now_ms))
@@ -124,11 +136,26 @@ class OpenJobs(dict[ContentId, GroupJob]):
             elif content_id not in self:
                 if contested:
                     lane.remember_contested([content_id], now)
-                if marks and content_id in self.finished:  # acknowledged before it was read
-                    self._finish_unread(FinishedMessage(name, seq, content_id), marks, now)
+                self._finish_unread(FinishedMessage(name, seq, content_id), marks, now)
         if ordered:
             lane.erased = page.head.erased
             self._read.append(lane)
+            self.reading_ahead.pop(name, None)
+
+    def _order_rivals(
+        self, lane: GroupLaneState, rivals: Sequence[MsgHeader], now_ms: int
+    ) -> dict[ContentId, int]:
+        """Return `GroupLaneState.order_rivals`, and apply it to those that were read before."""
+        times, only = lane.order_rivals(rivals, now_ms), lane.only.get(rivals[0].seq)
+        for content_id, time_ms in times.items():
+            if (job := self.get(content_id)) is not None:
+                job.contested = True
+                has_begun = job is lane.current
+            else:
+                has_begun = content_id in self.finished or content_id not in (only or times)
+            if has_begun:
+                lane.begun_ms = max(lane.begun_ms, time_ms)
+        return times
 
     def offer_new(self, now: float) -> None:
         """Offer the jobs that `make` has made, so that the oldest of an id is its first."""
@@ -143,11 +170,24 @@ class OpenJobs(dict[ContentId, GroupJob]):
         if lane.current is not None or not lane.jobs:
             return None
         job = min(lane.jobs.values(), key=lambda each: each.order)
+        name = lane.progress.namespace_id
         if lane.unreported and lane.awaited(job.seq):
-            self.held[lane.progress.namespace_id] = None
+            self.held[name] = None
             return None
-        lane.current, job.late = job, job.late or lane.is_overtaken(job.seq)
+        if lane.may_have_older(job):
+            self.reading_ahead[name] = None
+            self.schedule.resume(name)
+            return None
+        lane.begin(job)
         return job
+
+    def stop_reading_ahead(self, now: float) -> None:
+        """Let those lanes go on with the jobs that they have."""
+        for lane in filter(None, map(self.lanes.get, self.reading_ahead)):
+            lane.has_more = False
+            self._read.append(lane)
+        self.reading_ahead = {}
+        self.offer_new(now)
 
     def resume_held(self, now: float) -> None:
         """Go on in the lanes that no longer wait for a peer's jobs."""
@@ -244,7 +284,10 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self._handled(FinishedMessage(job.order[1], job.seq, job.content_id))
         self.close(job.content_id, now)
 
-    def _finish_unread(self, message: FinishedMessage, marks: JobMarks, now: float) -> None:
+    def _finish_unread(self, message: FinishedMessage, marks: JobMarks | None, now: float) -> None:
+        """Finish the id of a message that was acknowledged before it was read."""
+        if marks is None or message.content_id not in self.finished:
+            return
         job_id = marks.job_id
         if job_id and not (marks.is_finished or self.ids.is_finished(job_id)):
             self._handled(message._replace(job_id=job_id))
@@ -352,3 +395,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
             job.is_early = job.not_before_ms > now_ms
             job.due = self._end_of_delay(job, now) if job.is_early else now
         self._doubt(job for job in delayed if job.is_copy and job.due <= now)
+
+
+def _by_slot(headers: Iterable[MsgHeader], seqs: Collection[int]) -> dict[int, list[MsgHeader]]:
+    """Return the headers of some sequences, given all in the order of their sequences."""
+    slots = groupby(headers if seqs else (), attrgetter("seq"))
+    return {seq: list(own) for seq, own in slots if seq in seqs}

@@ -162,6 +162,8 @@ class GroupMachine:
     def dispatch(self, now: float) -> None:
         """Give out what the members have room for."""
         held_max = self._limits.unacknowledged_max
+        if self.jobs.reading_ahead and self._is_stuck():
+            self.jobs.stop_reading_ahead(now)
         self.jobs.packs.open(now, held_max)
         if self.expected > 1 and (members := self.dispatcher.members):
             self._rejoin_by = self._rejoin_by or now + REJOIN_S
@@ -171,6 +173,12 @@ class GroupMachine:
         self._rejoin_by = None
         until = self._schedule.oldest() if self.reader.can_read() else None
         self.dispatcher.dispatch(now, until, held_max)
+
+    def _is_stuck(self) -> bool:
+        """Return whether the group has no room to read, and no job whose end would make some."""
+        dispatcher = self.dispatcher
+        has_jobs = dispatcher.ready or dispatcher.opening or any(x.jobs for x in dispatcher.members)
+        return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""

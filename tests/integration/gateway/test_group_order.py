@@ -1,0 +1,110 @@
+"""The order of a group whose sender has lost its state, and signed its sequences again."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from luxrelay._relay.core.groups import lane
+from luxrelay.bus import SigningKey
+from luxrelay.client import LaneSigner, Outgoing
+from luxrelay.sync.messages import WireMessage
+
+from .conftest import PARENT, now_ms
+from .test_consumer_groups import Relay, payloads_of, relays
+
+__all__ = ["relays"]
+
+
+def process(key: SigningKey, name: str, count: int, age_ms: int) -> list[Outgoing]:
+    """Return the messages of a process that has begun at 1."""
+    signer, began_ms = LaneSigner(key, PARENT), now_ms() - age_ms
+    return [signer.sign(f"{name} {n}".encode(), began_ms + n // 3) for n in range(count)]
+
+
+def two_processes(earlier: int, later: int) -> tuple[list[Outgoing], list[Outgoing]]:
+    key = SigningKey.generate()
+    return process(key, "earlier", earlier, 2000), process(key, "later", later, 1000)
+
+
+def copy(relay: Relay, messages: Sequence[Outgoing]) -> None:
+    """Store messages as those of a peer; the displaced ones are kept too."""
+    wire = [WireMessage(header=each.header, blob=each.blob) for each in messages]
+    relay.stand.ingest.history(PARENT, wire)
+
+
+def blobs(*processes: Sequence[Outgoing]) -> list[bytes | None]:
+    return [each.blob for messages in processes for each in messages]
+
+
+def work(relay: Relay, count: int) -> list[dict[str, Any]]:
+    """Be a member for so many jobs, and take no further one."""
+    socket, jobs = relay.socket(window=1, ordered=True), []
+    for left in reversed(range(count)):
+        jobs.append(socket.until("message")[-1])
+        socket.send(type="report", ack=[jobs[-1]["contentId"]], window=min(1, left))
+    socket.send(type="report", id=1, sync=True)
+    socket.until("saved")
+    return jobs
+
+
+@pytest.mark.parametrize(("earlier", "later"), [(4, 2), (2, 4), (30, 3), (30, 40)])
+def test_the_jobs_of_the_earlier_process_run_first(
+    relays: Callable[..., Relay], earlier: int, later: int
+) -> None:
+    relay, both = relays(), two_processes(earlier, later)
+    for messages in reversed(both):
+        copy(relay, messages)
+
+    assert payloads_of(work(relay, earlier + later)) == blobs(*both)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_restart_keeps_that_order(relays: Callable[..., Relay], seed: int) -> None:
+    rng, relay = random.Random(seed), relays()
+    key, counts = SigningKey.generate(), [rng.randint(1, 20) for _ in range(3)]
+    processes = [process(key, f"p{n}", count, 3000 - 1000 * n) for n, count in enumerate(counts)]
+    for messages in rng.sample(processes, 3):
+        copy(relay, messages)
+
+    jobs = work(relay, rng.randrange(1, sum(counts)))
+    relay.stand.stop()
+    relay.start()
+    jobs += work(relay, sum(counts) - len(jobs))
+
+    assert payloads_of(jobs) == blobs(*processes)
+
+
+def test_jobs_that_arrive_after_those_of_the_later_process_are_late(
+    relays: Callable[..., Relay],
+) -> None:
+    """Also those with the higher sequences, which no other job has had."""
+    relay, (earlier, later) = relays(), two_processes(20, 2)
+    copy(relay, later)
+    assert not any(each.get("late") for each in work(relay, 2))
+
+    copy(relay, earlier)
+    jobs = work(relay, 20)
+
+    assert payloads_of(jobs) == blobs(earlier)
+    assert all(each.get("late") for each in jobs)
+
+
+@pytest.mark.parametrize("limit", ["of the lane", "of the group"])
+def test_beyond_its_limits_a_lane_keeps_the_order_of_each_process(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    if limit == "of the lane":
+        monkeypatch.setattr(lane, "CONTESTED_MAX", 6)
+    relay = relays(**({"group_unacknowledged_max": 6} if limit == "of the group" else {}))
+    both = two_processes(30, 30)
+    for messages in both:
+        copy(relay, messages)
+
+    done = payloads_of(work(relay, 60))
+
+    assert done != blobs(*both)
+    assert sorted(done, key=lambda each: each.split()[0]) == blobs(*both)
