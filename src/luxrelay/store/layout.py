@@ -51,7 +51,8 @@ default               ``layout``                             version, u32
                       ``topic/`` ‖ topic id (20)             its name, UTF-8
                       ``lane/`` ‖ namespace (20)             `encode_past`, if it has a floor or
                                                              its latest message is not the newest
-                      ``first/`` ‖ namespace (20)            the timestamp of its sequence 1 (8)
+                      ``dates/`` ‖ namespace (20)            see `luxrelay.store._dates`
+                      ``descents/`` ‖ namespace (20)         the same
                       ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.store._horizons`
                       ``deleted/``…                          see `luxrelay.store._deletions`
                       ``resolved/``…                         see `luxrelay.store.reading.deliveries`
@@ -101,6 +102,7 @@ from luxrelay.bus import MessageId, NamespaceId, sender_address
 from luxrelay.bus import constants as c
 from luxrelay.bus.structure import KEY_START
 from luxrelay.errors import StoreError
+from luxrelay.store._dates import ENTRY_BYTES
 from luxrelay.store.namespaces import NamespaceState
 
 LAYOUT_VERSION: Final = 3
@@ -140,7 +142,8 @@ VERSION_KEY: Final = b"layout"
 SLICE_PREFIX: Final = b"slice/"
 TOPIC_PREFIX: Final = b"topic/"
 PAST_PREFIX: Final = b"lane/"
-FIRST_PREFIX: Final = b"first/"
+DATES_PREFIX: Final = b"dates/"
+DESCENTS_PREFIX: Final = b"descents/"
 MARK_PREFIX: Final = b"mark/"
 MARKED_PREFIX: Final = b"marked/"
 ABSENCE_PREFIX: Final = b"absence/"
@@ -585,7 +588,15 @@ def decode_state(key: bytes, value: bytes, past: bytes | None = None) -> Namespa
         evicted=evicted,
         newest_ms=max(newest_ms, stamp),
         arrived_ms=arrived_ms,
+        loaded_seq=latest,
     )
+
+
+def checked_dates(value: bytes) -> bytes:
+    """Return a ``dates/`` or ``descents/`` row; raises `StoreError` (``store.corrupt``)."""
+    if len(value) % ENTRY_BYTES:
+        raise _corrupt("a row of dated sequences", value)
+    return value
 
 
 def encodes(ranges: Iterable[tuple[int, int]]) -> bytes:

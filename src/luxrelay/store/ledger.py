@@ -362,8 +362,10 @@ def read_state(database: Database, namespace: bytes, value: bytes) -> NamespaceS
     """Return the state of a ``namespaces`` or ``forgotten`` row, with its other rows."""
     past = database.get(layout.META, layout.PAST_PREFIX + namespace)
     state = layout.decode_state(namespace, value, past)
-    if first := database.get(layout.META, layout.FIRST_PREFIX + namespace):
-        state.first_ms = layout.read_u64(first)
+    if dates := database.get(layout.META, layout.DATES_PREFIX + namespace):
+        state.dates = layout.checked_dates(dates)
+    if descents := database.get(layout.META, layout.DESCENTS_PREFIX + namespace):
+        state.descents = layout.checked_dates(descents)
     if erased := database.get(layout.META, layout.ERASED_PREFIX + namespace):
         state.erased = layout.decode_ranges(erased)
     if partly_erased := database.get(layout.META, layout.PARTLY_ERASED_PREFIX + namespace):

@@ -8,6 +8,11 @@ Neither goes back, unless a lane *begins again*: a sender that has lost its stat
 has lost or forgotten the lane, signs low sequences a second time. Such a message is at or below the
 floor and newer than all that was deleted.
 
+Readers that have passed those sequences must find the new messages, so a lane keeps two short lists
+(`_dates`). Its *descents* are the messages that were stored below an older one. Its *dates* outlast
+the messages with which a sender may have begun again: sequence 1, the first that is newer than the
+lane's end above it, and the first after each opening of the store, which may be from a backup.
+
 Source: LP-6421 §2.2, §2.3; retention document, "Edge Cases"; decisions P1, P2, P22, P25.
 
 Does no I/O.
@@ -25,6 +30,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import inside, minus, union, within, without
 from luxrelay.errors import StoreArgumentError
+from luxrelay.store._dates import entries, first_after, with_date, with_descent
 from luxrelay.store._runs import HeldRuns
 
 ERASED_RANGES_MAX: Final = 1024
@@ -70,8 +76,10 @@ class NamespaceHead:
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """Those of packs of which only some records were erased."""
-    first_ms: int = field(default=0, compare=False)
-    """The timestamp of sequence 1, which shows when a lane began again; 0 if it is not known."""
+    dates: bytes = field(default=b"", compare=False)
+    """The messages with which the lane may have begun again, as a list of `_dates`."""
+    descents: bytes = field(default=b"", compare=False)
+    """Those that were stored below an older message, in the same form."""
 
     def deleted(self, after: int, last: int, run_ms: int | None = None) -> list[Gap]:
         """Return the gaps from above ``after`` to ``last``, which were all deleted.
@@ -88,7 +96,8 @@ class NamespaceHead:
             Gap(self.namespace_id, first, end, reason, None, self.parent, newest_ms, is_erased)
             for first, end, reason, is_erased in sorted(parts)
         )
-        return [replace(each, first_ms=self.first_ms) if each.first == 1 else each for each in gaps]
+        dates = dict(entries(self.dates))
+        return [replace(x, first_ms=dates[x.first]) if x.first in dates else x for x in gaps]
 
     def answer(self, watermark: int | None, window_start_ms: int = 0) -> Head:
         """Convert it into the clients' form, adding the fields that the row does not have."""
@@ -144,7 +153,10 @@ class NamespaceState:
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The packs that have got an excerpt, as far as they are not `erased`."""
-    first_ms: int = field(default=0, compare=False)
+    dates: bytes = field(default=b"", compare=False)
+    descents: bytes = field(default=b"", compare=False)
+    loaded_seq: int = field(default=0, compare=False)
+    """What `latest` was when the state was read from the disk."""
 
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
@@ -196,10 +208,22 @@ class NamespaceState:
 
     def saw(self, seq: int, timestamp: int, received_at: int) -> None:
         """Record the times of a new message."""
-        if seq == 1:
-            self.first_ms = max(self.first_ms, timestamp)
+        if seq == 1 or (seq == self.loaded_seq + 1 and self.namespace_id != self.parent):
+            self.dates = with_date(self.dates, seq, timestamp)
         self.newest_ms = max(self.newest_ms, timestamp)
         self.arrived_ms = max(self.arrived_ms, received_at)
+
+    def note_reuse(self, seq: int, timestamp: int) -> None:
+        """Date the lowest of the messages that are newer than the lane's end above them."""
+        if seq <= self.latest and timestamp > self.latest_timestamp:
+            known = first_after(self.dates, self.latest_timestamp)
+            if self.namespace_id != self.parent and (known is None or seq < known[0]):
+                self.dates = with_date(self.dates, seq, timestamp)
+
+    def note_descent(self, seq: int, timestamp: int) -> None:
+        """Record a message whose successor is older."""
+        if self.namespace_id != self.parent:
+            self.descents = with_descent(self.descents, seq, timestamp)
 
     def raise_floor(self, seq: int) -> None:
         """Expect nothing at or below ``seq`` any more."""
@@ -263,7 +287,8 @@ class NamespaceState:
             newest_ms=self.newest_ms,
             erased=self.erased,
             partly_erased=self.partly_erased,
-            first_ms=self.first_ms,
+            dates=self.dates,
+            descents=self.descents,
         )
 
 

@@ -1,18 +1,20 @@
 """Subscriptions to topics and patterns whose senders come and go, spoken frame by frame."""
 
 import random
+import shutil
 from dataclasses import replace
 
 import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
+import luxrelay
 from luxrelay._relay.api.http import event_json
 from luxrelay._relay.core.subscriptions import budget, horizon, lane_table, subscriber, topic
 from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Live, RelayClient
-from luxrelay.store import NamespaceQuery
+from luxrelay.store import NamespaceQuery, RelayStoreConfig
 from luxrelay.sync.messages import WireMessage
 
 from . import conftest
@@ -29,18 +31,28 @@ wall_ms = conftest.now_ms
 class Room:
     """A relay whose wall clock the test moves on."""
 
-    def __init__(self, folder, monkeypatch, **changes):
+    def __init__(self, folder, monkeypatch, store=None, **changes):
         self.ahead_ms, self.clients, self.subscribers = 0, [], []
         monkeypatch.setattr(conftest, "now_ms", self.now_ms)
         config = replace(conftest.GENEROUS, gap_wait_ms=1, **changes)
-        self.stand = RunningGateway(folder, config, named=[OTHER])
-        self.store = self.stand.store
-        monkeypatch.setattr(self.store, "believes", lambda *_: True)
+        self._start = lambda: RunningGateway(folder, config, named=[OTHER], store=store)
+        self.start()
         monkeypatch.setattr(horizon, "INTERVAL_S", (0.01, 0.01))
         run = SubscriptionDriver.run
         monkeypatch.setattr(
             SubscriptionDriver, "run", lambda x: self.subscribers.append(x) or run(x)
         )
+
+    def start(self):
+        self.stand = self._start()
+        self.store = self.stand.store
+        self.store.believes = lambda *_: True
+
+    def stop(self):
+        while self.clients:
+            self.clients.pop().close()
+        assert not self.stand.service.stats().streams.faults
+        self.stand.stop()
 
     def now_ms(self):
         return wall_ms() + self.ahead_ms
@@ -78,10 +90,7 @@ def room_with(tmp_path, monkeypatch):
         return made[0]
 
     yield make
-    for each in made[0].clients:
-        each.close()
-    assert not made[0].stand.service.stats().streams.faults
-    made[0].stand.stop()
+    made[0].stop()
 
 
 @pytest.fixture
@@ -422,6 +431,85 @@ def test_a_lane_begins_again_among_expired_messages(room, seqs, has_end):
     assert story(resumed)[:2] == [("anew", seqs[0] - 1), seqs[0]]
     assert set(seqs) <= set(story(resumed))
     live.wait(lambda: story(live)[5:] == story(resumed))
+
+
+@pytest.mark.parametrize("order", [[3, 6], [6, 3]], ids=str)
+def test_a_new_message_among_expired_ones_of_a_short_lived_topic(room_with, order):
+    """Another topic makes the slices so wide that the old and the new messages share one."""
+    ttls = {topic_namespace(OTHER): 240 * TTL_MS}
+    config = RelayStoreConfig(
+        cold_store_ttl_ms=TTL_MS, namespace_ttls=ttls, retention_window_ms=240 * TTL_MS
+    )
+    room, key = room_with(store=config), SigningKey.generate()
+    room.ahead_ms += -room.now_ms() % config.slice_width_ms()
+    room.publish(*[LaneSigner(key, PARENT)] * 5)
+    known = position(room.follow(topics=[TOPIC]))
+    room.ahead_ms += TTL_MS + 60_000
+    new = {seq: room.say(LaneSigner(key, PARENT, next_seq=seq)) for seq in (3, 6)}
+    for each in map(new.get, order):
+        room.stand.ingest.history(PARENT, [WireMessage(each.header, each.blob)])
+    room.stop()
+    room.start()
+
+    resumed = room.follow(topics=[TOPIC], **known)
+
+    assert story(resumed) == [("anew", 2), 3, ("expired", 4, 5), 6]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_restored", [True, False], ids=["from a backup", "restarted"])
+def test_a_gap_shows_the_sequences_that_were_signed_again_after_a_restore(
+    room, tmp_path, is_restored
+):
+    def receive(count):
+        """Return the gaps that the Python client reports with so many messages."""
+        relays = luxrelay.connect(room.stand.address, room.stand.token("read"))
+        events, saved = [], tmp_path / "position"
+        with (
+            luxrelay.Client(relays) as bus,
+            bus.subscribe(TOPIC, position=saved, on_event=events.append) as messages,
+        ):
+            assert all(messages.receive(30) for _ in range(count))
+        return [(x.first, x.last) for x in events if isinstance(x, luxrelay.Gap)]
+
+    key, folder, backup = SigningKey.generate(), tmp_path / "store", tmp_path / "backup"
+    room.publish(*[old := LaneSigner(key, PARENT)] * 3)
+    room.stop()
+    shutil.copytree(folder, backup)
+    room.start()
+    room.publish(old, old)
+    known = position(room.follow(topics=[TOPIC]))
+    assert receive(5) == []
+    room.stop()
+    if is_restored:
+        shutil.rmtree(folder)
+        backup.rename(folder)
+    room.start()
+    room.publish(*[LaneSigner(key, PARENT, next_seq=4) if is_restored else old] * 4)
+    first_ms = room.follow(topics=[TOPIC]).of(1)[-4]["header"]["timestamp"]
+    room.wait(TTL_MS + 60_000)
+    room.stop()
+    room.start()
+
+    resumed = room.follow(topics=[TOPIC], **known)
+
+    expected = [("anew", 3), ("expired", 4, 7)] if is_restored else [("expired", 6, 9)]
+    assert story(resumed) == expected
+    assert resumed.of(1, "gap")[0]["firstMs"] == first_ms
+    room.publish(LaneSigner(key, PARENT, next_seq=expected[-1][2] + 1))
+    assert receive(1) == [expected[-1][1:]]
+
+
+def test_a_gap_shows_the_sequences_that_were_signed_again_at_another_relay(room):
+    key = SigningKey.generate()
+    room.publish(*[LaneSigner(key, PARENT)] * 5)
+    known = position(room.follow(topics=[TOPIC]))
+    room.ahead_ms += TTL_MS + 60_000
+    new = map(room.say, [LaneSigner(key, PARENT, next_seq=3)] * 5)
+    room.stand.ingest.history(PARENT, [WireMessage(each.header, each.blob) for each in new])
+    room.wait(TTL_MS + 60_000)
+
+    assert story(room.follow(topics=[TOPIC], **known)) == [("anew", 2), ("expired", 3, 7)]
 
 
 @SCOPES

@@ -448,15 +448,6 @@ class StoreReading:
                 return state.latest, state.latest_timestamp
             return read_predecessor(ledger.slices, state, seq)
 
-    def first_in_latest_slice(self, namespace_id: NamespaceId, to_seq: int) -> int:
-        """Return where the slice begins that expires last of those with sequences up to one.
-
-        It is 0 without such a slice. Reads no disk.
-        """
-        shares = ((x.end_ms, x.shares.get(namespace_id)) for x in self._ledger.slices.live)
-        firsts = [(end_ms, x.first) for end_ms, x in shares if x and x.first <= to_seq]
-        return max(firsts, default=(0, 0))[1]
-
     def mark_regressed(self, messages: Sequence[StoredMessage]) -> None:
         """Mark each message whose timestamp is earlier than its predecessor's.
 

@@ -85,6 +85,8 @@ class Append:
 
         state, part = (state.copy(), Part(where, name)) if lane is None else lane[:2]
         self.changed[name], self._where = (state, part, header), where
+        if timestamp < (before_ms := state.latest_timestamp if lane is None else lane[2].timestamp):
+            state.note_descent(state.latest, before_ms)
         state.hold(header.seq)
         state.saw(header.seq, timestamp, message.received_at)
         state.messages += 1

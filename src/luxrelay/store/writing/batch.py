@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import pairwise
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -26,6 +27,7 @@ from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import StoreError
 from luxrelay.store import blobs, layout
+from luxrelay.store._dates import entries, with_date
 from luxrelay.store._deletions import DeletedKey, DeletedTimes, widen
 from luxrelay.store._queues import QueueReleases
 from luxrelay.store._quotas import Lack, Shortage
@@ -110,6 +112,31 @@ def _neighbours(slots: list[bytes]) -> Iterator[tuple[int, int]]:
         first = at
 
 
+def _with_neighbours(
+    slices: Slices, stored: NamespaceState, added: dict[int, int]
+) -> dict[int, int]:
+    """Return the timestamps of a lane's new messages and of the stored ones beside them."""
+    name, found, next_seq = stored.namespace_id, dict[int, int](), 0
+    for seq in sorted(added):
+        if seq > stored.latest:
+            found[stored.latest] = stored.latest_timestamp
+        elif seq >= next_seq:  # the messages that fill one hole share their neighbours
+            slot, next_seq = layout.slot_key(name, seq), c.MAX_U64
+            below = slices.scan_back(layout.HEADERS, layout.slot_key(name, 0), slot)
+            above = slices.scan(layout.HEADERS, layout.after(slot), layout.after(name))
+            for key, value in filter(None, (next(below, None), next(above, None))):
+                other = layout.split_slot(key)[1]
+                found[other] = layout.decode_row(value).timestamp
+                next_seq = other if other > seq else next_seq
+    return found | added
+
+
+def _note_reuse(state: NamespaceState, rows: SlotRows, header: MsgHeader, now_ms: int) -> None:
+    """Leave out the winner of a contest, which reaches readers without setting them back."""
+    if all(layout.expires_at_of(each) <= now_ms for each in rows.values()):
+        state.note_reuse(header.seq, header.timestamp)
+
+
 def set_head_content(state: NamespaceState, rows: SlotRows, header: MsgHeader) -> None:
     """Set the head to the lowest content id of its slot; ``header`` is the newest there."""
     crowned = header
@@ -191,6 +218,8 @@ class PendingWrite:
         self._deleted: dict[tuple[NamespaceId, bool | None], tuple[int, int]] = {}
         """The newest date and arrival of what goes, by lane and whether a link has brought it."""
         self._touched = TouchedSlots(ledger.slices)
+        self._added: dict[NamespaceId, dict[int, int]] = {}
+        """The timestamps of the new messages, by lane and sequence."""
         self._released = RunChanges(ledger.released, self._batch)
         self._runs = SealedWrite(ledger.runs, ledger.quotas.foreign)
         self._messages = 0
@@ -260,6 +289,7 @@ class PendingWrite:
             self.equivocations = known_equivocations  # the message may come again and fit
             del self.evidence[known_equivocations:]
             return PutOutcome.FULL
+        _note_reuse(state, rows, header, now_ms)
         for gone in leaving:
             self._keep_displaced(state, slot, layout.decode_row(rows[gone]), content, now_ms)
             self._take_out(state, slot, rows, gone)
@@ -376,8 +406,18 @@ class PendingWrite:
         if row.excerpt:
             state.mark_partly_erased(header.seq)
         state.saw(header.seq, header.timestamp, message.received_at)
+        if namespace != state.parent:
+            self._added.setdefault(namespace, {})[header.seq] = header.timestamp
         self._count(state, 1, charge)
         self._first_time = min(self._first_time, header.timestamp)
+
+    def _note_descents(self) -> None:
+        for name, times in self._added.items():
+            stored = self._ledger.states.get(name)
+            lane = _with_neighbours(self._slices, stored, times) if stored else times
+            for (seq, timestamp), (_, next_ms) in pairwise(sorted(lane.items())):
+                if timestamp > next_ms:
+                    self._states[name].note_descent(seq, timestamp)
 
     def _begin_again(self, state: NamespaceState, seq: int) -> None:
         name, thinned = state.namespace_id, self._config.thin_ratios
@@ -437,7 +477,8 @@ class PendingWrite:
             state.latest = old.latest
             state.latest_hash, state.latest_timestamp = old.latest_hash, old.latest_timestamp
         state.saw(0, old.newest_ms or old.latest_timestamp, old.arrived_ms or old.latest_timestamp)
-        state.first_ms = max(state.first_ms, old.first_ms)
+        for each in entries(old.dates):
+            state.dates = with_date(state.dates, *each)
         if old.floor > state.floor:
             state.raise_floor(old.floor)
             state.floor_ms = old.floor_ms or state.newest_ms
@@ -527,7 +568,8 @@ class PendingWrite:
         """Delete the head of an unlisted namespace; the caller lowers `Ledger.forgotten`."""
         self._batch.delete(layout.FORGOTTEN, namespace)
         self._batch.delete(layout.META, layout.PAST_PREFIX + namespace)
-        self._batch.delete(layout.META, layout.FIRST_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.DATES_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.DESCENTS_PREFIX + namespace)
         self._batch.delete(layout.META, layout.ERASED_PREFIX + namespace)
         self._batch.delete(layout.META, layout.PARTLY_ERASED_PREFIX + namespace)
 
@@ -539,6 +581,7 @@ class PendingWrite:
 
         """
         self._rows.finish(self._touched.rows)
+        self._note_descents()
         changed = [self._states[namespace] for namespace in self.changed]
         revived = {name: old for name, old in self._revived.items() if name in self.changed}
         for name in revived:

@@ -127,8 +127,10 @@ def stage_state(batch: RowBatch, state: NamespaceState, before: NamespaceState |
         batch.put(layout.META, layout.PAST_PREFIX + name, layout.encode_past(state))
     elif before is not None and layout.has_past(before):
         batch.delete(layout.META, layout.PAST_PREFIX + name)
-    if state.first_ms != (0 if before is None else before.first_ms):
-        batch.put(layout.META, layout.FIRST_PREFIX + name, layout.u64(state.first_ms))
+    if state.dates != (b"" if before is None else before.dates):
+        batch.put(layout.META, layout.DATES_PREFIX + name, state.dates)
+    if state.descents != (b"" if before is None else before.descents):
+        batch.put(layout.META, layout.DESCENTS_PREFIX + name, state.descents)
     if state.erased != (() if before is None else before.erased):
         batch.put(layout.META, layout.ERASED_PREFIX + name, layout.encodes(state.erased))
     if state.partly_erased != (() if before is None else before.partly_erased):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from luxrelay._relay.core.subscriptions.lane_table import LaneHead
-from luxrelay._relay.core.subscriptions.resume import unchanged_up_to
+from luxrelay._relay.core.subscriptions.resume import rewind_to
 from luxrelay._relay.core.subscriptions.values import LaneRead, MergedPages, ReadPage, Reads
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
@@ -111,7 +111,7 @@ def released_in(
 
 def _rewound(store: RelayStore, reads: Iterable[LaneRead]) -> dict[NamespaceId, ReadPage]:
     checked = ((x.namespace_id, x.check) for x in reads if x.check)
-    same = ((name, unchanged_up_to(store, name, *check)) for name, check in checked)
+    same = ((name, rewind_to(store, name, *check)) for name, check in checked)
     return {name: ReadPage((), b"", 0, unchanged=seq) for name, seq in same if seq is not None}
 
 
@@ -130,7 +130,7 @@ def read_pages(
             cursor=read.cursor,
         )
         page, head = read_lane(store, query, now_ms)
-        same = unchanged_up_to(store, read.namespace_id, *read.check) if read.check else None
+        same = rewind_to(store, read.namespace_id, *read.check) if read.check else None
         found.append(QueriedPage(query, page, head, same))
         rows -= len(page.messages)
         size -= sum(len(each.header_bytes) + len(each.blob or b"") for each in page.messages)

@@ -2,75 +2,78 @@
 
 Time does not run backwards in a lane. So a message at or below the position that is newer than all
 the subscriber has seen was signed after a store lost that sequence, and the subscriber lacks it.
+Up to the lane's first descent that is newer too, such messages come last, and a bisection finds
+them. From there on it takes a scan.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64, SECONDS_LOOKALIKE_MAX
 from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore
+from luxrelay.store._dates import first_after
+
+
+def rewind_to(store: RelayStore, lane: NamespaceId, position: int, newest_ms: int) -> int | None:
+    """Return what `unchanged_up_to` does, or less if new messages below that are deleted."""
+    head = store.head(lane)
+    found = unchanged_up_to(store, lane, position, newest_ms), _deleted_from(head, newest_ms)
+    return min((seq for seq in found if seq is not None and seq < position), default=None)
 
 
 def unchanged_up_to(
     store: RelayStore, lane: NamespaceId, position: int, newest_ms: int
 ) -> int | None:
     """Return the sequence behind which a lane was signed again; None if it was not."""
-    time_at = partial(_time_at, store, lane)
-
-    def lowest(test: Callable[[int], bool], low: int) -> int:
-        """Return the lowest sequence above ``low`` whose timestamp passes; ``position`` does."""
-        high = position
-        while high - low > 1:
-            middle = (low + high) // 2
-            low, high = (low, middle) if test(time_at(middle)) else (middle, high)
-        return high
-
-    head, last_ms = store.head(lane), time_at(position)
-    if newest_ms < head.first_ms <= head.floor_ms:  # the new beginning is deleted already
+    head = store.head(lane)
+    if _deleted_from(head, newest_ms) == 0:
         return 0
-    has_news = head.newest_ms > newest_ms and 0 < head.earliest_seq < position
-    is_mixed = has_news and _may_be_mixed(store, head, position, last_ms)
-    if is_mixed and (seq := _first_newer(store, head, position, newest_ms)):
-        return (store.predecessor(lane, seq) or (min(seq - 1, head.floor), 0))[0]
-    if has_news and head.floor_ms:
-        # A lane that began again below stored messages: its time rises, and then falls back.
-        first_ms = time_at(head.earliest_seq)
-        if first_ms > max(newest_ms, last_ms):
-            return head.earliest_seq - 1
-        if first_ms > last_ms:
-            seq = lowest(lambda ms: not first_ms <= ms <= newest_ms, head.earliest_seq)
-            if time_at(seq) > newest_ms:
-                return (store.predecessor(lane, seq) or (0, 0))[0]
-    if last_ms <= newest_ms:
+    if 0 < (descent := _first_descent(head, newest_ms)) < position:
+        after = _before_newer_end(store, lane, descent, newest_ms)
+        after = descent - 1 if after is None else after
+        if seq := _first_newer(store, head, after, position, newest_ms):
+            return (store.predecessor(lane, seq) or (min(seq - 1, head.floor), 0))[0]
+    return _before_newer_end(store, lane, position, newest_ms)
+
+
+def _deleted_from(head: NamespaceHead, newest_ms: int) -> int | None:
+    """Return the sequence before the first deleted message that is known to be newer."""
+    seq, timestamp = first_after(head.dates, newest_ms) or (0, 0)
+    return seq - 1 if seq and seq <= (head.floor or 1) and timestamp <= head.floor_ms else None
+
+
+def _first_descent(head: NamespaceHead, newest_ms: int) -> int:
+    """Return the sequence from which a newer message may lie below an older one; 0 for none."""
+    if found := first_after(head.descents, newest_ms):
+        return found[0]
+    # A store of 0.7.0 has not recorded its descents.
+    shows_one = head.newest_ms > max(newest_ms, head.latest_timestamp)
+    return head.earliest_seq if shows_one and head.namespace_id != head.parent else 0
+
+
+def _before_newer_end(
+    store: RelayStore, lane: NamespaceId, last: int, newest_ms: int
+) -> int | None:
+    """Return the sequence before the newer messages that end at ``last``; None without any."""
+
+    def is_newer(seq: int) -> bool:
+        return (store.predecessor(lane, min(seq + 1, MAX_U64)) or (0, 0))[1] > newest_ms
+
+    if not is_newer(last):
         return None
-    return (store.predecessor(lane, lowest(lambda ms: ms > newest_ms, 0)) or (0, 0))[0]
+    low, high = 0, last
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (low, middle) if is_newer(middle) else (middle, high)
+    return (store.predecessor(lane, high) or (0, 0))[0]
 
 
-def _time_at(store: RelayStore, lane: NamespaceId, seq: int) -> int:
-    return (store.predecessor(lane, min(seq + 1, MAX_U64)) or (0, 0))[1]
-
-
-def _may_be_mixed(store: RelayStore, head: NamespaceHead, position: int, last_ms: int) -> bool:
-    """Return whether new messages may have replaced expired ones between older rows.
-
-    No bisection finds them, and a scan is too slow for every resume. But they are dated after the
-    lane's last message, or they begin the slice that expires last.
-    """
-    lane = head.namespace_id
-    if lane == head.parent:  # it has many senders, so its timestamps have no order
-        return False
-    if head.newest_ms > head.latest_timestamp:
-        return True
-    first = store.first_in_latest_slice(lane, position)
-    return first < position and _time_at(store, lane, first) > last_ms
-
-
-def _first_newer(store: RelayStore, head: NamespaceHead, position: int, newest_ms: int) -> int:
-    """Return the lowest sequence up to a position that is dated after a time.
+def _first_newer(
+    store: RelayStore, head: NamespaceHead, after: int, position: int, newest_ms: int
+) -> int:
+    """Return the lowest sequence from above ``after`` to a position that is dated after a time.
 
     It is 0 if all of them are winners of contested slots, which are sent without a rewind.
     """
@@ -78,6 +81,7 @@ def _first_newer(store: RelayStore, head: NamespaceHead, position: int, newest_m
     contested, first = {each.seq for each in losers}, 0
     query = NamespaceQuery(
         namespace_id=head.namespace_id,
+        from_seq=after,
         to_seq=position,
         from_time=max(newest_ms + 1, SECONDS_LOOKALIKE_MAX),
         limit=1 + len(contested),
