@@ -74,6 +74,7 @@ class _ClientMessaging(RemoteMessaging):
         self, content_topic: str, *, since_ms: int | None = None
     ) -> AbstractAsyncContextManager[Subscription]:
         own_key = self._sender.key.public_field
+        self.network = self._segments._core.network  # noqa: SLF001
         return subscription(self._segments, content_topic, since_ms or 0, own_key)
 
     async def send(
@@ -114,7 +115,7 @@ class AsyncChannel(AsyncForm):
     Raises:
         ClientUnreachableError: the relay cannot be reached on opening.
         ClientRefusedError: the relay refuses the token.
-        ChannelError: the state is open elsewhere or cannot be read.
+        ChannelError: the state is open elsewhere, cannot be read, or is of another network.
     """
 
     def __init__(

@@ -36,9 +36,11 @@ from luxrelay.channel.params import (
 from luxrelay.channel.requests import SegmentRequest
 from luxrelay.channel.runtime.emitter import MessageEvents
 from luxrelay.channel.runtime.messaging import Envelope, Messaging, OwnEnvelope, Subscription
+from luxrelay.channel.runtime.state_network import bind_state
 from luxrelay.channel.runtime.unreadable import UnreadableWarnings
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import RowStore
+from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 
 _LOG: Final = logging.getLogger("luxrelay.channel")
@@ -70,7 +72,9 @@ class ReliableChannel:
         *,
         blocking: bool,
         clock_ms: Callable[[], int],
+        saved_network: NetworkIdentity,
     ) -> None:
+        self._saved_network = saved_network
         self._session = session
         self._messaging = messaging
         self._topic = content_topic
@@ -204,6 +208,10 @@ class ReliableChannel:
         try:
             with self._scope:
                 async with self._messaging.subscribe(self._topic, since_ms=since_ms) as arriving:
+                    if network := getattr(self._messaging, "network", None):
+                        await self._call(
+                            partial(bind_state, self._rows, self._saved_network, network)
+                        )
                     task_status.started()
                     await self._run_tasks(arriving)
         except Exception as error:

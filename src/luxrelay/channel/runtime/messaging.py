@@ -13,7 +13,8 @@ These attributes are optional: ``carries_proofs``, False for a layer that drops 
 ``fetch_envelope``, which is `Messaging.fetch` with the proof, for stores that do not check proofs;
 a method ``clock_ms`` that returns the network's time in Unix milliseconds; ``begins_live``, False
 if `Messaging.subscribe` yields all stored messages when it is given no time; and a coroutine method
-``channel_defaults`` that returns `ChannelDefaults`.
+``channel_defaults`` that returns `ChannelDefaults`. A transport over relays also names its
+``network`` once it has subscribed, so that a state is used on no other.
 
 Adapters: `luxrelay.testing.wire` in one process; the others are next to the transports that they
 use.

@@ -33,9 +33,11 @@ from luxrelay.channel.runtime.channel import ReliableChannel
 from luxrelay.channel.runtime.messaging import Messaging, MessagingNode
 from luxrelay.channel.runtime.persistence import MemoryPersistence
 from luxrelay.channel.runtime.sqlite import SqlitePersistence
+from luxrelay.channel.runtime.state_network import saved_network
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore
 from luxrelay.channel.wire import ID_BYTES_MAX
+from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._io.tasks import spawn
 from luxrelay.errors import ChannelArgumentError, ChannelError
 
@@ -181,7 +183,7 @@ def create_reliable_channel(
         ChannelArgumentError: a name is empty, both a folder and a persistence are given, the
             configured messages are too large for the transport, or the configuration makes proofs
             that the transport does not carry (``carries_proofs``).
-        ChannelError: the state is open elsewhere or cannot be read.
+        ChannelError: the state is open elsewhere, cannot be read, or is of another network.
         MessagingError: the topic is unavailable.
     """
     asked = _OpenArguments(
@@ -244,7 +246,7 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
             now=now,
             begins_live=getattr(messaging, "begins_live", True),
         )
-        _restore(session, kept, now, now_ms, asked.events_taken)
+        network = _restore(session, kept, now, now_ms, asked.events_taken)
     except BaseException:
         rows.close()
         raise
@@ -258,6 +260,7 @@ async def _made(asked: _OpenArguments) -> _UnstartedChannel:
         rows,
         blocking=persistence.blocking,
         clock_ms=clock_ms,
+        saved_network=network,
     )
     return _UnstartedChannel(channel, rows, since_ms)
 
@@ -357,8 +360,10 @@ def _check(  # noqa: PLR0917 - the arguments of its only caller
     )
 
 
-def _restore(session: ChannelSession, kept: list[Row], now: float, now_ms: int, taken: int) -> None:
-    """Restore the session from its rows, and report any damage in them as `ChannelError`.
+def _restore(
+    session: ChannelSession, kept: list[Row], now: float, now_ms: int, taken: int
+) -> NetworkIdentity:
+    """Restore the session from its rows, and return the network that they name.
 
     Raises:
         ChannelError: ``channel.state``: they are not what this configuration has written.
@@ -366,6 +371,7 @@ def _restore(session: ChannelSession, kept: list[Row], now: float, now_ms: int, 
     """
     try:
         session.restore(kept, now, now_ms, taken=taken)
+        return saved_network(kept)
     except ChannelError:
         raise
     except Exception as error:

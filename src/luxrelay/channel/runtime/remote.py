@@ -28,6 +28,7 @@ from luxrelay.channel.runtime.messaging import (
 from luxrelay.channel.runtime.receiving import subscription
 from luxrelay.client import AsyncClient, AsyncRelayClient, PublisherConfig
 from luxrelay.client._core.lanes.sender import SenderContext
+from luxrelay.client._core.network import NetworkIdentity
 from luxrelay.client._io.failover import relays_of
 from luxrelay.client._io.http_relay import HttpRelay
 from luxrelay.client._state.recorder import Recorder
@@ -96,6 +97,8 @@ class RemoteMessaging:
             lambda runtime: relays_of(client).map(lambda each: HttpRelay(each, runtime)),
         )
 
+    network: NetworkIdentity | None = None
+    """The relays' network, from the first subscription on."""
     carries_proofs = True
     """A rate limit proof travels in the blob, before the payload."""
     proof_overhead_bytes = OVERHEAD_BYTES_MAX
@@ -131,6 +134,7 @@ class RemoteMessaging:
             subscription(client, content_topic, since_ms, own_key) as envelopes,
         ):
             self._clock_ms = client._core.relay_time_ms  # noqa: SLF001
+            self.network = client._core.network  # noqa: SLF001
             yield envelopes
 
     async def send(
