@@ -355,6 +355,7 @@ def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
             or base.resolved.behind(topic)
         ),
         credit=base.meters.stored,
+        awaited_peers=base.links.awaited_peers,
     )
 
 

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.core.groups import lane
+from luxrelay._relay.cluster.link.table import LinkTable, State
+from luxrelay._relay.core.groups import lane, lane_reader, rejoining
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, Outgoing
+from luxrelay.gossip import PeerId
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, now_ms
@@ -42,7 +44,7 @@ def blobs(*processes: Sequence[Outgoing]) -> list[bytes | None]:
 
 def work(relay: Relay, count: int) -> list[dict[str, Any]]:
     """Be a member for so many jobs, and take no further one."""
-    socket, jobs = relay.socket(window=1, ordered=True), []
+    socket, jobs = relay.socket(window=min(1, count), ordered=True), []
     for left in reversed(range(count)):
         jobs.append(socket.until("message")[-1])
         socket.send(type="report", ack=[jobs[-1]["contentId"]], window=min(1, left))
@@ -108,3 +110,59 @@ def test_beyond_its_limits_a_lane_keeps_the_order_of_each_process(
 
     assert done != blobs(*both)
     assert sorted(done, key=lambda each: each.split()[0]) == blobs(*both)
+
+
+def rejoin(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
+    """Return the peers that the relay awaits, as after a partition."""
+    peers = {b"peer"}
+    monkeypatch.setattr(relay.stand.feed, "awaited_peers", lambda: frozenset(peers))
+    return peers
+
+
+def test_a_job_that_has_overtaken_waits_although_its_lane_has_no_gap(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The relay has the earlier process's jobs in the slots of those that are still to come."""
+    monkeypatch.setattr(lane_reader, "CATCH_UP_POLL_S", 0.01)
+    relay, (earlier, later) = relays(), two_processes(2, 3)
+    relay.stand.publish(earlier)
+    work(relay, 2)
+    peers = rejoin(relay, monkeypatch)
+
+    copy(relay, later[2:])
+    relay.publish(b"of a client")
+    assert payloads_of(work(relay, 1)) == [b"of a client"]
+    copy(relay, later[:2])
+    peers.clear()
+
+    assert payloads_of(work(relay, 3)) == blobs(later)
+
+
+def test_that_wait_ends_without_a_peer(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lane_reader, "CATCH_UP_POLL_S", 0.01)
+    monkeypatch.setattr(rejoining, "CATCH_UP_WAIT_S", 0.1)
+    relay, (jobs, _) = relays(), two_processes(2, 0)
+    work(relay, 0)
+    rejoin(relay, monkeypatch)
+
+    copy(relay, jobs)
+
+    assert payloads_of(work(relay, 2)) == blobs(jobs)
+
+
+@pytest.mark.parametrize(
+    ("states", "awaited"),
+    [
+        ((State.AWAY, State.COMPARING), {b"a", b"b"}),
+        ((State.AWAY, State.LIVE), set()),
+        ((State.REFUSED, State.AWAY), {b"b"}),
+    ],
+)
+def test_a_relay_is_level_once_one_link_is(states: Sequence[State], awaited: set[bytes]) -> None:
+    links = LinkTable([b"a", b"b"], PeerId(b"own"))
+    for link, state in zip(links.inbound.values(), states, strict=True):
+        link.state = state
+
+    assert links.awaited_peers() == awaited

@@ -55,6 +55,8 @@ class CommitNotice:
     """What the payload that came says of their number."""
     lacking: int = 0
     """If not 0, nothing arrived: peers report this many sequences up to ``seq`` that we lack."""
+    rejoining: bool = False
+    """A peer has brought it while earlier messages of its lane may be missing without a gap."""
 
 
 class Preview(NamedTuple):
@@ -88,6 +90,7 @@ class CommitFeed:
         *,
         expects: Callable[[NamespaceId], bool],
         credit: Callable[[int, int], None],
+        awaited_peers: Callable[[], frozenset[bytes]] = frozenset,
         pending_max: int = PENDING_MAX,
     ) -> None:
         """Start without listeners.
@@ -96,6 +99,7 @@ class CommitFeed:
             soon: Runs a function on the loop, from any thread.
             expects: Whether a catch-up is under way or due that may bring what a topic lacks.
             credit: Called with the number of new messages and payload bytes, before any listener.
+            awaited_peers: Returns the configured peers while none has brought all that was missed.
             pending_max: Notices that wait for the loop.
 
         """
@@ -108,6 +112,7 @@ class CommitFeed:
         self._listeners: dict[NamespaceId, dict[Listener, None]] = {}
         self._lacking: dict[NamespaceId, CommitNotice] = {}
         self.expects = expects
+        self.awaited_peers = awaited_peers
         self._credit = credit
         self._recent = deque[tuple[MsgHeader, NamespaceId, int, bytes | None, Origin]](
             maxlen=RECENT_MAX
@@ -123,8 +128,10 @@ class CommitFeed:
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
         losers: list[CommitNotice] = []
+        rejoining = commit.origin is not Origin.CLIENT and self._is_of_awaited_peer(commit)
         if commit.displaced.headers:
-            losers = [replace(x, displaced=True) for x in _notices(commit.displaced, blob=True)]
+            notices = _notices(commit.displaced, blob=True, rejoining=rejoining)
+            losers = [replace(each, displaced=True) for each in notices]
         if commit.completed.headers:
             self._arrived(commit.completed, blob=True)
         if count := len((stored := commit.stored).headers):
@@ -142,9 +149,16 @@ class CommitFeed:
                         )
                     )
             # Together, or a group could give out a loser ahead of its process's earlier winner.
-            self._arrived(stored, ahead=losers)
+            self._arrived(stored, ahead=losers, rejoining=rejoining)
         elif losers:
             self._enqueue(losers)
+
+    def _is_of_awaited_peer(self, commit: Commit) -> bool:
+        if not (peers := self.awaited_peers()):
+            return False
+        if commit.origin is Origin.SYNC:  # a catch-up names no source
+            return not commit.batch.unlisted
+        return not peers.isdisjoint(commit.batch.sources)
 
     def lost(self, losses: Sequence[DisplacedLoss]) -> None:
         """Wake the listeners of lanes whose displaced messages a peer has dropped; any thread."""
@@ -152,12 +166,17 @@ class CommitFeed:
         self._enqueue([none(namespace_id=x.namespace_id, parent=x.parent) for x in losses])
 
     def _arrived(
-        self, batch: Batch, *, blob: bool = False, ahead: Sequence[CommitNotice] = ()
+        self,
+        batch: Batch,
+        *,
+        blob: bool = False,
+        ahead: Sequence[CommitNotice] = (),
+        rejoining: bool = False,
     ) -> None:
         self._credit(len(batch.headers), sum(map(len, filter(None, batch.blobs))))
         # Whoever begins to follow after this look reads the store, which has the messages.
         if self._listeners:
-            self._enqueue([*ahead, *_notices(batch, blob=blob)])
+            self._enqueue([*ahead, *_notices(batch, blob=blob, rejoining=rejoining)])
 
     def lacking(self, ends: Sequence[ClaimedTail]) -> None:
         """Report the ends of lanes that catch-up could not fetch, each once; any thread.
@@ -297,7 +316,7 @@ def consecutive(notes: Sequence[CommitNotice]) -> list[list[CommitNotice]]:
     return runs
 
 
-def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
+def _notices(batch: Batch, *, blob: bool, rejoining: bool) -> list[CommitNotice]:
     return [
         CommitNotice(
             namespace_id=header.namespace_id,
@@ -310,6 +329,7 @@ def _notices(batch: Batch, *, blob: bool = False) -> list[CommitNotice]:
             records=stated_count(payload, header.blob_len)
             if payload and payload.startswith(MARKER)
             else 1,
+            rejoining=rejoining,
         )
         for header, parent, payload in zip(batch.headers, batch.parents, batch.blobs, strict=True)
     ]

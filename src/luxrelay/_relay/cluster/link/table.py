@@ -111,6 +111,13 @@ class LinkTable:
             return True
         return by_pattern and any(x.state in {State.AWAY, State.COMPARING} for x in links)
 
+    def awaited_peers(self) -> frozenset[bytes]:
+        """Return the peers that may yet bring what this relay has missed; none once one has."""
+        if any(each.state is State.LIVE for each in self.inbound.values()):
+            return frozenset()
+        awaited = State.AWAY, State.COMPARING
+        return frozenset(peer for peer, link in self.inbound.items() if link.state in awaited)
+
     def is_bringing(self) -> bool:
         """Return whether any link brings missed messages, which nothing else should fetch too."""
         return any(each.is_bringing() for each in self.inbound.values())

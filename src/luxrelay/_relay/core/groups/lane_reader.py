@@ -59,6 +59,7 @@ class GroupReader:
         self._schedule = schedule
         self._reports = reports
         self._limits = limits
+        self._poll_s = min(CATCH_UP_POLL_S, limits.gap_wait_ms / 1000 or CATCH_UP_POLL_S)
 
     def read_later(self, name: NamespaceId, from_ms: int = 0) -> None:
         """Have a lane read; its next message is dated ``from_ms`` or later."""
@@ -101,6 +102,11 @@ class GroupReader:
         limit = LANE_READ_MAX if self._dispatcher.settings.ordered else 0
         reads = [self._lanes[name].progress.next_read(ms, limit) for ms, name in keys]
         return GroupTurn(reads, until, min(self.room, max(READ_MAX, LANE_READ_MAX * len(reads))))
+
+    def put_off(self, reads: Iterable[GroupRead], now: float) -> None:
+        """Have some of the `next_reads` made again in a moment; `read` follows for the others."""
+        for read in reads:
+            self._schedule.wait(read.namespace_id, read.from_ms, now + self._poll_s)
 
     def read(
         self,
@@ -168,8 +174,7 @@ class GroupReader:
             self._lanes.changed.add(name)
         lane.has_more = False
         if (rest := page.messages[len(messages) :]) or (page.stalled and not moved):
-            poll_s = min(CATCH_UP_POLL_S, wait_ms / 1000 or CATCH_UP_POLL_S)
-            self._schedule.wait(name, rest[0].timestamp if rest else 0, now + poll_s)
+            self._schedule.wait(name, rest[0].timestamp if rest else 0, now + self._poll_s)
         elif page.more or read.to:
             lane.has_more = True
             has_enough = ordered and len(lane.jobs) >= LANE_READ_MAX

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -379,6 +379,8 @@ class GroupRunner:
             self._payloads.wake(arrived=True)
         if notes[0].lacking or (notes[0].blob and not (notes[0].displaced and notes[0].seq)):
             return
+        if self.record.settings.ordered and any(each.rejoining for each in notes):
+            self._state.rejoining.add(notes[0].namespace_id, trio.current_time())
         if not self._store_lock.locked():
             self._apply(notes)
             self.step()
@@ -500,16 +502,24 @@ class GroupRunner:
         if not state.reader.wants_read:  # it was due before this task had the lock
             return
         turn, pages = state.reader.next_reads(), dict[NamespaceId, GroupPage]()
+        # Before the read, or a page from before the missed messages could pass.
+        rejoining = self._check_rejoining()
         try:
             pages = await self._waiting.read(turn)
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
+            state.reader.put_off([x for x in turn.reads if x.namespace_id in rejoining], now)
+            reads = [each for each in turn.reads if each.namespace_id not in rejoining]
             gaps = state.reader.read(
-                turn.reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
+                reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
             self.warnings.gaps(gaps)
+
+    def _check_rejoining(self) -> Container[NamespaceId]:
+        is_level = not self._parts.feed.awaited_peers()
+        return self._state.rejoining.check(trio.current_time(), is_level=is_level)
 
     async def _expire(self) -> None:
         """Report what has left the store unhandled, and drop the lanes that are idle."""
@@ -531,6 +541,7 @@ class GroupRunner:
         await self._in_slices(survey.news, self._expiry.account)
         self.warnings.gaps(state.reports.expire_jobs(gone, trio.current_time()))
         self._check_losses()
+        self._check_rejoining()
         self._tell_partners_losses()
         state.lanes.forget_contested(survey.contested, began - 2 * comparison.MARGIN_MS / 1000)
         await self._in_slices(survey.idle, self._drop)  # last, since the survey names these lanes

@@ -31,6 +31,7 @@ from luxrelay._relay.core.groups.loss_reports import LossReports
 from luxrelay._relay.core.groups.merging import PeerMerge
 from luxrelay._relay.core.groups.open_jobs import OpenJobs
 from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.rejoining import RejoiningLanes
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.told import ToldLosses
 from luxrelay._relay.core.groups.values import (
@@ -86,6 +87,7 @@ class GroupMachine:
         """How many members the first deliveries wait for."""
         self._rejoin_by: float | None = None
         self.told = ToldLosses(limits.ttl_ms)
+        self.rejoining = RejoiningLanes()
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
