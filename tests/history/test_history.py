@@ -15,6 +15,7 @@ from .scheduler import SchedulerLag
 from .stored import Stored
 from .tables import Sizes
 from .troubles import check_health
+from .workloads.workers import overtaken
 
 
 @pytest.mark.slow
@@ -263,3 +264,25 @@ def test_only_lag_during_a_wait_that_ended_explains_it(end, samples, explained):
     wait = progress.Wait(("reader",), "a message", since, end and until)
 
     assert progress.explained_by_lag([wait], [], 50, 30, lag.between) == explained
+
+
+@pytest.mark.parametrize(
+    ("ran", "skipped", "broken"),
+    [
+        (["w.1.1", "w.2.1", "w.2.2", "w.2.1"], [], False),
+        (["w.1.1", "w.2.2", "w.2.1"], [], True),
+        (["w.2.1", "w.1.1", "w.2.2"], [], True),
+        (["w.1.1", "w.2.2", "w.2.1"], [1], False),
+        (["w.1.1", "w.2.1", "w.1.2", "w.2.2"], [], False),
+    ],
+    ids=["a repeat", "of one process", "of two", "with a gap", "without a receipt"],
+)
+def test_an_ordered_group_is_judged_by_the_order_of_receipts(ran, skipped, broken):
+    lines = [("acknowledged", {"word": each}) for each in ("w.1.1", "w.2.1", "w.2.2")]
+    lines += [("skipped", {"lane": "a", "first": seq, "last": seq}) for seq in skipped]
+    for word in ran:
+        job = {"word": word, "group": "ordered", "lane": "a", "seq": int(word[-1]), "late": True}
+        lines += [("started", job), ("finished", job)]
+    history = [Event(float(at), "ordered-1", 1, *line) for at, line in enumerate(lines)]
+
+    assert bool(list(overtaken(history, ()))) == broken

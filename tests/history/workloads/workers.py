@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
 
 from luxrelay import DeadLetter
 from luxrelay.bus import topic_namespace
@@ -25,6 +25,36 @@ GROUPS = {"plain": False, "ordered": True}
 
 def _place(event: Event) -> tuple[int, int]:
     return event["seq"], event["index"]
+
+
+def _turn(event: Event) -> tuple[int, int]:
+    """Return the process that has sent a job, and the job's number there."""
+    _, run, number = event["word"].rsplit(".", 2)
+    return int(run), int(number)
+
+
+def overtaken(history: Sequence[Event], dead: Container[str]) -> Iterator[tuple[Event, Event]]:
+    """Yield the end of each acknowledged job, with the start of a later one that has preceded it.
+
+    The order is that of the sender's receipts, whatever the sequences. Only a reported gap or a
+    dead letter excuses a job, and the mark ``late`` does not.
+    """
+    acknowledged = {each["word"] for each in of_kind(history, "acknowledged")}
+    gaps = of_kind(history, "skipped")
+    ended: set[str] = set()
+    furthest: dict[str, Event] = {}
+    for event in of_kind(history, "started", "finished"):
+        if event["group"] != "ordered" or (word := event["word"]) not in acknowledged:
+            continue
+        ahead = furthest.setdefault(lane := event["lane"], event)
+        if event.kind == "started":
+            furthest[lane] = max(ahead, event, key=_turn)
+        elif word not in ended:
+            ended.add(word)
+            told = (x for x in gaps if x.who.startswith("ordered") and x["lane"] == lane)
+            is_told = any(x["first"] <= event["seq"] <= x["last"] for x in told)
+            if _turn(event) < _turn(ahead) and not (is_told or word in dead):
+                yield event, ahead
 
 
 class Workers(Messages):
@@ -96,7 +126,7 @@ class Workers(Messages):
         names = {each.name for each in (*self.publishers, *self.workers)} | {"faults"}
         self.history = [each for each in self.run.history() if each.who in names]
         self.dead = self._dead_letters()
-        return [*self._unfinished(), *self._out_of_order(), *self._lagging()]
+        return [*self._unfinished(), *self._out_of_order(), *self._overtaken(), *self._lagging()]
 
     def _story(self, *words: str) -> list[Event]:
         return with_faults([x for x in self.history if x.fields.get("word") in words], self.history)
@@ -129,6 +159,13 @@ class Workers(Messages):
                     what = f"job {_place(ahead)} of a sender began before {_place(event)} had ended"
                     story = self._story(event["word"], ahead["word"])
                     yield Finding("an ordered group keeps its order", what, story)
+
+    def _overtaken(self) -> Iterator[Finding]:
+        dead = {word for group, word in self.dead if group == "ordered"}
+        for event, ahead in overtaken(self.history, dead):
+            promise = "an ordered group runs jobs in the order of their receipts"
+            what = f"{ahead['word']} began before {event['word']} had ended"
+            yield Finding(promise, what, self._story(event["word"], ahead["word"]))
 
     def _lag_allowed(self) -> int:
         return 0
