@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -32,6 +31,7 @@ from luxrelay.archive.tables._checkpoint import (
     checkpoint_fault,
     clear_if_damaged,
     recorded_generation,
+    sync_checkpoint,
 )
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
@@ -190,11 +190,10 @@ class RelayInput:
         """Note the committed offsets in the receipt, and hand them off if that is wanted."""
         folder, told = run.folder, None
         position, planned_ms = _committed_position(folder.checkpoint)
+        sync_checkpoint(folder)  # relays and days rely on these offsets from here on
         offsets, before = position.lasts, self._recorded[0]
         if self.handoff:
             folder.require_lease()
-            if isinstance(folder.path, Path):
-                os.sync()  # relays will delete, and Spark syncs no local file
             gaps = fillable_gaps(folder)
             told = hand_off(self._surveyor, offsets, gaps, retried.exhausted, position)
         self._tokens.check(run)

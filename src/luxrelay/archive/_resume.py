@@ -19,6 +19,7 @@ from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables._account import dates_of, restarts_of
 from luxrelay.archive.tables._checkpoint import (
     checkpoint_fault,
+    drop_empty_end,
     last_committed,
     recorded_generation,
 )
@@ -40,6 +41,7 @@ def resume(folder: ArchiveFolder, options: SourceOptions) -> tuple[ArchiveFolder
         SyncUnreachableError: the checkpoint has to be replaced, and no relay answers.
 
     """
+    drop_empty_end(folder.checkpoint)
     fault = checkpoint_fault(folder, empty_start=options.starting == "latest")
     if fault is None:
         lost = folder.marker.checkpoints > 1 and last_committed(folder.checkpoint) < 0

@@ -60,7 +60,9 @@ def checkpoint(
     memory_relays.put("a:1", *(forge(NS, seq) for seq in range(3, 10)))
     write_deltalake(
         str(folder.table(PASSED)),
-        pa.Table.from_pylist([{"namespace_id": NS, "first": 6, "last": 6, "ingested_at": 1}]),
+        pa.Table.from_pylist(
+            [{"namespace_id": NS, "first": 6, "last": 6, "ingested_at": 1}], schema=PASSED.arrow()
+        ),
         mode="append",
         commit_properties=CommitProperties(app_transactions=[Transaction("made", 2)]),
     )
@@ -75,6 +77,9 @@ SOUND: dict[str, Callable[[Path], object]] = {
     "as it is": lambda _: None,
     "killed before a commit": lambda path: remove(path, "commits/2"),
     "killed before a write": lambda path: plan(path, 3, commit=False),
+    "a power cut after a commit": lambda path: put(path / "commits/2", ""),
+    "a power cut before a write": lambda path: put(path / "offsets/3", ""),
+    "a power cut between": lambda path: (put(path / "commits/2", ""), plan(path, 3, commit=False)),
 }
 UNSOUND: dict[str, Callable[[Path], object]] = {
     "a batch removed": lambda path: remove(path, "commits/2", "offsets/2"),
@@ -85,7 +90,7 @@ UNSOUND: dict[str, Callable[[Path], object]] = {
     "empty offsets": lambda path: put(path / "offsets/2", ""),
     "cut offsets": lambda path: put(path / "offsets/2", 'v1\n{}\n{"6e'),
     "other offsets": lambda path: (path / "offsets/2").write_text("v1\n{}\n{}"),
-    "an empty commit": lambda path: put(path / "commits/2", ""),
+    "a cut commit": lambda path: put(path / "commits/2", "v1\n{"),
     "empty metadata": lambda path: put(path / "metadata", ""),
     "no metadata": lambda path: remove(path, "metadata"),
     "emptied": lambda path: (shutil.rmtree(path), path.mkdir()),

@@ -8,19 +8,20 @@ what they lack.
 from __future__ import annotations
 
 import json
-import zlib
 from contextlib import suppress
+from itertools import dropwhile
+from pathlib import Path
 from typing import Final
 
 from luxrelay.archive.rows.schema import PASSED, WRITTEN
 from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.archive.tables._durability import fits_checksum, sync_files
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import Location, files_below, names_in, remove_files
 
 GENERATION: Final = "luxrelay-checkpoints"
 """The transaction identifier under which ``passed`` records how many checkpoints there were."""
-_CHECKSUM_START: Final = b"crc\0"
 _LINES: Final = {"offsets": 3, "commits": 2}
 """Lines in a file of each log: a version, metadata, and in ``offsets`` the source's offset."""
 
@@ -65,6 +66,30 @@ def last_committed(checkpoint: Location) -> int:
     """Return the number of a checkpoint's last committed batch; -1 for none."""
     with reaching(checkpoint):
         return _newest(checkpoint / "commits")
+
+
+def sync_checkpoint(folder: ArchiveFolder) -> None:
+    """Make what Spark reads of the relays' checkpoint at a start durable; Spark syncs nothing."""
+    if isinstance(checkpoint := folder.checkpoint, Path):
+        with reaching(checkpoint, "written to"):
+            planned = _newest(checkpoint / "offsets")
+            names = [f"{log}/{number}" for log in _LINES for number in (planned - 1, planned)]
+            sync_files(checkpoint, (checkpoint / name for name in ("metadata", *names)))
+
+
+def drop_empty_end(checkpoint: Location) -> None:
+    """Remove the newest files of a checkpoint if a power cut has left them empty.
+
+    Spark then runs their batch again, as after a kill, which costs less than a new checkpoint.
+    """
+    if not isinstance(checkpoint, Path):
+        return
+    with reaching(checkpoint, "written to"):
+        planned, committed = (_newest(checkpoint / log) for log in _LINES)
+        end = [f"commits/{committed}"] if committed >= 0 else []
+        end += [f"offsets/{planned}"] if planned > committed else []
+        lost = dropwhile(lambda name: (checkpoint / name).stat().st_size, end)
+        remove_files(checkpoint, [*lost])
 
 
 def may_repeat(checkpoint: Location, batch: int) -> bool:
@@ -122,16 +147,4 @@ def _whole(folder: Location, name: str, lines: int = 1) -> bool:
         return False
     if len(found) != lines or not all(isinstance(value, dict) for value in values):
         return False
-    try:
-        return _fits(data, (folder / f".{name}.crc").read_bytes())
-    except FileNotFoundError:
-        return True
-
-
-def _fits(data: bytes, checksums: bytes) -> bool:
-    """Return whether Hadoop accepts a local file: it keeps a CRC-32 of each chunk beside it."""
-    size = int.from_bytes(checksums[4:8], "big")
-    if not checksums.startswith(_CHECKSUM_START) or not size:
-        return True  # Hadoop reads the file unchecked
-    chunks = (data[first : first + size] for first in range(0, len(data), size))
-    return checksums[8:] == b"".join(zlib.crc32(each).to_bytes(4, "big") for each in chunks)
+    return not isinstance(folder, Path) or fits_checksum(folder / name, data)

@@ -65,17 +65,18 @@ class Committer:
             app_transactions=None if txn is None else [Transaction(*txn)],
         )
         attempts = WRITE_ATTEMPTS if isinstance(self.folder.path, S3Path) else 1
-        for left in reversed(range(attempts)):
-            try:
-                change(properties)
-            except OSError, DeltaError:
-                if self._is_stored(version, txn_id):
+        with self.folder.committing(self.table):
+            for left in reversed(range(attempts)):
+                try:
+                    change(properties)
+                except OSError, DeltaError:
+                    if self._is_stored(version, txn_id):
+                        return
+                    if not left:
+                        raise
+                    self.folder.require_lease()
+                else:
                     return
-                if not left:
-                    raise
-                self.folder.require_lease()
-            else:
-                return
 
     def _is_stored(self, version: int, txn_id: str) -> bool:
         """Return whether a version is our commit, and False if it is absent."""

@@ -29,7 +29,7 @@ from typing import Final
 
 from luxrelay.archive._steps import step
 from luxrelay.archive.tables.lease import _has_holder, leased
-from luxrelay.archive.tables.root import Location, S3Path, names_in, write_whole
+from luxrelay.archive.tables.root import Location, S3Path, make_folder, names_in, write_whole
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 LOCK: Final = ".luxrelay-archive.lock"
@@ -153,7 +153,7 @@ def _exclusive(file: Location, pause: Pause) -> AbstractContextManager[int]:
 
 @contextmanager
 def _locked(file: Path) -> Iterator[int]:
-    file.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(file.parent)
     with file.open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -38,7 +38,7 @@ from luxrelay.archive.rows.schema import CODE_UNREAD, MESSAGES
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.source.task_source import Check, delivers_tasks
-from luxrelay.archive.tables._checkpoint import may_repeat
+from luxrelay.archive.tables._checkpoint import may_repeat, sync_checkpoint
 from luxrelay.archive.tables._copies import merge_messages, without_copies
 from luxrelay.archive.tables._staging import Note, StagingTask, notes_in, stage_of
 from luxrelay.archive.tables.commits import Txn, append, spark_errors
@@ -250,6 +250,8 @@ class BatchTables:
 
     def _write(self, raw: DataFrame, batch: int) -> tuple[list[Note], int]:
         """Return the notes of its tasks, and how many messages there are."""
+        if self.numbered:  # a batch that outlived its offsets would cost the checkpoint
+            sync_checkpoint(self.folder)
         merges = self.again or self.folder.marker.checkpoints != 1
         merges = merges or (self.numbered and may_repeat(self.folder.checkpoint, batch))
         txn = Txn(self.folder.marker.checkpoint, batch)

@@ -237,7 +237,8 @@ def append(
     rows = rows if tuple(rows.columns) == table.names else rows.selectExpr(*table.names)
     write = rows.write.format("delta").options(**options)
     folder.require_lease()
-    write.save(spark_path(folder.table(table)), mode="overwrite" if replacing else "append")
+    with folder.committing(table):
+        write.save(spark_path(folder.table(table)), mode="overwrite" if replacing else "append")
 
 
 def append_directly(folder: ArchiveFolder, table: Table, rows: pa.Table, txn: Txn | None) -> bool:
@@ -251,12 +252,13 @@ def append_directly(folder: ArchiveFolder, table: Table, rows: pa.Table, txn: Tx
 
 
 def execute(spark: SparkSession, folder: ArchiveFolder, statement: str, **frames: Any) -> None:
-    """Run a statement that changes a table; ``frames`` stand in it in braces.
+    """Run a statement that changes the one table that it names; ``frames`` stand in braces.
 
     In SQL, because Delta's Python table needs a plugin on a Spark Connect server.
     """
+    (table,) = (each for each in TABLES if f"/{each.name}`" in statement)
     folder.require_lease()
-    with configured(spark, {_METADATA: _metadata(folder)}):
+    with folder.committing(table), configured(spark, {_METADATA: _metadata(folder)}):
         spark.sql(statement, **frames)
 
 

@@ -4,6 +4,7 @@
     <root>/messages, rejects, …    Delta tables
     <root>/checkpoints/<name>      how far the stream has read
     <root>/_staged                 rows that wait for their commit (`_staging`)
+    <root>/.pending.*              a commit that is not synced yet (`_durability`)
     <root>/.token-topics.json      the topics that are read with tokens (`upkeep._denied`)
 
 A folder that holds anything else is refused before anything is changed. One process writes at a
@@ -29,6 +30,7 @@ from luxrelay._base.os.formats import check_version
 from luxrelay.archive.rows.schema import Table
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source.offsets import Offsets
+from luxrelay.archive.tables._durability import begin_commit, end_commit, recover
 from luxrelay.archive.tables._turns import LOCK as LOCK  # noqa: PLC0414  # public here
 from luxrelay.archive.tables._turns import Pause, claim, turn
 from luxrelay.archive.tables.lease import require_epoch
@@ -120,6 +122,18 @@ class ArchiveFolder:
         with reaching(self.path):
             log = files_below(self.table(table) / "_delta_log")
             return any(re.fullmatch(r"[0-9][^/]*\.(json|parquet)", name) for name in log)
+
+    @contextmanager
+    def committing(self, table: Table) -> Iterator[None]:
+        """Make what the block commits to a table durable; if it raises, the next writer does."""
+        if isinstance(place := self.table(table), S3Path):
+            yield
+            return
+        with reaching(place, "written to"):
+            first = begin_commit(place)
+        yield
+        with reaching(place, "written to"):
+            end_commit(place, first)
 
     def require_lease(self) -> None:
         """Return when this writer may still commit; a lock on a path cannot be lost.
@@ -218,6 +232,8 @@ def writing(root: Root, *, pause: Pause = time.sleep) -> Iterator[ArchiveFolder]
         with reaching(path, "written to"):
             _require_own(path)
             epoch = stack.enter_context(turn(path, pause))
+            if isinstance(path, Path):
+                recover(path)
             marker = _with_checkpoint(path)
         yield ArchiveFolder(path, marker, uuid.uuid4().hex, epoch)
 

@@ -187,11 +187,19 @@ def modified_below(folder: Location) -> dict[str, float]:
     return times
 
 
+def make_folder(folder: Path) -> None:
+    """Make a folder and its parents durably, unless they exist."""
+    if not fs.is_dir(folder):
+        make_folder(folder.parent)
+        folder.mkdir(exist_ok=True)
+        files.sync_folder(folder.parent)
+
+
 def write_whole(file: Location, content: str | bytes) -> None:
     """Write a file that is there whole, durably, or as it was before; makes its folder."""
     data = content.encode() if isinstance(content, str) else content
     if isinstance(file, Path):
-        file.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(file.parent)
         files.write_whole(file, data, mode=_TEAM_MODE)
         return
     with _bucket(file) as store:
@@ -199,21 +207,27 @@ def write_whole(file: Location, content: str | bytes) -> None:
 
 
 def remove_files(folder: Location, paths: Iterable[str]) -> None:
-    """Remove those of some files below a folder that exist; on S3, a thousand with each request."""
+    """Durably remove those of some files below a folder that exist; on S3, 1,000 a request."""
     if isinstance(folder, Path):
+        changed = set()
         for path in paths:
-            (folder / path).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                (folder / path).unlink()
+                changed.add((folder / path).parent)
+        for each in changed:
+            files.sync_folder(each)
     elif keys := [(folder / path).key for path in paths]:
         with _bucket(folder) as store:
             store.delete(keys)
 
 
 def remove_folder(folder: Location) -> None:
-    """Remove a folder with all that is in it, if there is one."""
+    """Durably remove a folder with all that is in it, if there is one."""
     if isinstance(folder, S3Path):
         remove_files(folder, files_below(folder))
     elif fs.exists(folder):
         shutil.rmtree(folder)
+        files.sync_folder(folder.parent)
 
 
 def remedy(place: Location, error: Exception) -> str:
