@@ -227,7 +227,10 @@ class _Search:
         is_single = is_ahead and scope is not OrderScope.MESSAGE
         for target in filter(self._targets.__contains__, targets_of(named, topic)):
             self._slots[target] = named.message_id if scope is OrderScope.MESSAGE else b""
-            if named.timestamp > preview.now_ms and not is_single:
+            if target == named.content_id:
+                # It needs no time, so this one tells an archive which run had the message.
+                self._until_ms[scope, target] = max(1, min(named.timestamp, UNTIL_MAX_MS))
+            elif named.timestamp > preview.now_ms and not is_single:
                 # One sender's fast clock must not make the order refuse the others' messages.
                 lane = OrderScope.LANE, named.namespace_id
                 key = lane if scope is OrderScope.TOPIC else (scope, target)

@@ -371,7 +371,9 @@ def archive(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         (folder := open_folder(path).checkpoint / log).mkdir(parents=True)
         (folder / "0").write_text(f"v1\n{{}}\n{json.dumps(offsets)}")
     store = ArchiveStore(path)
-    passed = [(relay.lanes[kind], *LEFT_OUT[kind], 1) for kind in ("ephemeral", "ephemeral all")]
+    passed = [
+        (relay.lanes[kind], *LEFT_OUT[kind], 1, 0, 1) for kind in ("ephemeral", "ephemeral all")
+    ]
     for table, rows in ((PASSED, passed), (RETIRED, [(relay.lanes["erased"], MAX_I64, 1, ERASED)])):
         named = [dict(zip(table.names, row, strict=True)) for row in rows]
         made = pa.Table.from_pylist(named, schema=table.arrow())

@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from operator import itemgetter
+from functools import lru_cache, partial
+from typing import Final
 
+import pyarrow.compute as pc
+
+from luxrelay.archive._seals.ordered import OrderedErasures
 from luxrelay.archive._seals.schedule import TopicDay
-from luxrelay.archive.tables.delta import erasures, retired
+from luxrelay.archive._seals.table import SealTable, date_of, seals_of
+from luxrelay.archive.rows.finished_rows import runs_of
+from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY
+from luxrelay.archive.tables.delta import (
+    erasure_orders,
+    erasures,
+    lasting_orders,
+    retired,
+    table_batches,
+)
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.archive.tables.missing_reasons import passed_spans
-from luxrelay.bus import NamespaceId, seq_ranges
+from luxrelay.archive.tables.missing_reasons import passed_by_time
+from luxrelay.bus import seq_ranges
 from luxrelay.bus._erasure import OrderScope
-from luxrelay.bus._seals.seal import EMPTY_DIGEST, SealedRun, chained
-from luxrelay.bus.header import message_id
+from luxrelay.bus._seals.seal import SealedRun
 from luxrelay.bus.seq_ranges import SeqRanges
+
+_READS_KEPT: Final = 8
+"""Results of reading a day's seals or messages, which most runs of a day share."""
 
 
 class ErasedTopics:
     """The topics that are erased by their id, or by an order up to a time."""
 
     def __init__(self, folder: ArchiveFolder) -> None:
-        self._orders = orders = erasures(folder).until_ms
+        orders = erasures(folder).until_ms
         self.until_ms = {
             topic: max(
                 orders[scope].get(topic, -1) for scope in (OrderScope.TOPIC, OrderScope.LANE)
@@ -39,36 +53,37 @@ class DeletedSequences(ErasedTopics):
 
     def __init__(self, folder: ArchiveFolder) -> None:
         super().__init__(folder)
-        self._alone = {chained(EMPTY_DIGEST, x) for x in self._orders[OrderScope.MESSAGE]}
-        """The digests of the runs that consist of one message which an order names."""
-        self._floors, self._passed = (
-            retired(folder),
-            defaultdict[bytes, list[tuple[int, int]]](list),
+        sealed = lru_cache(_READS_KEPT)(partial(_sealed, folder))
+        archived = lru_cache(_READS_KEPT)(partial(_archived_after, folder))
+        self._ordered = OrderedErasures(
+            [*erasure_orders(folder), *lasting_orders(folder)],
+            lambda topic, day, lane: sealed(TopicDay(day, topic)).get(lane, ()),
+            lambda after_ms, lane: seq_ranges.union(archived(after_ms).get(lane, ())),
         )
-        for lane, first, last in passed_spans(folder):
-            self._passed[lane].append((first, last))
+        self._floors = retired(folder)
+        self._passed = passed_by_time(folder)
 
     def of(self, topic: bytes, run: SealedRun) -> SeqRanges:
-        """Return those of a run. Orders count too, since relays may have erased it unread."""
-        targets = {
-            OrderScope.TOPIC: topic,
-            OrderScope.LANE: run.lane,
-            OrderScope.SENDER: run.sender,
-        }
-        if run.digest in self._alone or any(
-            self._orders[x].get(y, -1) >= run.newest_ms for x, y in targets.items()
-        ):
-            return [(run.first, run.last)]
-        passed = self._passed.get(run.lane, [])
-        start = bisect_left(passed, run.first, key=itemgetter(1))
-        near = passed[start : bisect_right(passed, run.last, key=itemgetter(0))]
-        deleted = seq_ranges.union(near, self._by_slot(run), [(0, self._floors.get(run.lane, 0))])
-        return seq_ranges.within(deleted, run.first, run.last)
+        """Return those of a run."""
+        retained = seq_ranges.within([(0, self._floors.get(run.lane, 0))], run.first, run.last)
+        return seq_ranges.union(self._ordered.of(topic, run), self._passed.of(run), retained)
 
-    def _by_slot(self, run: SealedRun) -> SeqRanges:
-        """Return the sequences of a run whose slots are erased up to its end."""
-        orders, lane = self._orders[OrderScope.MESSAGE], NamespaceId(run.lane)
-        seqs = range(run.first, run.last + 1) if orders else ()
-        return seq_ranges.of_seqs(
-            seq for seq in seqs if orders.get(message_id(lane, seq), -1) >= run.newest_ms
-        )
+
+def _sealed(folder: ArchiveFolder, subject: TopicDay) -> dict[bytes, list[SealedRun]]:
+    """Return the runs of a topic and day, by lane."""
+    found = defaultdict[bytes, list[SealedRun]](list)
+    for seal in seals_of(subject, SealTable(folder).of([subject])[subject]):
+        for run in seal.runs() if seal.content else ():
+            found[run.lane].append(run)
+    return found
+
+
+def _archived_after(folder: ArchiveFolder, after_ms: int) -> dict[bytes, list[tuple[int, int]]]:
+    """Return by lane the sequences that are dated after a time, on its day or the next."""
+    day, found = after_ms // MS_PER_DAY, defaultdict[bytes, list[tuple[int, int]]](list)
+    condition = (pc.field("date") >= date_of(day)) & (pc.field("date") <= date_of(day + 1))
+    condition &= pc.field("timestamp") > after_ms
+    for batch in table_batches(folder, MESSAGES, ["namespace_id", "seq"], condition):
+        for lane, first, last in runs_of(*batch.columns):
+            found[lane].append((first, last))
+    return found

@@ -334,8 +334,10 @@ PASSED: Final = Table(
         Column("first", ColumnKind.LONG, "lowest sequence", required=True),
         Column("last", ColumnKind.LONG, "highest sequence", required=True),
         Column("ingested_at", ColumnKind.LONG, "when its batch was written, ms", required=True),
+        Column("oldest_ms", ColumnKind.LONG, "none of its messages is dated earlier; or null"),
+        Column("newest_ms", ColumnKind.LONG, "none of its messages is dated later; or null"),
     ),
-    key=("namespace_id", "first", "last"),
+    key=("namespace_id", "first", "last", "oldest_ms", "newest_ms"),
 )
 
 CONTENTION: Final = Table(
@@ -578,12 +580,8 @@ ERASURES: Final = Table(
     (
         Column("scope", ColumnKind.STRING, "message, lane, topic or sender", required=True),
         Column("target", ColumnKind.BINARY, "its id or address", required=True),
-        Column(
-            "until_ms",
-            ColumnKind.LONG,
-            "latest timestamp that it covers, ms; 0 for the slot of an erased content id",
-            required=True,
-        ),
+        Column("until_ms", ColumnKind.LONG, "latest timestamp that it covers, ms", required=True),
+        Column("slot", ColumnKind.BINARY, "message id of a target that is a content id; or null"),
     ),
     key=("scope", "target", "until_ms"),
 )

@@ -41,17 +41,25 @@ from luxrelay.archive.rows.schema import (
     GAPS,
     MAX_I64,
     MESSAGES,
+    PASSED,
     RETIRED,
     RUNS,
     Row,
 )
+from luxrelay.archive.source._ledger.facts import SKEW_MS
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.aliases import possible_aliases, with_aliases
 from luxrelay.archive.source.offsets import Span, beside, joined
 from luxrelay.archive.tables.commits import Run, change_rows, read_table
 from luxrelay.archive.tables.delta import all_rows, erased, is_in, open_table, retired, rows_of
 from luxrelay.archive.tables.folder import ArchiveFolder, committed_offsets
-from luxrelay.archive.tables.missing_reasons import passed_spans, rejected_spans
+from luxrelay.archive.tables.missing_reasons import (
+    PassedRow,
+    merged,
+    passed_spans,
+    rejected_spans,
+    without_known,
+)
 from luxrelay.errors import ArchiveError
 
 if TYPE_CHECKING:
@@ -160,6 +168,22 @@ def note_restarts(run: Run, restarts: Mapping[bytes, tuple[int, int]]) -> None:
         for name, (since_ms, first) in restarts.items()
     }
     _update(run, changes)
+
+
+def note_passed(run: Run, rows: Iterable[PassedRow]) -> None:
+    """Record sequences that are no gaps, although the archive lacks their messages."""
+    if rows := list(rows):
+        restarts = restarts_of(run.folder, {row.namespace_id for row in rows})
+        change_rows(run, PASSED, (), map(asdict, without_known(run.folder, merged(rows, restarts))))
+
+
+def note_erased_gaps(run: Run, spans: Sequence[Span]) -> None:
+    """Record gaps as passed over. Only their lanes' accounts say of what time they are."""
+    times = {
+        x["namespace_id"]: (max(x["restarts"] or [-1]) + 1, x["last_at"] or run.now_ms + SKEW_MS)
+        for x in rows_of(run.folder, ACCOUNT, {span.namespace for span in spans})
+    }
+    note_passed(run, (PassedRow(*x, run.now_ms, *times.get(x.namespace, ())) for x in spans))
 
 
 def note_causes(run: Run, topics: Mapping[bytes, str], evicted: Sequence[Span]) -> None:
@@ -293,7 +317,8 @@ def _unexcused(folder: ArchiveFolder, absent: list[Span]) -> list[Span]:
     forked = {aliases[alias] for alias in extents_of(folder, aliases.keys())}
     floors = {name: seq for name, seq in floors.items() if name not in forked}
     floors |= dict.fromkeys(names & with_aliases(erased(folder)), MAX_I64)
-    return above(beside(absent, passed_spans(folder, names)), floors)
+    passed = passed_spans(folder, names, restarts_of(folder, names))
+    return above(beside(absent, passed), floors)
 
 
 def counted(spark: SparkSession, folder: ArchiveFolder) -> Count:

@@ -6,8 +6,7 @@ table's log, and the other steps are differences of sets. The staged files go wh
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import asdict
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
@@ -15,9 +14,8 @@ import pyarrow.parquet as pq
 
 from luxrelay.archive._settings import WRITING, configured
 from luxrelay.archive._steps import step
-from luxrelay.archive.rows.schema import MESSAGES, PASSED, REJECTS, SERVED, Table
-from luxrelay.archive.source.offsets import beside
-from luxrelay.archive.tables._account import has_account, recount
+from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED, Table
+from luxrelay.archive.tables._account import has_account, note_passed, recount
 from luxrelay.archive.tables._entries import enter_batches
 from luxrelay.archive.tables._staging import STAGED, Note, notes_in, stage_of, staged
 from luxrelay.archive.tables.commits import (
@@ -25,13 +23,12 @@ from luxrelay.archive.tables.commits import (
     Txn,
     append,
     append_directly,
-    change_rows,
     inserting,
     merge,
 )
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import reaching
-from luxrelay.archive.tables.missing_reasons import PassedRow, passed_spans
+from luxrelay.archive.tables.missing_reasons import PassedRow
 from luxrelay.archive.tables.root import (
     Location,
     names_in,
@@ -60,7 +57,7 @@ def drain(run: Run) -> None:
             for table in (SERVED, REJECTS):
                 _append_staged(run, table, notes)
                 _merge_staged(run, table, notes)
-            _note_passed(run, [note for some in notes.values() for note in some])
+            note_passed(run, _passed(note for some in notes.values() for note in some))
             enter_batches(run, [*notes.values()])
     elif not has_account(folder):
         recount(run)
@@ -135,8 +132,7 @@ def _merge_staged(run: Run, table: Table, notes: Mapping[Txn, list[Note]]) -> No
     merge(rows.dropDuplicates(list(table.key)), run.folder, table, within, clauses)
 
 
-def _note_passed(run: Run, notes: list[Note]) -> None:
-    if spans := [span for note in notes for span in note.passed]:
-        at_ms = max(note.at_ms for note in notes)
-        new = beside(spans, passed_spans(run.folder, {span.namespace for span in spans}))
-        change_rows(run, PASSED, (), (asdict(PassedRow(*span, at_ms)) for span in new))
+def _passed(notes: Iterable[Note]) -> Iterator[PassedRow]:
+    for note in notes:
+        for span in note.passed:
+            yield PassedRow(*span, note.at_ms, *note.passed_times.get(span.namespace.hex(), ()))

@@ -38,12 +38,13 @@ from luxrelay.archive.rows.finished_rows import (
 )
 from luxrelay.archive.rows.gaps import hulls
 from luxrelay.archive.rows.rules import PASSED_CODES
-from luxrelay.archive.rows.schema import REJECTS, SERVED, Table
+from luxrelay.archive.rows.schema import MAX_I64, REJECTS, SERVED, Table
 from luxrelay.archive.source.offsets import Span, joined
 from luxrelay.archive.source.task_source import Check, Planned, read_tasks
 from luxrelay.archive.tables.commits import Txn
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import Location, names_in, write_whole
+from luxrelay.bus.constants import OFFSET_COMMITMENT, OFFSET_TIMESTAMP
 from luxrelay.errors import ArchiveError
 
 STAGED: Final = "_staged"
@@ -80,6 +81,8 @@ class Note:
     bare: list[Span] = field(default_factory=list)
     """Of ``whole`` in any note of the batch, what the table cannot take."""
     passed: list[Span] = field(default_factory=list)
+    passed_times: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """The oldest and the newest timestamp of ``passed``; by namespace in hex."""
     dates: dict[str, tuple[int, int]] = field(default_factory=dict)
     """See `Planned.dates`; by namespace in hex."""
     unseen: dict[str, int] = field(default_factory=dict)
@@ -227,8 +230,8 @@ class _Stage:
                 self._flush(table)
         served = checked["namespace_id"], checked["served_seq"]
         note.rejected += self._runs(*served, pc.greater(code, 0))
-        note.passed += self._runs(*served, pc.is_in(code, pa.array(PASSED_CODES, code.type)))
-        note.passed += self._runs(*served, checked["as_ordered"])
+        is_left_out = pc.is_in(code, pa.array(PASSED_CODES, code.type))
+        self._note_passed(checked, pc.or_kleene(is_left_out, checked["as_ordered"]))
         good = messages_of(only(checked, pc.equal(code, 0)))
         new = self._new(good["content_id"].to_pylist())
         note.messages += len(new)
@@ -242,6 +245,19 @@ class _Stage:
         if not self._task.replayed:
             note.whole += self._runs(good["namespace_id"], good["seq"], good["blob"].is_valid())
         return good
+
+    def _note_passed(self, checked: pa.RecordBatch, mask: pa.Array) -> None:
+        note, rows = self._note, checked.select(["namespace_id", "served_seq", "header"])
+        if not (rows := rows.filter(mask).drop_null()).num_rows:
+            return
+        note.passed += self._runs(rows["namespace_id"], rows["served_seq"])
+        times = pc.binary_slice(rows["header"], OFFSET_TIMESTAMP, OFFSET_COMMITMENT)
+        lanes = pa.table({"name": rows["namespace_id"], "time": times}).group_by("name")
+        for row in lanes.aggregate([("time", "min"), ("time", "max")]).to_pylist():
+            lane = self._aliases.get(row["name"], row["name"]).hex()
+            ends = [min(int.from_bytes(row[x]), MAX_I64) for x in ("time_min", "time_max")]
+            ends += note.passed_times.get(lane, ())
+            note.passed_times[lane] = min(ends), max(ends)
 
     def _runs(self, names: pa.Array, seqs: pa.Array, mask: pa.Array | None = None) -> list[Span]:
         """Return `runs_of` some rows, by the ids that the account has for their lanes."""

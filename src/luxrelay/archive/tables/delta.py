@@ -242,16 +242,20 @@ def erased_senders(folder: ArchiveFolder) -> frozenset[bytes]:
 def erasure_orders(folder: ArchiveFolder) -> list[Order]:
     """Return the erasure orders that the archive has taken."""
     return [
-        Order(OrderScope(x["scope"]), x["target"], x["until_ms"])
+        Order(OrderScope(x["scope"]), x["target"], x["until_ms"], slot=x["slot"] or b"")
         for x in all_rows(folder, ERASURES)
     ]
 
 
+def lasting_orders(folder: ArchiveFolder) -> list[Order]:
+    """Return an order for each sender and namespace that is erased for ever."""
+    senders = (Order(OrderScope.SENDER, each, MAX_U64) for each in erased_senders(folder))
+    return [*senders, *(Order(OrderScope.LANE, each, MAX_U64) for each in erased(folder))]
+
+
 def erasures(folder: ArchiveFolder) -> Erasures:
     """Return all that is erased: by orders, and the senders and namespaces that are for ever."""
-    senders = (Order(OrderScope.SENDER, each, MAX_U64) for each in erased_senders(folder))
-    lanes = (Order(OrderScope.LANE, each, MAX_U64) for each in erased(folder))
-    return Erasures([*erasure_orders(folder), *senders, *lanes])
+    return Erasures([*erasure_orders(folder), *lasting_orders(folder)])
 
 
 def rows_of(folder: ArchiveFolder, table: Table, names: Collection[bytes] | None) -> list[Row]:

@@ -4,7 +4,8 @@ Theory of operation
 -------------------
 *Decides* which sequences have rejected rows, and which ranges ``passed`` names.
 A message of the class Ephemeral, or of an erased sender, is checked and then passed over; its
-sequence is kept, so that it does not look like a loss.
+sequence is kept, so that it does not look like a loss. So is its time, or the range would also
+excuse the loss of another message with that sequence, as after a lane has begun again.
 *Does not know* Spark and relays: delta-rs reads the two tables, a few thousand rows at a time. Of a
 row in ``rejects`` the bytes of its header say which sequence it was served for: a relay's rows are
 taken for the range they were asked for alone.
@@ -16,23 +17,26 @@ Source: decisions P25, J2, J8.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.schema import MAX_I64, PASSED, REJECTS
-from luxrelay.archive.source.offsets import Span, joined
+from luxrelay.archive.source._ledger.facts import SKEW_MS
+from luxrelay.archive.source.offsets import Span, beside, joined
 from luxrelay.archive.tables.delta import is_in, rows_of, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import constants as c
+from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 
 _SEQ_BYTES: Final = 8
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclass(frozen=True, slots=True)
 class PassedRow:
     """One row of the table ``passed``."""
 
@@ -44,19 +48,49 @@ class PassedRow:
     """Highest sequence."""
     ingested_at: int
     """When its batch was written, ms; of merged rows the latest."""
+    oldest_ms: int | None = None
+    newest_ms: int | None = None
+    """Both are None in a row of 0.7.0."""
+
+    @property
+    def span(self) -> Span:
+        """Its sequences."""
+        return Span(self.namespace_id, self.first, self.last)
+
+    @property
+    def times(self) -> tuple[int, int]:
+        """The timestamps between which its messages are dated; both count."""
+        if self.oldest_ms is None or self.newest_ms is None:
+            return 0, self.ingested_at + SKEW_MS
+        return self.oldest_ms, self.newest_ms
 
 
-def merged(rows: Iterable[PassedRow]) -> list[PassedRow]:
-    """Return the same sequences in as few rows as they take, in order."""
+def merged(rows: Iterable[PassedRow], restarts: Mapping[bytes, Sequence[int]]) -> list[PassedRow]:
+    """Return the same sequences in fewer rows, none of which spans a restart of its lane."""
+
+    def numbering(row: PassedRow) -> tuple[bytes, int]:
+        return row.namespace_id, bisect_left(restarts.get(row.namespace_id, ()), row.times[1])
+
     found: list[PassedRow] = []
-    for row in sorted(rows):
-        before = found[-1] if found else None
-        if before and before.namespace_id == row.namespace_id and row.first <= before.last + 1:
-            last, latest = max(before.last, row.last), max(before.ingested_at, row.ingested_at)
-            found[-1] = PassedRow(row.namespace_id, before.first, last, latest)
+    for row in sorted(rows, key=lambda x: (numbering(x), x.times[0], x.first)):
+        if found and numbering(before := found[-1]) == numbering(row) and _continues(before, row):
+            found[-1] = PassedRow(
+                row.namespace_id,
+                min(before.first, row.first),
+                max(before.last, row.last),
+                max(before.ingested_at, row.ingested_at),
+                before.times[0],
+                max(before.times[1], row.times[1]),
+            )
         else:
             found.append(row)
     return found
+
+
+def _continues(before: PassedRow, row: PassedRow) -> bool:
+    # A much later row with the same sequences may be of a restart that the archive has not seen.
+    touches = row.first <= before.last + 1 and before.first <= row.last + 1
+    return row.first == before.last + 1 or (touches and row.times[0] <= before.times[1] + SKEW_MS)
 
 
 def passed_rows(folder: ArchiveFolder, names: Collection[bytes] | None = None) -> list[PassedRow]:
@@ -64,9 +98,40 @@ def passed_rows(folder: ArchiveFolder, names: Collection[bytes] | None = None) -
     return [PassedRow(**row) for row in rows_of(folder, PASSED, names)]
 
 
-def passed_spans(folder: ArchiveFolder, names: Collection[bytes] | None = None) -> list[Span]:
-    """Return what was read and passed over, as ranges that do not touch."""
-    return [Span(x.namespace_id, x.first, x.last) for x in merged(passed_rows(folder, names))]
+def passed_by_time(folder: ArchiveFolder, names: Collection[bytes] | None = None) -> DatedErasures:
+    """Return what was passed over, for questions about messages whose times are known."""
+    rows = passed_rows(folder, names)
+    return DatedErasures(DatedErasure(*row.span, *row.times) for row in rows)
+
+
+def passed_spans(
+    folder: ArchiveFolder,
+    names: Collection[bytes] | None = None,
+    restarts: Mapping[bytes, Sequence[int]] | None = None,
+) -> list[Span]:
+    """Return what was read and passed over, as ranges that do not touch.
+
+    With the ``restarts`` of lanes, only what is dated after the latest.
+    """
+    latest = {name: max(times, default=-1) for name, times in (restarts or {}).items()}
+    rows = passed_rows(folder, names)
+    return joined(x.span for x in rows if x.times[1] > latest.get(x.namespace_id, -1))
+
+
+def without_known(folder: ArchiveFolder, rows: Sequence[PassedRow]) -> list[PassedRow]:
+    """Return the parts of some rows that the table ``passed`` does not have for their times."""
+    known = defaultdict[bytes, list[PassedRow]](list)
+    for row in passed_rows(folder, {row.namespace_id for row in rows}):
+        known[row.namespace_id].append(row)
+    found: list[PassedRow] = []
+    for row in rows:
+        oldest_ms, newest_ms = row.times
+        own = known[row.namespace_id]
+        covering = (x.span for x in own if x.times[0] <= oldest_ms and newest_ms <= x.times[1])
+        new = [replace(row, first=x.first, last=x.last) for x in beside([row.span], covering)]
+        own += new
+        found += new
+    return found
 
 
 def rejected_spans(folder: ArchiveFolder, names: Collection[bytes]) -> dict[str, list[Span]]:

@@ -8,11 +8,11 @@ from luxrelay.archive.rows.gaps import above
 from luxrelay.archive.rows.schema import MESSAGES
 from luxrelay.archive.source._relays.contests import Contests, Offer
 from luxrelay.archive.source._tasks.late_contents import within
-from luxrelay.archive.source.offsets import beside
 from luxrelay.archive.tables._account import extents_of
 from luxrelay.archive.tables.delta import is_in, retired, table_rows
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.archive.tables.missing_reasons import passed_spans
+from luxrelay.archive.tables.missing_reasons import passed_by_time
+from luxrelay.bus import MsgHeader
 
 
 def unarchived(folder: ArchiveFolder, contests: Contests) -> list[Offer]:
@@ -22,9 +22,13 @@ def unarchived(folder: ArchiveFolder, contests: Contests) -> list[Offer]:
     """
     if not (names := {contest.slot.namespace for contest in contests}):
         return []
-    planned = beside(extents_of(folder, names).values(), passed_spans(folder, names))
-    owed = above(planned, retired(folder, names))
+    owed = above(extents_of(folder, names).values(), retired(folder, names))
+    passed = passed_by_time(folder, names)
     offers = [offer for each in within(contests, owed) for offer in each.offers.values()]
+    dates = (MsgHeader.decode(offer.message.header).timestamp for offer in offers)
+    offers = [
+        x for x, at in zip(offers, dates, strict=True) if not passed.within(*x.slot, (at, at))
+    ]
     if not offers:
         return []
     seqs = [offer.content.seq for offer in offers]

@@ -63,7 +63,7 @@ from luxrelay.archive.rows.schema import (
 )
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source.aliases import with_aliases
-from luxrelay.archive.tables._account import restarts_of, settle_account, with_restart
+from luxrelay.archive.tables._account import note_passed, restarts_of, settle_account, with_restart
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables._fence import fence
 from luxrelay.archive.tables._finality import reconcile_states
@@ -278,7 +278,9 @@ def _retain(run: Run, given: RetentionConfig, vacuum_hours: int | None = None) -
     edge = run.now_ms - given.served_days * MS_PER_DAY
     others = sum(_delete(run, table, f"ingested_at < {edge}") for table in (SERVED, REJECTS))
     passed = passed_rows(run.folder)
-    change_rows(run, PASSED, map(asdict, passed), map(asdict, merged(passed)))
+    change_rows(
+        run, PASSED, map(asdict, passed), map(asdict, merged(passed, restarts_of(run.folder)))
+    )
     settle_account(run)
     refresh(run)
     run.details |= {"messages": messages, "others": others, "keep_days": dict(given.keep_days)}
@@ -531,22 +533,21 @@ class _Erasure:
         rows = ({"namespace_id": name, "retired_at": now, **whole} for name in self._whole)
         change_rows(run, RETIRED, known, [*known, *rows])
         known = all_rows(run.folder, ERASURES)
+        # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
         rows = (
             {"scope": x.scope.value, "target": x.target, "until_ms": x.until_ms}
+            | {"slot": None if x.pack_id else x.slot or None}
             for x in self._orders
         )
-        # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
-        # That of a record is the id of its pack, which as a target would erase the whole pack.
-        slotted = (x for x in self._orders if x.slot and not x.pack_id)
-        named = ({"scope": x.scope.value, "target": x.slot, "until_ms": 0} for x in slotted)
-        change_rows(run, ERASURES, known, [*known, *rows, *named])
+        change_rows(run, ERASURES, known, [*known, *rows])
         messages = read_table(run.spark, run.folder, MESSAGES)
         shared = messages.where(f"({self._messages}) AND NOT {self._inside}")
-        cut = ((x.header.namespace_id, x.header.seq) for x in self._records.packs if x.as_ordered)
-        slots = chain(shared.select("namespace_id", "seq").toLocalIterator(), cut)
-        if ranges := merged(PassedRow(bytes(name), seq, seq, now) for name, seq in slots):
-            known = all_rows(run.folder, PASSED)
-            change_rows(run, PASSED, known, [*map(asdict, ranges), *known])
+        packs = (x.header for x in self._records.packs if x.as_ordered)
+        slots = chain(
+            shared.select("namespace_id", "seq", "timestamp").toLocalIterator(),
+            ((x.namespace_id, x.seq, x.timestamp) for x in packs),
+        )
+        note_passed(run, (PassedRow(bytes(x), seq, seq, now, at, at) for x, seq, at in slots))
 
     def delete(self) -> None:
         """Delete the rows."""

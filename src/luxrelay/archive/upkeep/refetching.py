@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import pyarrow as pa
@@ -24,7 +24,7 @@ import pyarrow as pa
 from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64, PASSED
+from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.session import ArchiveSession
 from luxrelay.archive.source._checkpoint.position import Position
 from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals
@@ -40,6 +40,7 @@ from luxrelay.archive.tables._account import (
     late_starts,
     note_causes,
     note_dropped,
+    note_erased_gaps,
     note_late_starts,
     recount,
     restarts_of,
@@ -47,11 +48,11 @@ from luxrelay.archive.tables._account import (
 )
 from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
-from luxrelay.archive.tables.commits import Run, change_rows, running
+from luxrelay.archive.tables.commits import Run, running
 from luxrelay.archive.tables.delta import erased
 from luxrelay.archive.tables.derived import refresh
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
-from luxrelay.archive.tables.missing_reasons import PassedRow, rejected_spans
+from luxrelay.archive.tables.missing_reasons import rejected_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep._contested import unarchived
 from luxrelay.archive.upkeep._ordered_gaps import excerpted, ordered
@@ -152,7 +153,7 @@ def retry(
                 gaps = fillable_gaps(run.folder)
             claimed = survey.erased([x.span for x in gaps])
             if gone := ordered(run.folder, claimed, survey.parents, survey.names_of(claimed)):
-                change_rows(run, PASSED, (), (asdict(PassedRow(*x, run.now_ms)) for x in gone))
+                note_erased_gaps(run, gone)
                 settle_account(run)
                 gaps = fillable_gaps(run.folder)
             if spans := [gap.span for gap in gaps]:

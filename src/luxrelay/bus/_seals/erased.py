@@ -26,7 +26,7 @@ class DatedErasure(NamedTuple):
 
 
 class DatedErasures:
-    """Those of one topic and day."""
+    """Finds them by lane, sequences and times."""
 
     def __init__(self, erasures: Iterable[DatedErasure] = ()) -> None:
         self._sorted = sorted(erasures)
@@ -36,11 +36,16 @@ class DatedErasures:
 
     def of(self, run: SealedRun) -> SeqRanges:
         """Return the erased sequences of a run."""
-        lowest = run.first - self._longest.get(run.lane, 0)
-        start, stop = (bisect_left(self._sorted, (run.lane, x)) for x in (lowest, run.last + 1))
+        return self.within(run.lane, run.first, run.last, (run.oldest_ms, run.newest_ms))
+
+    def within(self, lane: bytes, first: int, last: int, times: tuple[int, int]) -> SeqRanges:
+        """Return which of some sequences were erased of messages dated between two times."""
+        lowest = first - self._longest.get(lane, 0)
+        start, stop = (bisect_left(self._sorted, (lane, x)) for x in (lowest, last + 1))
+        oldest_ms, newest_ms = times
         found = seq_ranges.union(
             (x.first, x.last)
             for x in self._sorted[start:stop]
-            if x.oldest_ms <= run.newest_ms and run.oldest_ms <= x.newest_ms
+            if x.oldest_ms <= newest_ms and oldest_ms <= x.newest_ms
         )
-        return seq_ranges.within(found, run.first, run.last)
+        return seq_ranges.within(found, first, last)

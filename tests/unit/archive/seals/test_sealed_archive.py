@@ -4,13 +4,14 @@ import json
 import threading
 from collections import Counter
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import groupby
 from types import SimpleNamespace
 
 import pytest
 from archives import T0, archive_of
 from deltalake import DeltaTable, write_deltalake
+from sealed_exports import run as sealed_run
 
 from luxrelay.archive._seals import asking
 from luxrelay.archive._seals.audit import KnownLosses, audit_seals
@@ -33,6 +34,7 @@ from luxrelay.archive.tables._account import settle_account
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows, version_of
 from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.tables.missing_reasons import PassedRow
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._excerpt import Excerpt, sign_pack
@@ -357,7 +359,7 @@ def test_every_erasure_makes_an_export_partial(world, kind):
     world.ingest(1.1)
     name, sender = erased.namespace_id, erased.sender_address
     table, row = {
-        "id": (PASSED, {"namespace_id": name, "first": 1, "last": 1, "ingested_at": 0}),
+        "id": (PASSED, {"namespace_id": name, "first": 1, "last": 1, "ingested_at": at(1)}),
         "lane": (RETIRED, {"namespace_id": name, "up_to": 1, "retired_at": 0, "cause": "erased"}),
         "sender": (ERASED_SENDERS, {"sender_address": sender, "erased_at": 0}),
         "sender order": (ERASURES, {"scope": "sender", "target": sender, "until_ms": at(0.5)}),
@@ -392,6 +394,69 @@ def test_an_order_does_not_excuse_a_later_message_of_its_sequence(world):
     world.delete(lost)
 
     assert (world.prove(0, 1), world.audit().state) == (1, "differs")
+
+
+def hide_behind_a_rival(world, rival_day):
+    """Return sequence 2 of a run of three, of which the archive has only read another content."""
+    _, erased, _ = (world.publish(ANN, day) for day in (0.1, 0.2, 0.3))
+    del world.unread[1]
+    world.seqs[erased.namespace_id] = 1
+    rival = world.publish(ANN, rival_day, blob=b"other", only=Signer(""))
+    run = sealed_run(SimpleNamespace(header=rival))._replace(is_rival=True)
+    world.own.invented = world.partner.invented = [run]
+    world.ingest(1.1)
+    return erased
+
+
+@pytest.mark.parametrize("given", [0.2, 0.9, 2.5], ids=["dated", "by 0.7.0", "days later"])
+def test_an_order_explains_a_message_in_a_run_of_several_that_a_rival_hides(world, given):
+    erased = hide_behind_a_rival(world, 0.15)
+    assert world.prove(0, 1) == 1
+
+    order = {"target": erased.content_id, "until_ms": at(given), "slot": erased.message_id}
+    world.add(ERASURES, scope="message", **order)
+
+    assert (world.prove(0, 1), world.audit().state) == (6, "partial")
+
+
+def test_an_order_that_ends_within_a_run_explains_only_what_a_rival_hides(world):
+    erased = hide_behind_a_rival(world, 0.26)
+    first, _, last = (header for _, header in world.own.headers)
+    world.add(ERASURES, scope="sender", target=erased.sender_address, until_ms=at(0.25))
+    world.delete(first)
+    assert world.prove(0, 1) == 1
+
+    world.add(PASSED, **asdict(PassedRow(first.namespace_id, 1, 1, at(1.1), at(0.1), at(0.1))))
+    assert (world.prove(0, 1), world.audit().state) == (6, "partial")
+
+    world.delete(last)
+    assert (world.prove(0, 1), world.audit().state) == (1, "differs")
+
+
+@pytest.mark.parametrize("record", ["passed", "order"])
+@pytest.mark.parametrize(("erased_day", "lost_day"), [(0, 1), (1, 0)])
+def test_an_erasure_does_not_excuse_a_loss_on_the_other_side_of_a_restart(
+    world, record, erased_day, lost_day
+):
+    seconds = []
+    for day in range(2):
+        world.seqs.clear()
+        seconds.append([world.publish(ANN, day + x) for x in (0.1, 0.2, 0.3)][1])
+    world.ingest(2.1)
+    erased, at_ms = seconds[erased_day], seconds[erased_day].timestamp
+    if record == "passed":
+        world.add(PASSED, **asdict(PassedRow(erased.namespace_id, 2, 2, at(2.1), at_ms, at_ms)))
+    else:
+        order = {"target": erased.content_id, "until_ms": at_ms, "slot": erased.message_id}
+        world.add(ERASURES, scope="message", **order)
+    for each in seconds:
+        world.delete(each)
+
+    assert (world.prove(erased_day, erased_day + 1), world.audit(erased_day).state) == (
+        6,
+        "partial",
+    )
+    assert (world.prove(lost_day, lost_day + 1), world.audit(lost_day).state) == (1, "differs")
 
 
 def test_an_export_has_the_rest_of_a_partly_erased_pack(world):

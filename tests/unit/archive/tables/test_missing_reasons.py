@@ -33,7 +33,7 @@ def test_ranges_that_were_passed_over(absent_of: Absent) -> None:
     spans, rows = passed_spans(folder), passed_rows(folder)
 
     assert (spans, len(rows)) == ([Span(A, 1, 6), Span(A, 9, 9), Span(B, 1, 1)], 4)
-    assert merged(rows)[0].ingested_at == max(row.ingested_at for row in rows if row.last <= 6)
+    assert merged(rows, {})[0].ingested_at == max(row.ingested_at for row in rows if row.last <= 6)
 
 
 def test_an_archive_of_a_version_before_passed_nothing_over(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_merged_rows_are_the_same_sequences(ranges: list[tuple[bytes, int, int]]
     """In order, none touching another, whatever overlapped."""
     rows = [PassedRow(name, first, first + more, first) for name, first, more in ranges]
 
-    found = merged(rows)
+    found = merged(rows, {})
 
     def seqs(some: Sequence[PassedRow]) -> set[tuple[bytes, int]]:
         return {(row.namespace_id, seq) for row in some for seq in range(row.first, row.last + 1)}
@@ -89,3 +89,13 @@ def test_merged_rows_are_the_same_sequences(ranges: list[tuple[bytes, int, int]]
     assert all(
         low.namespace_id < high.namespace_id or low.last + 1 < high.first for low, high in pairs
     )
+
+
+def test_merged_rows_keep_the_numberings_of_a_lane_apart() -> None:
+    hour = 3_600_000
+    old, new = PassedRow(A, 1, 2, 0, 1, 2), PassedRow(A, 3, 4, 0, hour, hour + 1)
+    again = PassedRow(A, 1, 2, 0, hour, hour + 1)
+
+    assert merged([new, old], {}) == [PassedRow(A, 1, 4, 0, 1, hour + 1)]
+    assert merged([new, old], {A: [2]}) == [old, new]
+    assert merged([again, old], {}) == [old, again]
