@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
 from luxrelay.bus._model.resolution import Resolution
@@ -63,6 +63,8 @@ class RelayRecords:
         self._erased = DatedErasures()
         """What the relay has erased on the day of the last `seals`."""
         self._erased_by_head: dict[bytes, SeqRanges] = {}
+        self._lists_erased = True
+        """False for a relay of 0.7.0."""
         self._until_ms = 0
         self._is_exact = is_exact
         client.name_topic(topic)
@@ -147,22 +149,24 @@ class RelayRecords:
             raise ClientRemoteError("the relay's pages of history do not advance")
 
     def erased(self, run: SealedRun) -> SeqRanges:
-        """Return what the relay has erased of a run; its lane's head adds what it never had."""
+        """Return what the relay has erased of a run."""
+        if self._lists_erased:
+            return self._erased.of(run)
         if run.lane not in self._erased_by_head:
             self._erased_by_head[run.lane] = self._call(calls.head(NamespaceId(run.lane))).erased
-        return seq_ranges.union(self._erased_by_head[run.lane], self._erased.of(run))
+        return self._erased_by_head[run.lane]
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
         query = urlencode(fields | {"start": request.start.hex()})
         if self._is_exact:
             try:
-                return self._call(Call(target=f"/v1/seals?{query}&exact=true", read=_answer))
+                return self._call(Call(target=f"/v1/seals?{query}&exact=true", read=self._answer))
             except ClientRefusedError as error:
                 if error.status != 400:
                     raise
             self._is_exact = False  # a relay of 0.7.0 does not have the parameter
-        return self._call(Call(target=f"/v1/seals?{query}", read=_answer))
+        return self._call(Call(target=f"/v1/seals?{query}", read=self._answer))
 
     def _call[Result](self, call: Call[Result]) -> Result:
         """Wait out the relay's limit on requests, which a long export reaches."""
@@ -176,18 +180,18 @@ class RelayRecords:
                     raise
             time.sleep(wait_s)
 
-
-def _answer(response: GatewayResponse) -> SealAnswer:
-    found = json.loads(response.body)
-    signers = {k: str(v) for k, v in found["signers"].items()}
-    erased = [
-        DatedErasure(
-            from_hex(x["namespaceId"]),
-            *(int(x[k]) for k in ("first", "last", "oldestMs", "newestMs")),
-        )
-        for x in found.get("erased", ())  # a relay of 0.7.0 has only its heads
-    ]
-    return SealAnswer(str(found["note"]), signers, erased)
+    def _answer(self, response: GatewayResponse) -> SealAnswer:
+        found = json.loads(response.body)
+        self._lists_erased = "erased" in found
+        signers = {k: str(v) for k, v in found["signers"].items()}
+        erased = [
+            DatedErasure(
+                from_hex(x["namespaceId"]),
+                *(int(x[k]) for k in ("first", "last", "oldestMs", "newestMs")),
+            )
+            for x in found.get("erased", ())
+        ]
+        return SealAnswer(str(found["note"]), signers, erased)
 
 
 def _packed(message: Message) -> bytes:

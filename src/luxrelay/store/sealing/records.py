@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from luxrelay.bus._seals.seal import DAY_MS
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.ledger import Ledger
+from luxrelay.store.sealing.fingerprints import Deleted, fingerprint
 from luxrelay.store.sealing.paging import RunPage, RunPager, RunQuery
-from luxrelay.store.sealing.table import ERASURES
+from luxrelay.store.sealing.table import ERASURES, OWN, Listing
+from luxrelay.store.sealing.writing import SealedWrite
+from luxrelay.store.slices import NEVER
 from luxrelay.store.writing.writer import StoreWriter
 
 
@@ -40,7 +43,11 @@ class SealRecords:
         with self._gate.passage():
             ledger, writer = self._parts()
             with writer.lock:
+                has_runs = ledger.runs.floors_ms[OWN] != NEVER
                 ledger.runs.begin(floor_ms, signing)
+                if ledger.runs.fingerprints.since_ms is None:
+                    _date_erasures(ledger)
+                    ledger.runs.fingerprints.begin(floor_ms * has_runs)
 
     def page(self, query: RunQuery) -> RunPage:
         """Return the runs of one part of a seal."""
@@ -53,10 +60,14 @@ class SealRecords:
                 page.is_overflown = any((x, query.topic) in ledger.runs.overflown for x in days)
             return page
 
-    def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int) -> bool:
-        """Return `RunTable.covers`: whether seals lose nothing if the message never arrives."""
+    def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int, content: bytes) -> bool:
+        """Return whether seals lose nothing if a message that is not stored never arrives."""
+        day_ms = timestamp // DAY_MS * DAY_MS
+        message = Deleted(fingerprint(content), timestamp, timestamp)
         with self._gate.passage():
-            return self._parts()[0].runs.covers(topic, lane, seq, timestamp)
+            table = self._parts()[0].runs
+            gone = [*table.fingerprints.at(lane, seq, SealPeriod(day_ms, day_ms + DAY_MS))]
+            return table.listing(topic, (lane, seq), message, gone) is Listing.COVERED
 
     def pressure(self, now_ms: int) -> RunPressure:
         """Return it for the health check; takes no lock, and reads no disk."""
@@ -67,5 +78,16 @@ class SealRecords:
             # Another day like the fullest would not fit, so the oldest goes.
             if counts and sum(counts.values()) + max(counts.values()) > table.rows_max[is_foreign]:
                 days.append(max(0, today - min(counts)))
-        topics = {topic for (x, day), topic in overflown if x != ERASURES and day >= today - 1}
+        topics = {topic for (x, day), topic in overflown if x < ERASURES and day >= today - 1}
         return RunPressure(min(days, default=None), sorted(topics))
+
+
+def _date_erasures(ledger: Ledger) -> None:
+    """Record the erasures that only heads know of: those of 0.7.0, and of a restored store."""
+    write, batch = SealedWrite(ledger.runs, ledger.quotas), ledger.slices.database.batch()
+    for state in ledger.states.values():
+        if state.erased:
+            write.add_erased_unseen(state, state.erased)
+    write.stage(batch)
+    ledger.slices.database.write(batch)
+    write.publish()

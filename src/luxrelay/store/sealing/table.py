@@ -2,7 +2,7 @@
 
 The runs that a partner's messages make are kept apart from the others, with a limit and a floor of
 their own. So no partner can push out the records of a private topic. The records of erasures
-have a third limit, so that they push out no run, and no seal depends on them.
+have two further limits, so that they push out no run, and no seal depends on them.
 
 ====  ===========================================  ================================================
 kind  key                                          value
@@ -23,17 +23,17 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from enum import IntFlag
+from collections.abc import Collection, Iterator
+from enum import Enum, IntFlag, auto
 from struct import Struct
 from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader
-from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, SealedRun, chained
+from luxrelay.bus._seals.seal import DAY_MS, SealedRun
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.fingerprints import FINGERPRINT_BYTES, Deleted, Fingerprints
 from luxrelay.store.sealing.lookup import RangeIndex
 from luxrelay.store.slices import NEVER
 
@@ -51,8 +51,9 @@ _INDEXED_MIN: Final = 16
 """A series with fewer rows is read again for each question."""
 _INDEXED_MAX: Final = 262_144
 """Rows in the indexes, about 35 MB. Beyond that, only the index that is in use stays."""
-OWN, FOREIGN, ERASURES = range(3)
-"""The accounts: for the firm's own runs, those that partners have brought, and `RunKind.ERASED`."""
+ACCOUNTS: Final = range(4)
+OWN, FOREIGN, ERASURES, FOREIGN_ERASURES = ACCOUNTS
+"""For the firm's own runs and those that partners have brought; likewise for `RunKind.ERASED`."""
 
 RunDay = tuple[int, int]
 """An account, and the UTC day of the messages."""
@@ -84,23 +85,34 @@ class RunKind(IntFlag):
     retry; or it came to a slot with another content, so it may be in a run already."""
     ERASED = 8
     """Sequences of which a message was erased, for the relay's own exports. A lane's head lists
-    only empty slots, and only until the lane begins again. Only a single message has a digest."""
+    only empty slots, and without their times."""
 
 
 LISTED_KINDS: Final = range(RunKind.DOUBT)
 """The kinds of the rows that a seal lists."""
 
 
+class Listing(Enum):
+    """What seals say of a message that is not stored."""
+
+    COVERED = auto()
+    """They list it, or doubt its time."""
+    ABSENT = auto()
+    UNSURE = auto()
+    """A run has its sequence and time, and nothing shows with which content."""
+
+
 class RunTable:
     """Changed and read under the writer's lock, except for `runs` and the methods below it.
 
-    Limits and floors are in the order of the accounts; `ERASURES` has no floor.
+    Limits and floors are in the order of the accounts; those of erasures have no floor.
     """
 
     def __init__(self, database: Database, config: RelayStoreConfig) -> None:
         self._database, self.config = database, config
         own = config.max_storage_bytes // 10 // _ROW_BYTES
-        self.rows_max = own, own // 2, own // 4
+        self.rows_max = own, own // 2, own // 4, own // 8
+        self.fingerprints = Fingerprints(database, config.max_storage_bytes)
         self.floors_ms = [NEVER, NEVER]
         """Messages dated before these times may have no run. NEVER while none is recorded."""
         self._signing = b""
@@ -126,6 +138,7 @@ class RunTable:
                     self.overflown.add((_DAY.unpack_from(key), topic))
                 else:
                     self.rows[_DAY.unpack(key)] = layout.read_u64(value)
+            self.fingerprints.load()
 
     def begin(self, floor_ms: int, signing: bytes) -> None:
         """Record runs from now on, unless the store does so already; not yet durable."""
@@ -143,21 +156,20 @@ class RunTable:
         With None, because the clock is suspect, no day is too old.
         """
         first_day = 0 if now_ms is None else now_ms // DAY_MS - DAYS_KEPT
-        floors_ms, totals = [0, 0, 0], [0, 0, 0]
+        floors_ms, totals = [0] * len(ACCOUNTS), [0] * len(ACCOUNTS)
         for (account, day), rows in sorted(self.rows.items(), reverse=True):
             totals[account] += rows
             if day < first_day or totals[account] > self.rows_max[account]:
                 floors_ms[account] = floors_ms[account] or (day + 1) * DAY_MS
         if any(floors_ms):
-            self._set_floors(
-                list(map(max, floors_ms, self.floors_ms, strict=False)), floors_ms[ERASURES]
-            )
-        return any(floors_ms)
+            of_runs = list(map(max, floors_ms, self.floors_ms, strict=False))
+            self._set_floors(of_runs, floors_ms[ERASURES:])
+        return self.fingerprints.trim(first_day * DAY_MS) or any(floors_ms)
 
-    def _set_floors(self, floors_ms: list[int], erasures_ms: int = 0) -> None:
+    def _set_floors(self, floors_ms: list[int], erasures_ms: Collection[int] = (0, 0)) -> None:
         batch = self._database.batch()
         batch.put(layout.RUNS, _FLOORS, _TIMES.pack(*floors_ms) + self._signing)
-        first_days = [x // DAY_MS for x in (*floors_ms, max(erasures_ms, min(floors_ms)))]
+        first_days = [x // DAY_MS for x in (*floors_ms, *erasures_ms)]
         for account, first_day in enumerate(first_days if self.rows else ()):
             start, stop = _DAY.pack(account, 0), _DAY.pack(account, first_day)
             for kind in _RUNS, _DAYS:
@@ -209,7 +221,7 @@ class RunTable:
 
         A run keeps its position while it grows. Read `floors_ms` and `overflown` afterwards.
         """
-        for account in (OWN, FOREIGN, ERASURES) if layout.RUNS in self._database.names else ():
+        for account in ACCOUNTS if layout.RUNS in self._database.names else ():
             first, prefix = bytes([account]), _DAY.pack(account, day) + topic
             if start[:1] > first:
                 continue
@@ -234,26 +246,35 @@ class RunTable:
                 if kind in LISTED_KINDS:
                     yield run
 
-    def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int) -> bool:
-        """Return whether seals list a message's sequence at its time, or doubt that time."""
+    def listing(
+        self, topic: bytes, slot: tuple[bytes, int], message: Deleted, gone: Collection[Deleted]
+    ) -> Listing:
+        """Return what seals say of a message; ``gone`` have left its slot, and are of its day."""
+        (lane, seq), (own, timestamp, _) = slot, message
         days = [(account, timestamp // DAY_MS) for account in (OWN, FOREIGN)]
-        if timestamp < self.floors_ms[OWN] or any((x, topic) in self.overflown for x in days):
-            return True
-        for day in days:
-            for kind in LISTED_KINDS:
-                found = self.rows_at((day, topic, lane, kind), seq)
-                if any(x.oldest_ms <= timestamp <= x.newest_ms for x in found):
-                    return True
-            if self.rows_at((day, topic, lane, RunKind.DOUBT), timestamp):
-                return True
-        return False
-
-    def has_erased_only_others(self, topic: bytes, header: MsgHeader) -> bool:
-        """Return whether a message is known to be none of those that were erased in its slot."""
-        series = (ERASURES, header.timestamp // DAY_MS), topic, header.namespace_id, RunKind.ERASED
-        digests = {each.digest for each in self.rows_at(series, header.seq)}
-        own = chained(EMPTY_DIGEST, header.content_id)
-        return bool(digests) and digests.isdisjoint((own, EMPTY_DIGEST))
+        if (
+            any(each.fingerprint == own for each in gone)
+            or timestamp < self.floors_ms[OWN]
+            or any((x, topic) in self.overflown for x in days)
+            or any(self.rows_at((x, topic, lane, RunKind.DOUBT), timestamp) for x in days)
+        ):
+            return Listing.COVERED
+        series = ((day, topic, lane, kind) for day in days for kind in LISTED_KINDS)
+        runs = [run for each in series for run in self.rows_at(each, seq)]
+        alone = {x.digest[:FINGERPRINT_BYTES] for x in runs if x.first == x.last}
+        if own in alone:
+            return Listing.COVERED
+        # Each longer run that could have it must be known to have another message there.
+        longer = [x for x in runs if x.first < x.last and x.oldest_ms <= timestamp <= x.newest_ms]
+        others = [each for each in gone if each.fingerprint not in alone]
+        if len(others) >= len(longer) and all(
+            any(x.oldest_ms <= run.newest_ms and run.oldest_ms <= x.newest_ms for x in others)
+            for run in longer
+        ):
+            return Listing.ABSENT
+        # Otherwise an upgrade would cast doubt on each finished job that a peer still has.
+        is_earlier = timestamp < (self.fingerprints.since_ms or 0)
+        return Listing.COVERED if is_earlier else Listing.UNSURE
 
     def rows_at(self, series: RunSeries, number: int) -> list[SealedRun]:
         """Return the rows of a series that have a sequence; of doubts, those that have a time.

@@ -13,21 +13,29 @@ with a `RunPause`, and is split there if the lane begins another run at about th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice, product
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._retry import is_private_retry
-from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, chained
+from luxrelay.bus._seals.erased import DatedErasure
+from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, SealPeriod, chained
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.store import layout
+from luxrelay.store._quotas import QuotaAccounts
+from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import RowBatch
+from luxrelay.store.sealing.fingerprints import Deleted, NewFingerprints, fingerprint
 from luxrelay.store.sealing.table import (
+    DAYS_KEPT,
     ERASURES,
     FOREIGN,
     LISTED_KINDS,
     OWN,
+    Listing,
     RunDay,
     RunKind,
     RunPause,
@@ -38,6 +46,7 @@ from luxrelay.store.sealing.table import (
     next_key,
     run_row,
 )
+from luxrelay.store.slices import NEVER
 
 _HOUR_MS: Final = 3_600_000
 _TAILS_MAX: Final = 32_768
@@ -49,30 +58,20 @@ _Fields = tuple[bytes, int, int, int, int, bytes]
 """Sender, first and last sequence, oldest and newest timestamp, and digest of a row."""
 
 
-class Erased(NamedTuple):
-    """A message that is erased whole."""
-
-    topic: bytes
-    lane: bytes
-    seq: int
-    timestamp: int
-    content_id: bytes
-    arrived_ms: int
-
-
 class SealedWrite:
     """Nothing is visible before `publish`.
 
     Args:
         table: The store's.
-        foreign: The lanes to which a partner adds in this write.
+        quotas: Knows which lanes partners have brought.
 
     """
 
-    __slots__ = ("_begun", "_foreign", "_rows", "_table", "_tails")
+    __slots__ = ("_begun", "_deleted", "_quotas", "_rows", "_table", "_tails")
 
-    def __init__(self, table: RunTable, foreign: Container[bytes]) -> None:
-        self._table, self._foreign = table, foreign
+    def __init__(self, table: RunTable, quotas: QuotaAccounts) -> None:
+        self._table, self._quotas = table, quotas
+        self._deleted: NewFingerprints | None = None
         self._tails: dict[RunSeries, Tail] = {}
         self._rows: list[tuple[bytes, bytes]] = []
         """Of the runs that have changed, and are no longer the latest of their lanes."""
@@ -84,7 +83,7 @@ class SealedWrite:
     ) -> None:
         """Record a whole message; ``rival`` if its sequence has had another content here."""
         timestamp, seq, lane = header.timestamp, header.seq, header.namespace_id
-        is_foreign = lane in self._foreign
+        is_foreign = self._is_foreign(lane)
         # Only an import can be dated that far ahead, and its days would push out the present ones.
         if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
             return
@@ -119,7 +118,7 @@ class SealedWrite:
 
     def add_doubt(self, header: MsgHeader, topic: bytes, arrived_ms: int) -> None:
         """Record a message as `RunKind.DOUBT`. One row stands for all of a burst."""
-        timestamp, is_foreign = header.timestamp, header.namespace_id in self._foreign
+        timestamp, is_foreign = header.timestamp, self._is_foreign(header.namespace_id)
         if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
             return
         series = (is_foreign, timestamp // DAY_MS), topic, header.namespace_id, _DOUBT
@@ -132,23 +131,65 @@ class SealedWrite:
         self._split_lane(series, timestamp)
         self._begin(series, tail, (b"", header.seq, header.seq, timestamp, timestamp, EMPTY_DIGEST))
 
-    def add_erased(self, erased: Erased, *, is_named: bool) -> None:
-        """Record a message as `RunKind.ERASED`; alone if an order names it, and else in a range."""
-        topic, lane, seq, timestamp, content_id, arrived_ms = erased
-        if not min(self._table.floors_ms) <= timestamp <= arrived_ms + DAY_MS:
+    def add_erased(self, topic: bytes, erased: DatedErasure, arrived_ms: int) -> None:
+        """Record messages of one day as `RunKind.ERASED`."""
+        lane, first, last, oldest_ms, newest_ms = erased
+        if self._table.floors_ms[OWN] == NEVER or oldest_ms > arrived_ms + DAY_MS:
             return
-        series = (ERASURES, timestamp // DAY_MS), topic, lane, _ERASED
+        account = ERASURES + self._is_foreign(NamespaceId(lane))
+        series = (account, oldest_ms // DAY_MS), topic, lane, _ERASED
         if tail := self._tails.get(series) or self._table.tail(series):
-            key, sender, first, last, oldest_ms, newest_ms, digest, _ = tail
+            key, _, low, high, since_ms, until_ms, _, _ = tail
             ttl_ms = self._ttl_ms(series)  # beyond it, the lane may have begun again
-            is_near = oldest_ms - ttl_ms <= timestamp <= newest_ms + ttl_ms
-            if is_near and first - 1 <= seq <= last + 1 and digest == EMPTY_DIGEST and not is_named:
-                seqs = min(first, seq), max(last, seq)
-                times = min(oldest_ms, timestamp), max(newest_ms, timestamp)
-                self._tails[series] = key, sender, *seqs, *times, digest, None
+            is_near = since_ms - ttl_ms <= newest_ms and oldest_ms <= until_ms + ttl_ms
+            if is_near and low - 1 <= last and first <= high + 1:
+                seqs = min(low, first), max(high, last)
+                times = min(since_ms, oldest_ms), max(until_ms, newest_ms)
+                self._tails[series] = key, b"", *seqs, *times, EMPTY_DIGEST, None
                 return
-        digest = chained(EMPTY_DIGEST, content_id) if is_named else EMPTY_DIGEST
-        self._begin(series, tail, (b"", seq, seq, timestamp, timestamp, digest))
+        # A peer that keeps an erased message offers it with each comparison.
+        for x in self._table.rows_at(series, first):
+            if last <= x.last and x.oldest_ms <= oldest_ms and newest_ms <= x.newest_ms:
+                return
+        self._begin(series, tail, (b"", first, last, oldest_ms, newest_ms, EMPTY_DIGEST))
+
+    def add_erased_unseen(self, state: NamespaceState, erased: SeqRanges) -> None:
+        """Record erased sequences of a lane whose messages are not there to be dated.
+
+        They count for the time to live before the lane's newest message. Older ones would have
+        expired anyway, and may be from before the lane began again.
+        """
+        newest_ms, lane = state.newest_ms or state.latest_timestamp, state.namespace_id
+        age_ms = min(self._table.config.ttl_ms_of(state.parent), DAYS_KEPT * DAY_MS)
+        period = SealPeriod(max(0, newest_ms - age_ms), newest_ms + 2 * LIVE_TOLERANCE_MS)
+        for (since_ms, until_ms), seqs in product(period.days(), erased):
+            dated = DatedErasure(lane, *seqs, since_ms, until_ms - 1)
+            self.add_erased(state.parent, dated, state.arrived_ms or newest_ms)
+
+    def add_deleted(self, header: MsgHeader, arrived_ms: int) -> None:
+        """Keep the fingerprint of a message that has been recorded, and is not in its slot."""
+        lane, timestamp = header.namespace_id, header.timestamp
+        is_foreign = self._is_foreign(lane)
+        if self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
+            self._deleted = self._deleted or NewFingerprints(self._table.fingerprints)
+            deleted = Deleted(fingerprint(header.content_id), timestamp, timestamp)
+            self._deleted.add(lane, header.seq, deleted, is_foreign=is_foreign)
+
+    def gone_from(self, header: MsgHeader, since_ms: int = 0) -> list[Deleted]:
+        """Return the messages of a header's day that have left its slot, from a time on."""
+        day_ms = header.timestamp // DAY_MS * DAY_MS
+        period = SealPeriod(max(since_ms, day_ms), day_ms + DAY_MS)
+        known = self._deleted or self._table.fingerprints
+        return [*known.at(header.namespace_id, header.seq, period)]
+
+    def listing(self, header: MsgHeader, topic: bytes, gone: list[Deleted]) -> Listing:
+        """Return `RunTable.listing`."""
+        message = Deleted(fingerprint(header.content_id), header.timestamp, header.timestamp)
+        return self._table.listing(topic, (header.namespace_id, header.seq), message, gone)
+
+    def _is_foreign(self, lane: NamespaceId) -> bool:
+        """Return whether a partner adds to a lane in this write, or has brought all of it."""
+        return lane in self._quotas.foreign or bool(self._quotas.routes_of(lane)[0])
 
     def _ttl_ms(self, series: RunSeries) -> int:
         return self._table.config.ttl_ms_of(NamespaceId(series[1]))
@@ -219,10 +260,14 @@ class SealedWrite:
             rows += [(day_key(x), layout.u64(self._table.rows[x] + added[x])) for x in added]
         for key, value in rows:
             batch.put(layout.RUNS, key, value)
+        if self._deleted:
+            self._deleted.stage(batch)
 
     def publish(self) -> None:
         """Apply the written batch to the table."""
         table = self._table
+        if self._deleted:
+            self._deleted.publish()
         table.tails.update(self._tails)
         if len(table.tails) > _TAILS_MAX:
             table.tails = dict(islice(table.tails.items(), _TAILS_MAX // 2, None))

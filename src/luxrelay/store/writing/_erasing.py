@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus._erasure import Erasures, OrderScope
+from luxrelay.bus._erasure import Erasures
+from luxrelay.bus._seals.erased import DatedErasure
 from luxrelay.bus.seq_ranges import SeqRanges, minus
 from luxrelay.store import blobs, layout
 from luxrelay.store._runs import ReleasedRun
@@ -19,7 +20,7 @@ from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage
 from luxrelay.store.rocks import Database
-from luxrelay.store.sealing.writing import Erased
+from luxrelay.store.sealing.table import Listing
 from luxrelay.store.writing._releasing import ReleaseGroup
 from luxrelay.store.writing.batch import with_excerpt
 
@@ -35,9 +36,11 @@ class EraseGroup(ReleaseGroup):
         super().__init__(database, ledger, config)
         self._erasures = erasures
 
-    def _note_erased(self, erased: Erased) -> None:
-        is_named = erased.content_id in self._erasures.until_ms[OrderScope.MESSAGE]
-        self._runs.add_erased(erased, is_named=is_named)
+    def _note_erased(
+        self, topic: bytes, slot: tuple[bytes, int], at_ms: int, arrived_ms: int
+    ) -> None:
+        lane, seq = slot
+        self._runs.add_erased(topic, DatedErasure(lane, seq, seq, at_ms, at_ms), arrived_ms)
 
     def erase(self, keys: Sequence[bytes]) -> None:
         """Delete those of some messages that are still in their slots."""
@@ -52,9 +55,7 @@ class EraseGroup(ReleaseGroup):
                 if is_bare and (header := MsgHeader.decode(row.header)).blob_len:
                     self._runs.add_doubt(header, state.parent, row.received_at)
                 timestamp = self._erase(state, slot, rows, content)
-                self._note_erased(
-                    Erased(state.parent, lane, seq, timestamp, content, row.received_at)
-                )
+                self._note_erased(state.parent, (lane, seq), timestamp, row.received_at)
                 self.changed.add(lane)
                 if not rows:
                     emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
@@ -92,9 +93,7 @@ class EraseGroup(ReleaseGroup):
         """Delete what is erased of messages that have lost their slots."""
         self.displaced.erase(content_ids, self._erasures)
         for x in self.displaced.removed():
-            self._note_erased(
-                Erased(x.parent, x.namespace_id, x.seq, x.timestamp, x.content_id, x.received_at)
-            )
+            self._note_erased(x.parent, (x.namespace_id, x.seq), x.timestamp, x.received_at)
 
     def pass_over(self, messages: Sequence[IncomingMessage]) -> None:
         """Record erased messages that another relay has accepted, as if they had been stored.
@@ -107,11 +106,14 @@ class EraseGroup(ReleaseGroup):
             state = self._state(header.namespace_id, message.parent)
             slot = layout.slot_key(header.namespace_id, header.seq)
             rows = self._touched.read(state, slot, header.seq)
-            if is_rival := bool(rows) and header.content_id not in rows:
-                self._runs.add_doubt(header, state.parent, message.received_at)
-            if is_rival or (not rows and self._record_unstored(state, message)):
-                fields = header.namespace_id, header.seq, header.timestamp, header.content_id
-                self._note_erased(Erased(state.parent, *fields, message.received_at))
+            if not rows:
+                self._record_unstored(state, message)
+            elif header.content_id not in rows:
+                gone = self._runs.gone_from(header)
+                if self._runs.listing(header, state.parent, gone) is not Listing.COVERED:
+                    self._runs.add_doubt(header, state.parent, message.received_at)
+            place = header.namespace_id, header.seq
+            self._note_erased(state.parent, place, header.timestamp, message.received_at)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
         empty: dict[NamespaceId, list[ReleasedRun]] = {}
@@ -134,6 +136,7 @@ class EraseGroup(ReleaseGroup):
             holes = state.gaps(1, state.latest, self._config.gaps_max)
             if closed := minus(holes, minus(holes, erased)):
                 self._record_erased(lane, [ReleasedRun(*each, 0) for each in closed])
+                self._runs.add_erased_unseen(state, closed)
 
     def _record_erased(self, lane: NamespaceId, runs: Iterable[ReleasedRun]) -> None:
         joined: list[ReleasedRun] = []

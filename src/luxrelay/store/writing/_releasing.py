@@ -50,6 +50,8 @@ class Victims(NamedTuple):
 class ReleaseGroup(PendingWrite):
     """A batch that releases messages of queues."""
 
+    _KEEPS_FINGERPRINTS = True
+
     def release(self, victims: Victims) -> None:
         """Delete messages, and raise the floor or record their runs."""
         self.prefetch(victims.keys)

@@ -39,6 +39,8 @@ ROWS_PER_MESSAGE: Final = 8
 class ThinGroup(PendingWrite):
     """Takes messages out of the middle; `commit` makes all of it true at once."""
 
+    _KEEPS_FINGERPRINTS = True
+
     def thin(self, key: bytes) -> None:
         """Delete the message ``key``, and record its slot as thinned."""
         namespace, seq = layout.split_slot(key)

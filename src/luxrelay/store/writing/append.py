@@ -51,7 +51,7 @@ class Append:
         self._room_bytes = config.max_storage_bytes - ledger.counted_bytes
         """The least that is free in the store and in the accounts of the lanes."""
         self._first_ms = self._due_ms = NEVER
-        self._runs = SealedWrite(ledger.runs, ledger.quotas.foreign)
+        self._runs = SealedWrite(ledger.runs, ledger.quotas)
 
     def take(self, messages: Iterable[IncomingMessage], now_ms: int) -> int:
         """Add messages up to the first that needs a decision; return how many that were."""

@@ -14,7 +14,7 @@ Source: LP-6421 §3.2; decisions P1, P9, P10, P14, P25, P27, J4, J6, J8, J11.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import Final
@@ -48,6 +48,8 @@ from luxrelay.store.messages import (
 )
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
+from luxrelay.store.sealing.fingerprints import Deleted, fingerprint
+from luxrelay.store.sealing.table import Listing
 from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
 from luxrelay.store.writing.rows import Rows, stage_state
@@ -190,6 +192,8 @@ class PendingWrite:
 
     _EXPIRES = True
     """Whether what it deletes goes for its age or for room, so that readers miss it."""
+    _KEEPS_FINGERPRINTS = False
+    """Whether peers may go on offering what it deletes, and take no refusal for a loss."""
 
     def __init__(
         self,
@@ -221,7 +225,7 @@ class PendingWrite:
         self._added: dict[NamespaceId, dict[int, int]] = {}
         """The timestamps of the new messages, by lane and sequence."""
         self._released = RunChanges(ledger.released, self._batch)
-        self._runs = SealedWrite(ledger.runs, ledger.quotas.foreign)
+        self._runs = SealedWrite(ledger.runs, ledger.quotas)
         self._messages = 0
         self._size_bytes = 0
         self._accounts: dict[NamespaceId, NamespaceId] = {}
@@ -267,6 +271,8 @@ class PendingWrite:
         leaving: list[ContentId] = []
         known_equivocations = self.equivocations
         is_rival = bool(rows) or inside(state.erased, header.seq)  # an erased one is in a run too
+        # Once the lane has begun again, only the runs that are not older could be confused.
+        deleted = self._runs.gone_from(header, 0 if state.holds(header.seq) else header.timestamp)
         if rows:
             held = rows.get(content)
             if held is not None:
@@ -292,13 +298,23 @@ class PendingWrite:
         _note_reuse(state, rows, header, now_ms)
         for gone in leaving:
             self._keep_displaced(state, slot, layout.decode_row(rows[gone]), content, now_ms)
-            self._take_out(state, slot, rows, gone)
+            self._keep_fingerprint(self._take_out(state, slot, rows, gone))
         self._add(state, rows, message, row, charge)
-        self._record(state, message, rival=is_rival)
+        self._record(state, message, deleted, rival=is_rival)
         return PutOutcome.STORED
 
-    def _record(self, state: NamespaceState, message: IncomingMessage, *, rival: bool) -> None:
-        """Add a message that is stored to a run, if it is whole or partly erased."""
+    def _record(
+        self,
+        state: NamespaceState,
+        message: IncomingMessage,
+        gone: Sequence[Deleted] = (),
+        *,
+        rival: bool,
+    ) -> None:
+        """Add a message to a run, if it is whole or partly erased; ``gone`` have left its slot."""
+        if any(each.fingerprint == fingerprint(message.header.content_id) for each in gone):
+            return
+        rival = rival or bool(gone)
         # A displaced message has its record, and takes its slot again if the winner is erased.
         kept = rival and self._ledger.displaced.message(message.header.content_id)
         if kept and kept.whole:
@@ -308,8 +324,8 @@ class PendingWrite:
                 message.header, state.parent, message.blob, message.received_at, rival=rival
             )
 
-    def _record_unstored(self, state: NamespaceState, message: IncomingMessage) -> bool:
-        """Record a peer's message whose slot stays empty; return whether that is news.
+    def _record_unstored(self, state: NamespaceState, message: IncomingMessage) -> None:
+        """Record a peer's message whose slot stays empty.
 
         The peer takes it as delivered, so the period closes. An export that has the message would
         then fail against seals that neither list it nor doubt its time.
@@ -317,20 +333,25 @@ class PendingWrite:
         header = message.header
         lane, timestamp = header.namespace_id, header.timestamp
         if not message.replicated:
-            return False
-        runs = self._ledger.runs
-        is_held = state.holds(header.seq)
-        is_covered = is_held and runs.covers(state.parent, lane, header.seq, timestamp)
-        if is_covered and not runs.has_erased_only_others(state.parent, header):
-            return False
-        if not is_covered and (message.blob or message.excerpt or not header.blob_len):
-            self._record(state, message, rival=inside(state.erased, header.seq))
-        else:
+            return
+        gone = self._runs.gone_from(header)
+        listing = self._runs.listing(header, state.parent, gone)
+        if listing is Listing.COVERED and state.holds(header.seq):
+            return
+        if listing is Listing.ABSENT and (message.blob or message.excerpt or not header.blob_len):
+            self._record(state, message, gone, rival=inside(state.erased, header.seq))
+            self._runs.add_deleted(header, message.received_at)
+        elif listing is not Listing.COVERED:
             self._runs.add_doubt(header, state.parent, message.received_at)
         # It counts as deleted, but not as arrived: this relay has never owed it to a peer.
         newest_ms, arrived_ms = self._deleted.get((lane, True), (0, 0))
         self._deleted[lane, True] = max(newest_ms, timestamp), arrived_ms
-        return True
+
+    def _keep_fingerprint(self, row: MessageRow) -> None:
+        """Remember a message that leaves its slot, if it is in a run."""
+        header = MsgHeader.decode(row.header)
+        if row.blob_len or not header.blob_len:
+            self._runs.add_deleted(header, row.received_at)
 
     def _keep_displaced(
         self, state: NamespaceState, slot: bytes, row: MessageRow, winner: ContentId, now_ms: int
@@ -871,7 +892,10 @@ class PendingWrite:
 
     def _erase(self, state: NamespaceState, slot: bytes, rows: SlotRows, content: ContentId) -> int:
         """Delete a message; return its timestamp."""
-        return self._note_deleted(state, self._take_out(state, slot, rows, content))
+        row = self._take_out(state, slot, rows, content)
+        if self._KEEPS_FINGERPRINTS:
+            self._keep_fingerprint(row)
+        return self._note_deleted(state, row)
 
     def _note_deleted(self, state: NamespaceState, row: MessageRow) -> int:
         """Record that a peer can no longer get a message whole; return its timestamp."""

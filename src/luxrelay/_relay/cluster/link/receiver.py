@@ -340,7 +340,9 @@ class Receiver:
             return True
         # Seals need a finished or erased message once, although the store will not keep it.
         records = store._seals  # noqa: SLF001  no user needs it
-        is_sealed = partial(records.covers, entry.parent, entry.lane, entry.seq, entry.timestamp)
+        is_sealed = partial(
+            records.covers, entry.parent, entry.lane, entry.seq, entry.timestamp, entry.content_id
+        )
         is_released = store.is_released(entry.lane, entry.seq, entry.timestamp)
         if is_released and is_sealed():
             return False

@@ -392,7 +392,7 @@ def test_an_erasure_takes_no_room_from_the_runs(new_relay, clock):
 def test_the_records_of_erasures_give_up_their_own_oldest_day(new_relay, clock):
     relay, days = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS), {}
     for day in SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + 3 * DAY_MS).days():
-        days[day] = [sent(day.day, seq, clock.now_ms) for seq in range(1, 121)]
+        days[day] = [sent(day.day, seq, clock.now_ms) for seq in range(1, 241, 2)]
         relay.offer(days[day]), relay.erase(*(x.header.content_id for x in days[day]))
         clock.now_ms += DAY_MS
         relay.store.expire(clock.now_ms), relay.restart()
@@ -483,7 +483,121 @@ def test_a_second_erased_content_of_a_slot_is_not_taken_for_a_repeat(new_relay, 
 
     relay.offer([twin])
 
-    assert state_of(relay, [*held, twin]) == "unknown"
+    assert (state_of(relay, [*held, twin]), state_of(relay, held)) == ("verified", "failed")
+
+
+def delete_all(relay, how):
+    if how == "finished":
+        relay.finish_jobs()
+    else:
+        sender = sent(1, 1, 0).header.sender_address
+        target = sender if how == "sender" else topic_namespace(SHARED)
+        relay.obey(Order(OrderScope(how), target, relay.clock_ms()))
+
+
+QUEUE = {"queues": frozenset({topic_namespace(SHARED)}), "forgets_jobs": True}
+
+
+@pytest.mark.parametrize("how", ["sender", "topic", "finished"])
+@pytest.mark.parametrize("shift_ms", [-1, 0, 1])
+def test_a_rival_of_a_deleted_message_is_sealed_and_a_copy_is_not(new_relay, clock, how, shift_ms):
+    relay = new_relay(**QUEUE if how == "finished" else {})
+    held = steady(relay, clock)
+    delete_all(relay, how), relay.restart(), delete_all(relay, how)  # a store keeps no orders
+    assert not any(map(relay.serves, held))
+    rival = sent(1, 2, held[1].header.timestamp + shift_ms, b"other")
+
+    relay.offer([*held, rival, rival]), relay.offer([rival, *held])
+    clock.now_ms += DAY_MS
+
+    assert runs_of(relay) == [run(*held), run(rival, is_rival=True)]
+    assert (state_of(relay, [*held, rival]), state_of(relay, held)) == ("verified", "failed")
+
+
+def test_a_job_that_takes_the_slot_of_a_finished_one_is_its_rival(new_relay, clock):
+    relay = new_relay(**QUEUE | {"forgets_jobs": False})
+    held = steady(relay, clock)
+    relay.finish_jobs()
+    relay.offer([other := sent(1, 2, held[1].header.timestamp - 1, b"other")])
+    assert relay.serves(other)
+    clock.now_ms += DAY_MS
+
+    assert state_of(relay, [*held, other]) == "verified"
+
+
+def test_a_busy_queue_keeps_the_latest_fingerprints_and_doubts_older_copies(new_relay, clock):
+    size = {"max_storage_bytes": 100_000, "namespace_quota_bytes": 100_000}
+    relay, jobs = new_relay(**QUEUE, **size), []
+    for first in range(1, 801, 50):
+        jobs += (sent(1, seq, MIDNIGHT_MS + seq) for seq in range(first, first + 50))
+        relay.offer(jobs[-50:]), relay.finish_jobs(), relay.store.expire(clock.now_ms)
+    relay.restart()
+    rows = relay.store._database.table(layout.RUNS).scan(b"", b"", b"f")
+    assert sum(len(key + value) for key, value in rows) <= 100_000 // 20
+
+    relay.offer(jobs[-300:]), relay.offer([rival := sent(1, 1, MIDNIGHT_MS + 1, b"other")])
+    clock.now_ms += DAY_MS + 60_000
+
+    assert [x[1:3] for x in read_seal(*relay.seal(DAY))[1].doubts] == [
+        (MIDNIGHT_MS + 1, MIDNIGHT_MS + 2)
+    ]
+    assert state_of(relay, [*jobs, rival]) == "unknown"
+    clock.now_ms += 30 * DAY_MS
+    relay.store.expire(clock.now_ms)
+    assert not [*relay.store._database.keys(layout.RUNS, b"f", b"h")]
+
+
+def test_an_upgrade_keeps_what_was_erased_and_doubts_no_copy_of_it(new_relay, clock):
+    relay = new_relay()
+    held = steady(relay, clock)
+    delete_all(relay, "sender")
+    batch = relay.store._database.batch()
+    for start, stop in (b"f", b"t"), (b"d\2", b"d\4"), (b"u\2", b"u\4"):  # 0.7.0 wrote none
+        batch.delete_range(layout.RUNS, start, stop)
+    relay.store._database.write(batch), relay.restart(), delete_all(relay, "sender")
+
+    relay.offer(held[:2])
+    clock.now_ms += DAY_MS
+
+    assert state_of(relay, held) == "verified"
+    holdings = Holdings(seals_of(DAY, (relay, "")), [], relay.erased(DAY))
+    assert verdict_of(DAY, holdings, [[relay]]).state == "partial"
+
+
+def test_an_erased_hole_excuses_no_message_from_before_a_restart(new_relay, tmp_path, clock):
+    relay = new_relay(cold_store_ttl_ms=120_000)
+    relay.offer(old := [sent(1, seq, clock.now_ms) for seq in (1, 2)])
+    clock.now_ms += 600_000
+    relay.store.expire(clock.now_ms)
+    new = [sent(1, seq, clock.now_ms) for seq in (1, 2)]
+    order = Order(OrderScope.MESSAGE, new[0].header.content_id, 1, slot=new[0].header.message_id)
+    with world.opened(tmp_path / "peer", 1, clock) as peer:
+        peer.offer(new), peer.obey(order)
+        relay.offer(new[1:]), relay.obey(order)
+        relay.close_holes(peer, new[0].header.namespace_id)
+        clock.now_ms += DAY_MS
+        notes = seals_of(DAY, (relay, ""), (peer, ""))
+        exports = (Holdings(notes, [*x, new[1]], relay.erased(DAY)) for x in (old, old[1:]))
+
+        assert [verdict_of(DAY, x, [[relay, peer]]).state for x in exports] == ["partial", "failed"]
+
+
+def test_erasing_a_partners_headers_leaves_the_private_topics_their_days(new_relay, clock):
+    relay = new_relay(**ROOM_FOR_1000, cold_store_ttl_ms=DAY_MS)
+    relay.offer(own := [sent(1, seq, clock.now_ms) for seq in (1, 2)]), erase(relay, own[0])
+    relay.offer(wages := scattered(3, clock.now_ms, PRIVATE))
+    for day in range(5):
+        flood = [sent(10 + day, 2 * x + 1, clock.now_ms + 2000 * x) for x in range(240)]
+        clock.now_ms += HOUR_MS
+        routes = Provenance({flood[0].header.namespace_id: ("partner",)}, 2)
+        headers = [x.arriving(clock.now_ms, whole=False) for x in flood]
+        relay.store._put_routed(headers, clock.now_ms, routes)
+        relay.obey(Order(OrderScope.SENDER, flood[0].header.sender_address, clock.now_ms))
+        clock.now_ms += DAY_MS
+        relay.store.expire(clock.now_ms)
+
+    assert state_of(relay, wages, topic=PRIVATE) == "verified"
+    assert [each.lane for each in relay.erased(DAY)] == [own[0].header.namespace_id]
 
 
 MINUTES_4_AND_5 = SealPeriod(MIDNIGHT_MS + 150_000, MIDNIGHT_MS + 270_000)

@@ -18,14 +18,15 @@ from luxrelay._relay.core.resolved.values import (
     TopicCover,
 )
 from luxrelay._relay.core.seals.signer import SealSigner
-from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
+from luxrelay.archive._seals.ordered import OrderedErasures
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, seq_ranges, topic_namespace
 from luxrelay.bus._erasure import Order, OrderScope
 from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay.bus._seals.collect import SealRequest, seal_parts
 from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
-from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus._seals.seal import DAY_MS, SealPeriod, read_seal
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.header import message_id, sha3_commitment
@@ -71,8 +72,10 @@ def sent(sender, seq, timestamp, blob=b"x", topic=SHARED, *, in_lane=True):
 class Relay:
     """``clock`` has ``now_ms``. It stands in for its own `ResolvedTime`."""
 
-    def __init__(self, folder: Path, number, clock, *, is_crowded=False, **limits):
-        self._is_crowded = is_crowded
+    def __init__(
+        self, folder: Path, number, clock, *, is_crowded=False, forgets_jobs=False, **limits
+    ):
+        self._is_crowded, self._forgets_jobs = is_crowded, forgets_jobs
         self._folder, self._clock, self._stores = folder, clock, 0
         self._config = replace(RelayStoreConfig.small(), inline_blob_bytes_max=64, **limits)
         self._identity = key_of(1000 + number)
@@ -102,11 +105,11 @@ class Relay:
         self.signer = SealSigner(*parts, network="model", is_bound=False)
 
     def _is_other(self, _, name, seq, content_id):
-        """Answer as a queue's groups do, which remember their finished jobs."""
+        """Answer as a queue's groups do, which remember their finished jobs for a while."""
         had = {
             x.header.content_id for x in self.had if x.header.message_id == message_id(name, seq)
         }
-        return bool(had) and content_id not in had
+        return bool(had) and content_id not in had and not self._forgets_jobs
 
     def restart(self, *, without_records=False):
         if without_records:
@@ -172,7 +175,21 @@ class Relay:
 
     def erase(self, *content_ids):
         orders = [Order(OrderScope.MESSAGE, x, self.clock_ms() + 60_000) for x in content_ids]
+        self.obey(*orders)
+
+    def obey(self, *orders):
         self.store.eraser.enforce(orders), self.store.eraser.sweep(orders)
+
+    def close_holes(self, peer, lane):
+        """Stop expecting what a peer has erased; its copy may yet come from another."""
+        self.store.eraser.close_holes({lane: peer.store.head(lane).erased})
+
+    def finish_jobs(self):
+        """Delete the jobs of a queue that are below no hole, as if they were all finished."""
+        self.store.queues.released = lambda _, head: Releasable(head.contiguous_seq, 2**63)
+        while self.store._writer.release_finished().removed:
+            pass
+        self.store.queues.released = lambda *_: Releasable()
 
     def pass_finished(self, message):
         """Stop expecting a job that a peer has finished, as a queue does; its copy may yet come."""
@@ -222,6 +239,27 @@ class Holdings:
 
     def erased(self, run):
         return DatedErasures(self.declared).of(run)
+
+
+@dataclass
+class Archived(Holdings):
+    """An archive that has ``orders``, and has read nothing of what they cover."""
+
+    orders: Sequence[Order] = ()
+
+    def __post_init__(self):
+        self._ordered = OrderedErasures(self.orders, self._sealed, self._archived_after)
+
+    def _sealed(self, _topic, day, name):
+        runs = (x for note in self.notes.get(day, ()) for x in read_seal(note)[1].runs)
+        return [each for each in runs if each.lane == name]
+
+    def _archived_after(self, after_ms, name):
+        headers = (x.header for x in self.held if x.header.namespace_id == name)
+        return seq_ranges.of_seqs(sorted({x.seq for x in headers if x.timestamp > after_ms}))
+
+    def erased(self, run):
+        return seq_ranges.union(super().erased(run), self._ordered.of(topic_namespace(SHARED), run))
 
 
 def seals_of(period: SealPeriod, *signers, topic=SHARED, **how):
