@@ -99,6 +99,127 @@ def test_a_full_disk_is_survived(tmp_path: Path, kind: str) -> None:
     assert done.stdout.splitlines()[-1] == "recovered"
 
 
+FILL = """
+def fill():
+    with (volume / "filler").open("ab", buffering=0) as file, contextlib.suppress(OSError):
+        while file.write(bytes(65536)):
+            pass
+"""
+KILLED = f"""
+import contextlib, os, random, shutil, sys
+from pathlib import Path
+
+sys.path.insert(0, sys.argv[1])
+from store import NOW, PARENT, Forge
+
+from luxrelay.errors import StoreError
+from luxrelay.store import NamespaceQuery, RelayStore
+from luxrelay.store.durability import _recovery as recovery
+
+recovery.RETRY_S = 0.0
+volume = Path(sys.argv[2])
+{FILL}
+def opened():
+    return RelayStore.open(volume / "store", now_ms=NOW)
+
+
+for is_first in True, False, False:
+    if not (child := os.fork()):
+        store = opened()
+        if is_first:
+            blobs = (random.Random(seq).randbytes(100_000) for seq in range(100))
+            store.put_many([Forge().message(x, blob=y) for x, y in enumerate(blobs, 1)], NOW)
+            store.make_room(lambda: shutil.disk_usage(volume).free, 1 << 20)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    fill()
+with opened() as store:
+    assert len(store.query(NamespaceQuery(namespace_id=PARENT, from_seq=99), NOW).messages) == 1
+    fill()
+    for _ in range(20):  # attempts to write must not use up the reserve
+        with contextlib.suppress(StoreError):
+            store.put_many([Forge().message(101, blob=bytes(100_000))], NOW)
+        fill()
+    assert store.write_error and store.stats().recovered == 1
+    store.expire(NOW + 30 * 86_400_000)
+    assert store.stats().messages == 0
+    assert shutil.disk_usage(volume).free > 9 << 20
+print("done")
+"""
+RESTARTED = f"""
+import contextlib, random, subprocess, sys, time
+from pathlib import Path
+
+from luxrelay import Client, connect
+from luxrelay.node.folder import read_runtime
+from luxrelay._relay.core.access.tokens import TokenFile
+
+TOPIC = "/chat/1/room"
+home, volume = Path(sys.argv[1]), Path(sys.argv[2])
+(home / "relay.toml").write_text(f'''
+node.data_dir = "{{volume}}/data"
+gossip.listen = ["/ip4/127.0.0.1/tcp/0"]
+sync.listen = "127.0.0.1:0"
+http.listen = "127.0.0.1:0"
+gateway = {{{{ listen = "127.0.0.1:0", admin_listen = "" }}}}
+namespace = [{{{{ content_topic = "{{TOPIC}}" }}}}]
+''')
+log, data = home / "log", volume / "data"
+run = [sys.executable, "-m", "luxrelay", "node", "run", "--config", str(home / "relay.toml")]
+{FILL}
+
+def until(condition):
+    deadline = time.monotonic() + 120
+    while not (found := condition()):
+        assert time.monotonic() < deadline and relay.poll() is None, log.read_text()
+        time.sleep(0.1)
+    return found
+
+
+def client():
+    runtime = until(lambda: (found := read_runtime(data)) and found.pid == relay.pid and found)
+    return Client(connect(runtime.gateway, token))
+
+
+relay = subprocess.Popen(run, stderr=log.open("w"))
+try:
+    until(lambda: read_runtime(data))
+    token, _ = TokenFile(data, 9).new("app", ["read", "publish"], 0)
+    time.sleep(1.5)  # the relay reads the token file once a second
+    with client() as bus:
+        bus.publish(TOPIC, payload := random.Random(1).randbytes(100_000))
+    relay.kill()
+    relay.wait()
+    (data / "store" / "luxrelay-reserve").unlink(missing_ok=True)
+    fill()
+    relay = subprocess.Popen(run, stderr=log.open("w"))
+    with client() as bus:
+        assert bus.subscribe(TOPIC).receive(60).payload == payload
+        (volume / "filler").unlink()
+        bus.publish(TOPIC, b"again", timeout_s=60)
+    print("done")
+finally:
+    relay.kill()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    "script",
+    [KILLED, pytest.param(RESTARTED, marks=pytest.mark.long)],
+    ids=["it expires", "without its reserve"],
+)
+def test_a_store_that_is_killed_on_a_full_disk_opens_again(tmp_path, script):
+    if not can_mount():
+        pytest.skip("a file system cannot be mounted in a namespace of our own")
+    (volume := tmp_path / "volume").mkdir()
+    shell = ["unshare", "-Urm", "sh", "-c", SMALL, "sh"]
+    command = [*shell, sys.executable, script, ORACLE if script is KILLED else tmp_path, volume]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=400, check=False)
+    assert done.stdout.splitlines()[-1:] == ["done"], done.stdout + done.stderr
+
+
 DRAINING = """
 import random, shutil, subprocess, sys, threading, time
 from pathlib import Path

@@ -5,6 +5,7 @@ Source: decisions J10: a foreign folder is refused, unchanged.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -149,22 +150,27 @@ class DataFolder:
         with suppress(OSError):
             write_whole(self.path / TOPICS_FILE, json.dumps([*filter(None, topics)]).encode())
 
-    def announce(self, runtime: RuntimeInfo) -> None:
-        """Write where the node listens, whole or not at all.
+    def announce(self, runtime: RuntimeInfo) -> bool:
+        """Write where the node listens, whole or not at all; return False if the disk is full.
 
         Raises:
-            NodeError: the disk refuses it (``store.io``).
+            NodeError: the disk refuses it for another reason (``store.io``).
 
         """
         place = self.path / RUNTIME_FILE
         try:
             write_whole(place, json.dumps(asdict(runtime), indent=1).encode() + b"\n")
         except OSError as error:
-            raise NodeError(
-                f"cannot write the data folder: {error.strerror}",
-                where=str(place),
-                code="store.io",
-            ) from error
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+                raise NodeError(
+                    f"cannot write the data folder: {error.strerror}",
+                    where=str(place),
+                    code="store.io",
+                ) from error
+            with suppress(OSError):  # it is outdated, and its space may be enough for the next try
+                place.unlink()
+            return False
+        return True
 
     def withdraw(self) -> None:
         """Remove what `announce` wrote, if it is still ours and the disk lets us."""

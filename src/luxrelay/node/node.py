@@ -22,7 +22,7 @@ import random
 import signal
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from types import FrameType
@@ -48,7 +48,7 @@ from luxrelay.bus import FeePayer, SigningKey, secp256k1
 from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.hashes import keccak256
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.errors import ConfigError, LuxRelayError, MessagingError
+from luxrelay.errors import ConfigError, LuxRelayError, MessagingError, NodeError
 from luxrelay.keyfile import read_shared_key
 from luxrelay.node._config.node import RELOADABLE
 from luxrelay.node._health.damage import keep_checking
@@ -94,6 +94,7 @@ if TYPE_CHECKING:
 _LISTENERS: Final = ("sync", "http", "gateway", "admin", "grpc", "grpc_admin")
 """The listeners whose addresses `RuntimeInfo` has."""
 _REPAIR_LOOK_S: Final = 1.0
+_ANNOUNCE_AGAIN_S: Final = 1.0
 
 
 def run_node(
@@ -195,6 +196,7 @@ class Node:
         self._early = early or EarlySignals()
         self._stops_for_repair = self._repairing = False
         self._reload_when_ready = False
+        self._is_announced = False
         self._reload_now: Callable[[], None] | None = None
         self._reloading = trio.Lock()
         self._readiness = Readiness()
@@ -376,6 +378,7 @@ class Node:
             self._readiness.ready()
             parts.fitness.look()
             runtime = self._announce(folder, parts)
+            nursery.start_soon(self._announce_once_there_is_room, folder, parts)
             log(logging.INFO, "ready", version=__version__, **asdict(runtime))
             self._reload_from_now(outer, parts)
             task_status.started(runtime)
@@ -495,8 +498,15 @@ class Node:
         )
         ready, self._tell_ready = self._tell_ready, lambda _: None
         ready(runtime)
-        folder.announce(runtime)
+        self._is_announced = folder.announce(runtime)
         return runtime
+
+    async def _announce_once_there_is_room(self, folder: DataFolder, parts: Parts) -> None:
+        while True:  # a gateway that restarts announces its ports too
+            await trio.sleep(_ANNOUNCE_AGAIN_S)
+            if not self._is_announced:
+                with suppress(NodeError):  # the check of the disk reports it
+                    self._announce(folder, parts)
 
     async def _sync(self, parts: Parts, ready: ReadyReport[None]) -> None:
         with named("sync", "listen"):

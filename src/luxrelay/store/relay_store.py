@@ -43,6 +43,7 @@ from luxrelay.store.durability import _trees as trees
 from luxrelay.store.durability import copies, marks
 from luxrelay.store.durability._damage import DamageRecord
 from luxrelay.store.durability._recovery import Recovery
+from luxrelay.store.durability._reserve import Reserve
 from luxrelay.store.durability.folder import DATABASE, Folder
 from luxrelay.store.durability.marks import HighWaterMark, Loss, MarkWriter
 from luxrelay.store.durability.sync import Durable, PutReceipt
@@ -108,6 +109,9 @@ class RelayStore(StoreReading):
         self._attach(found)
         self.loss = marks.compare(mark, sequence, self._ledger)
         """The data loss that was detected when the store was opened; None if there was none."""
+        self._has_gone_back = self.loss is not None or copies.is_copy(folder.path)
+        self._has_written = not database.failed
+        """False until a store that was opened on a full disk has been opened again."""
         if not read_only:
             self._complete_tables()
         self._save_absence(self._horizons.unsaved_return())
@@ -119,12 +123,14 @@ class RelayStore(StoreReading):
         self.losers = DisplacedMessages(
             database, self._gate, lambda: self._ledger.displaced, now_ms
         )
+        self._reserve = Reserve(folder.path)
         self._recovery = Recovery(
             database,
             self._gate,
+            self._reserve,
             release=self._release,
             attach=self._attach,
-            complete=self._index_after_reopening,
+            complete=self._complete_after_reopening,
         )
         self.reopened = self._recovery.reopened
         """Notified when the database was opened again after a failed write."""
@@ -148,10 +154,9 @@ class RelayStore(StoreReading):
         """Build what a store may lack beside its messages."""
         self._index_letters()
         has_heads = bool(self._ledger.states or self._ledger.forgotten)
-        has_gone_back = self.loss is not None or copies.is_copy(self._folder.path)
         with suppress(StoreError):  # the marks alone then say what was forgotten
             self._horizons.begin_list(
-                self._database, has_heads=has_heads, has_gone_back=has_gone_back
+                self._database, has_heads=has_heads, has_gone_back=self._has_gone_back
             )
         with suppress(StoreError):  # the node takes the remaining steps
             for _ in range(STEPS_AT_OPENING):
@@ -165,9 +170,15 @@ class RelayStore(StoreReading):
             if not self._database.failed:
                 raise
 
-    def _index_after_reopening(self) -> None:
+    def _complete_after_reopening(self) -> None:
         with self._gate.passage(), self._writer.lock:
-            self._index_letters()
+            if self._has_written:
+                self._index_letters()
+                return
+            self._complete_tables()
+            unsaved = self._horizons.unsaved_return()
+        self._save_absence(unsaved)
+        self._has_written = not self._database.failed
 
     def _count_records(self) -> bool:
         """Take a step of `count_some`; return False if none was left."""
@@ -201,9 +212,14 @@ class RelayStore(StoreReading):
         before: StoreWriter | None = getattr(self, "_writer", None)
         read_only = self._read_only or self._database.failed
         mark = 0 if before is None else self._ledger.displaced.mark  # its readers go on from there
-        self._ledger = Ledger.load(
+        ledger = Ledger.load(
             self._database, self.config, trees=found, read_only=read_only, displaced_mark=mark
         )
+        former: Ledger | None = getattr(self, "_ledger", None)
+        self._ledger = ledger
+        if former is not None:
+            # It lasts until the garbage collector runs, and would keep a dropped slice's files.
+            former.slices.live = ()
         self._ledger.horizons.opened_ms = self._opened_at
         arrivals = (each.arrived_ms for each in self._ledger.states.values())
         self._ledger.horizons.last_arrival_ms = max(arrivals, default=0)
@@ -647,6 +663,13 @@ class RelayStore(StoreReading):
 
         """
         require_ms("now_ms", now_ms)
+        is_due = any(each.end_ms <= now_ms for each in self._ledger.slices.live)
+        if is_due and not (doubted or self._read_only) and self._reserve.is_needed():
+            with self._reserve.lent():
+                self._recovery.try_again()
+                with self._gate.passage(), self._deleting:
+                    self._collector.drop_slices(now_ms, now)
+                    self._make_durable()
         self._recovery.try_again()
         with self._gate.passage(), self._deleting:
             stats = self._collector.cycle(now_ms, now, doubted=doubted)
@@ -668,6 +691,8 @@ class RelayStore(StoreReading):
     def make_room(self, free_bytes: Callable[[], int], reserve_bytes: int) -> int:
         """Shrink the files if the volume is about to have less than ``reserve_bytes`` free.
 
+        It also holds back the space that the next opening needs.
+
         Returns:
             How many messages were deleted: only those that all groups of a queue have finished.
 
@@ -676,6 +701,7 @@ class RelayStore(StoreReading):
 
         """
         with self._gate.passage(), self._deleting:
+            self._reserve.hold()
             parts = self._database, self._writer, self._ledger
             if removed := make_room(*parts, free_bytes=free_bytes, reserve_bytes=reserve_bytes):
                 self._make_durable()

@@ -172,6 +172,15 @@ class Collector:
                 self._duration_sum_s += spent
                 self._running = False
 
+    def drop_slices(self, now_ms: int, now: float | None) -> None:
+        """Take only the first step of a cycle, which frees space and needs next to none."""
+        with self._turn:
+            is_done = now is not None and not self._guard.trusts(now_ms, now)
+            while not is_done:
+                run = self._writer.drop_past(now_ms, self._config.cutoff_ms(now_ms))
+                self._deleted += run.removed
+                is_done = run.done
+
     def stats(self) -> GcStats:
         """Return the counters."""
         running = list(accumulate(self._durations))

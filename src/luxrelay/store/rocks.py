@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
+import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -47,6 +49,10 @@ _CURRENT: Final = "CURRENT"
 """RocksDB's file that names the current manifest."""
 _OF_BINDING: Final = "rocksdict-config.json"
 _ERRORS: Final = "rocksdb.background-errors"
+_FILE: Final = r"(?m)^ (\d+):(\d+)\["
+"""The number and the size of a file in RocksDB's listing."""
+_COMPACTION_BYTES_MAX: Final = 1600 * MIB
+"""RocksDB's default for ``max_compaction_bytes``."""
 _LEVEL_0_FILES_MAX: Final = 1 << 20
 """RocksDB would delay writes from 20 such files on and stop them at 36, which a pause of compaction
 can exceed. A write that waits holds the interpreter lock, so slower reads are the lesser harm."""
@@ -182,6 +188,18 @@ class RocksTable:
         """Return the size of its files, deleted rows included."""
         return self.rows.property_int_value("rocksdb.live-sst-files-size") or 0
 
+    def compaction_bytes(self) -> int:
+        """Return the most that one automatic compaction writes.
+
+        RocksDB limits those between its lower levels. One from level 0 takes that whole level and
+        the next that has files, however much has gathered there during a pause.
+        """
+        listing = self.rows.property_value("rocksdb.sstables") or ""
+        levels = (re.findall(_FILE, each) for each in listing.split("--- level ")[1:])
+        first, *lower = [sum(int(size) for _, size in files) for files in levels] or [0]
+        from_first = first + next(filter(None, lower), 0) if first else 0
+        return min(first + sum(lower), max(from_first, _COMPACTION_BYTES_MAX))
+
     def has_deletions(self) -> bool:
         """Return whether its files have a deleted row's marker, and so perhaps its value."""
         properties = self.rows.property_value("rocksdb.aggregated-table-properties") or ""
@@ -190,7 +208,7 @@ class RocksTable:
     def file_numbers(self) -> set[int]:
         """Return the numbers of its present files."""
         listing = self.rows.property_value("rocksdb.sstables") or ""
-        return {int(each) for each in re.findall(r"(?m)^ (\d+):\d+\[", listing)}
+        return {int(number) for number, _ in re.findall(_FILE, listing)}
 
     def detach(self) -> None:
         """Nothing is read from the table any more; the last to do so frees its files."""
@@ -243,6 +261,7 @@ class Database:
         "_cache",
         "_cache_bytes",
         "_families",
+        "_is_read_only",
         "_path",
         "_paused",
         "_root",
@@ -274,7 +293,7 @@ class Database:
         self._tables: dict[str, RocksTable] = {}
         self._paused: frozenset[str] = frozenset()
         """The tables whose automatic compaction is disabled."""
-        self._root = self._open(read_only=read_only)
+        self._root = self._open(read_only=True) if read_only else self._open_as_room_allows()
 
     @classmethod
     def open(
@@ -288,6 +307,8 @@ class Database:
         read_only: bool = False,
     ) -> Database:
         """Return the database in ``path``, created when there is none.
+
+        If the disk is too full to open it for writing, it is open for reading, and ``failed``.
 
         Args:
             path: Folder of RocksDB's files.
@@ -317,6 +338,24 @@ class Database:
         """The folder of its files."""
         return self._path
 
+    def _open_as_room_allows(self) -> Rdict:
+        # An attempt that fails half way leaves its table files until one succeeds.
+        if self.file_bytes()[0] > _free_bytes(self._path):
+            refusal = StoreError("the disk has no room to open the store", where=str(self._path))
+        else:
+            try:
+                return self._open(read_only=False)
+            except StoreError as error:
+                if not any(words in error.what for words in _NO_ROOM):
+                    raise
+                refusal = error
+        try:
+            root = self._open(read_only=True)
+        except StoreError as error:
+            raise refusal from error
+        self.write_error = refusal.what
+        return root
+
     def _open(self, *, read_only: bool) -> Rdict:
         access = AccessType.read_only() if read_only else AccessType.read_write()
         size, path = self._write_buffer_bytes, self._path
@@ -325,6 +364,9 @@ class Database:
             with _linked(path) if read_only else nullcontext(path) as path:
                 if read_only or fs.exists(path / _CURRENT):
                     names |= dict.fromkeys(Rdict.list_cf(str(path), Options(raw_mode=True)))
+                if not read_only and self.file_bytes()[1] > _free_bytes(path):
+                    # A compaction would begin at once, and might take the last of the room.
+                    self._paused = frozenset(names)
                 root = Rdict(
                     str(path),
                     _database_options(size, self._wal_bytes_max, read_only=read_only),
@@ -349,6 +391,7 @@ class Database:
                     code="store.corrupt",
                 ) from error
             raise _ours(Exception(text), self._path) from error
+        self._is_read_only = read_only
         return root
 
     def reopen(self) -> None:
@@ -378,6 +421,8 @@ class Database:
         return bool(self.write_error)
 
     def _write_failed(self, error: Exception) -> StoreError:
+        if self.failed and self._is_read_only:  # RocksDB would not name the reason
+            return StoreError(self.write_error, where=str(self._path))
         ours = _ours(error, self._path)
         self.write_error = ours.what
         return ours
@@ -490,14 +535,7 @@ class Database:
 
     def file_bytes(self) -> tuple[int, int]:
         """Return the bytes of the write-ahead log, and of all files with it."""
-        log = every = 0
-        with suppress(OSError), os.scandir(self._path) as files:
-            for file in files:
-                with suppress(FileNotFoundError):  # compacted away meanwhile
-                    size = file.stat().st_size
-                    every += size
-                    log += size if file.name.endswith(".log") else 0
-        return log, every
+        return file_bytes(self._path)
 
     def flush(self) -> None:
         """Rows in memory go to table files in the background; their log is deleted after that."""
@@ -575,6 +613,25 @@ class Database:
             raise _ours(error, self._path) from error
         finally:
             self._tables.clear()
+
+
+def file_bytes(path: Path) -> tuple[int, int]:
+    """Return what `Database.file_bytes` does, of a database that need not be open."""
+    log = every = 0
+    with suppress(OSError), os.scandir(path) as files:
+        for file in files:
+            with suppress(FileNotFoundError):  # compacted away meanwhile
+                size = file.stat().st_size
+                every += size
+                log += size if file.name.endswith(".log") else 0
+    return log, every
+
+
+def _free_bytes(path: Path) -> int:
+    try:
+        return shutil.disk_usage(path).free
+    except OSError:  # a new database, or one whose opening will report the error
+        return sys.maxsize
 
 
 def rebuild(path: Path) -> None:
@@ -661,6 +718,7 @@ def _family_options(cache: Cache, write_buffer_bytes: int, *, paused: bool = Fal
 
 _FILE_GONE: Final = "No such file or directory"
 """RocksDB's words, at its opening, for a file that it names and does not find."""
+_NO_ROOM: Final = ("No space left on device", "Disk quota exceeded")
 _BY_TEXT: Final = (
     ("lock hold by", "store.locked"),
     ("While lock file", "store.locked"),

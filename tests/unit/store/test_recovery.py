@@ -14,6 +14,7 @@ import pytest
 from luxrelay.errors import StoreError
 from luxrelay.store import NamespaceQuery, PutOutcome, RelayStore
 from luxrelay.store.durability import _recovery as recovery
+from luxrelay.store.durability import _reserve
 from luxrelay.store.rocks import Database, RowBatch
 
 Opener = Callable[..., RelayStore]
@@ -90,7 +91,7 @@ def test_wait_for_room(
     monkeypatch.setattr(recovery, "RETRY_S", 0.0)
     store = open_store()
     refuse(monkeypatch, "write")
-    monkeypatch.setattr(recovery, "ROOM_BYTES_MIN", 2**62)
+    monkeypatch.setattr(_reserve, "OPENING_BYTES_MIN", 2**62)
 
     for _ in range(2):
         with pytest.raises(StoreError, match="No space"):

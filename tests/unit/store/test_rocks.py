@@ -240,6 +240,20 @@ def test_a_reader_writes_nothing_and_deletes_none_of_the_writers_files(tmp_path)
         assert [*again.keys("a", b"", b"")] == [b"1", b"2", b"3"]
 
 
+def test_a_compaction_of_level_0_may_exceed_rocksdbs_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("luxrelay.store.rocks._COMPACTION_BYTES_MAX", 1)
+    with closing(open_at(tmp_path)) as database:
+        table = database.table("a")
+        database.pause_compaction(frozenset("a"))
+        put(database, b"1")
+        assert database.compact(table)
+        assert table.compaction_bytes() == 1
+        for _ in range(3):
+            put(database, b"1")
+            table.rows.flush(wait=True)
+        assert table.compaction_bytes() == table.file_bytes()
+
+
 def test_compaction_resumes_without_stopping_writes(tmp_path):
     with closing(open_at(tmp_path)) as database:
         database.pause_compaction(frozenset("a"))

@@ -24,12 +24,13 @@ from luxrelay._base.observers import Observers
 from luxrelay._base.os import fs
 from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
+from luxrelay.store.durability._reserve import Reserve
 from luxrelay.store.rocks import Database
 
 RETRY_S: Final = 1.0
 """Time between two attempts."""
-ROOM_BYTES_MIN: Final = 4 * 1024 * 1024
-"""Free space needed beyond twice the log's size; opening writes the log to table files."""
+RESERVE_RETRY_S: Final = 600.0
+"""The same for those that need the reserve: unless they free space, the next write fails again."""
 
 
 class Recovery:
@@ -39,6 +40,7 @@ class Recovery:
         self,
         database: Database,
         gate: CallBarrier,
+        reserve: Reserve,
         *,
         release: Callable[[], None],
         attach: Callable[[], None],
@@ -53,8 +55,9 @@ class Recovery:
         self._release = release
         self._attach = attach
         self._complete = complete
+        self._reserve = reserve
         self._turn = threading.Lock()
-        self._next = 0.0
+        self._next = self._next_with_reserve = 0.0
         self.recovered = 0
         """Times the database was opened again."""
         self.reopened: Observers[()] = Observers()
@@ -72,30 +75,33 @@ class Recovery:
             return
         with self._turn:
             now = time.monotonic()
-            if now < self._next or not self._is_due():
+            if now < self._next or not self._is_due(now):
                 return
             self._next = now + RETRY_S
+            if self._reserve.is_needed():
+                self._next_with_reserve = now + RESERVE_RETRY_S
             with self._gate.alone():
                 self._release()
                 try:
-                    self._database.reopen()
+                    with self._reserve.lent():
+                        self._database.reopen()
                 finally:
                     self._attach()
                 self.recovered += 1
         self.reopened.notify()
         self._complete()
 
-    def _is_due(self) -> bool:
+    def _is_due(self, now: float) -> bool:
         """Return True if the database is still failed, and its disk can take what it writes."""
         folder = self._database.path
         # A database that was closed on a read-only disk may not open again, even for reading.
         if not self._database.failed or (fs.exists(folder) and not os.access(folder, os.W_OK)):
             return False
         try:
-            log = sum(each.stat().st_size for each in fs.glob(folder, "*.log"))
             free = os.statvfs(folder)
         except OSError as error:
             raise StoreError(
                 f"the data folder cannot be read: {error.strerror}", where=str(folder)
             ) from error
-        return free.f_bavail * free.f_frsize >= 2 * log + ROOM_BYTES_MIN
+        held_bytes = self._reserve.held_bytes() if now >= self._next_with_reserve else 0
+        return free.f_bavail * free.f_frsize + held_bytes >= self._reserve.opening_bytes()

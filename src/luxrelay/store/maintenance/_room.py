@@ -16,8 +16,6 @@ from luxrelay.store.writing.writer import StoreWriter
 
 _CHUNKS_MAX: Final = 100
 """Most chunks deleted in one call, so that a shutdown does not wait long."""
-_COMPACTION_BYTES_MAX: Final = 1600 * MIB
-"""RocksDB's default for ``max_compaction_bytes``."""
 _DELETING_SHARE: Final = 16
 """Deletions leave this part of the reserve to the consumer groups' files."""
 
@@ -33,9 +31,9 @@ def make_room(
     """Return the number of finished messages of queues that were deleted."""
     # A compaction that fails for lack of room stops all writes, and begins again after a reopening.
     spare_bytes = free_bytes() - reserve_bytes // 2
-    sizes = {name: database.table(name).file_bytes() for name in database.names}
-    needs = {name: min(size, _COMPACTION_BYTES_MAX) for name, size in sizes.items() if size > MIB}
-    database.pause_compaction(frozenset(x for x, need in needs.items() if need > spare_bytes))
+    needs = {name: database.table(name).compaction_bytes() for name in database.names}
+    too_large = (name for name, need in needs.items() if need > max(spare_bytes, MIB))
+    database.pause_compaction(frozenset(too_large))
     if database.failed:
         return 0
     removed = 0

@@ -106,6 +106,7 @@ def apply_ttl(database: Database, config: RelayStoreConfig, now_ms: int, report:
     for source in mover.ledger.slices.live:
         report(TtlProgress(total, mover.moved, mover.kept, finished=False))
         mover.move_all(source)
+    mover.ledger.slices.live = ()  # or the files of a dropped one stay until this is collected
     _record(database, ttl_ms, own, rules.encode(), finished=True)
     report(TtlProgress(total, mover.moved, mover.kept, finished=True))
 

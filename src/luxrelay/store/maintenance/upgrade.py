@@ -25,6 +25,7 @@ from luxrelay.bus import ContentId
 from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
+from luxrelay.store.durability._reserve import Reserve
 from luxrelay.store.durability.folder import Folder
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.rocks import Database
@@ -41,7 +42,8 @@ def open_for_writing(path: Path, config: RelayStoreConfig) -> tuple[Folder, Data
     """
     folder = Folder.claim(path, layout.LAYOUT_VERSION)
     try:
-        database = _open(folder, config, read_only=False)
+        with Reserve(path).lent():
+            database = _open(folder, config, read_only=False)
         try:
             bring_up_to_date(folder, database, config)
         except BaseException:
