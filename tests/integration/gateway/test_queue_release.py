@@ -9,6 +9,7 @@ import pytest
 from luxrelay._relay.core.groups import exchange
 from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
 from luxrelay._relay.core.groups.replication import Replication
+from luxrelay._relay.core.groups.waiting import table
 from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
 from luxrelay.sync.messages import WireMessage
@@ -101,6 +102,25 @@ def test_an_earlier_job_that_a_peer_has_in_a_released_slot_runs(
     relay.stand.stop()
     relay.start()
     relay.pass_time(2 * KEEP_MS)
+    copy(peer, [*jobs[:2], earlier])
+    exchange_progress(peer, relay)
+    _name_finished(relay, peer, one)
+    assert peer.status().lag == 2
+
+    wire = [WireMessage(header=each.header, blob=each.blob) for each in (jobs[1], earlier)]
+    relay.stand.ingest.history(PARENT, wire)
+    assert sorted(relay.work(2, window=5)) == [b"earlier", b"slow"]
+
+
+def test_it_also_runs_if_the_queue_had_no_room_to_remember_its_slot(
+    works: Callable[..., Works], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Replication, "connected", lambda _: (0, 1))
+    monkeypatch.setattr(table, "FINISHED_MAX", 1)
+    monkeypatch.setattr(table, "LATEST_FINISHED_MAX", 1)
+    relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
+    earlier = sender(one, 3).sign(b"earlier", now_ms() + 2)
+    jobs = work_behind_a_slow_job(relay, one)
     copy(peer, [*jobs[:2], earlier])
     exchange_progress(peer, relay)
     _name_finished(relay, peer, one)

@@ -143,8 +143,7 @@ class PeerProgress:
             # The peer finishes whatever it has in slots that are reported as deleted, which may be
             # another job. So those that `contents` can name are left to it.
             if self._releases and not contents and name in state.lanes:
-                runs = self._unnamed(name, runs)
-                named_from = min(self._finished.within(name, [(1, MAX_U64)], 1), default=math.inf)
+                runs, named_from = self._unnamed(name, runs)
             return stored, is_current, runs, named_from
 
         answers, moved = [], []
@@ -225,13 +224,18 @@ class PeerProgress:
             deleted = Deleted(deleted.seq)
         return deleted if deleted and minus([(1, deleted.seq)], offer.ranges) else None
 
-    def _unnamed(self, name: NamespaceId, runs: Sequence[ReleasedRun]) -> list[ReleasedRun]:
-        """Return the first parts of runs in which no finished content is known; blocks."""
+    def _unnamed(
+        self, name: NamespaceId, runs: Sequence[ReleasedRun]
+    ) -> tuple[list[ReleasedRun], float]:
+        """Return the first parts of runs without known contents, and where those begin; blocks."""
+        if self._finished.has_dropped():  # the peer may have another job in any slot
+            return [], 0
+        named_from = min(self._finished.within(name, [(1, MAX_U64)], 1), default=math.inf)
         known = self._finished.within(name, spans(runs), _DELETED_SLOTS_MAX)
         unread = [(max(known), MAX_U64)] if len(known) == _DELETED_SLOTS_MAX else []
         named = union(of_seqs(known), unread)
         rest = [ReleasedRun(*x, run.newest_ms) for run in runs for x in minus([run[:2]], named)]
-        return rest[:RUNS_MAX]
+        return rest[:RUNS_MAX], named_from
 
     async def merge_deleted(self, answers: Sequence[LaneOffer]) -> None:
         """Accept a peer's report of finished messages that it has deleted, and so cannot name.

@@ -20,14 +20,27 @@ def table(tmp_path):
     opened.close()
 
 
-def test_at_the_limit_the_earliest_stay_until_they_are_forgotten(table, monkeypatch):
+def test_at_the_limit_the_earliest_and_the_latest_stay_until_they_are_forgotten(table, monkeypatch):
     monkeypatch.setattr(table_module, "FINISHED_MAX", 3)
+    monkeypatch.setattr(table_module, "LATEST_FINISHED_MAX", 2)
     table.sync({}, 0, finished(1, 2, 1), START_MS)
-    table.sync({}, 0, finished(3, 4), START_MS + 1)
-    assert list(table.finished(LANE, ALL, 9)) == [1, 2, 3]
+    table.sync({}, 0, finished(3, 4, 5, 6), START_MS + 1)
+    assert list(table.finished(LANE, ALL, 9)) == [1, 2, 3, 5, 6]
     assert table.forget_finished(START_MS + 1, 9) == 2
-    table.sync({}, 0, finished(5, 6, 7), START_MS + 2)
     assert list(table.finished(LANE, ALL, 9)) == [3, 5, 6]
+
+
+def test_a_dropped_slot_may_have_another_job_until_it_would_be_forgotten(table, monkeypatch):
+    monkeypatch.setattr(table_module, "FINISHED_MAX", 1)
+    monkeypatch.setattr(table_module, "LATEST_FINISHED_MAX", 1)
+    slots = FinishedSlots(lambda: table, START_MS)
+    table.sync({}, 0, finished(1), START_MS)
+    table.sync({}, 0, finished(2, 3), START_MS + 1)
+    assert [slots.is_other(LANE, x, x.to_bytes(32)) for x in (1, 2, 3)] == [False, True, False]
+    table.forget_finished(START_MS + 1, 9)
+    assert slots.is_other(LANE, 2, bytes(32))
+    table.forget_finished(START_MS + 2, 9)
+    assert not slots.is_other(LANE, 2, bytes(32))
 
 
 def test_only_an_unknown_content_of_a_known_slot_is_another_job(table):

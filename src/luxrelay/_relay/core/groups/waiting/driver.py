@@ -355,7 +355,7 @@ class WaitingDriver:
         from_ms = self.finished.needed_from_ms(now_ms, horizon_ms, all_connected=all_connected)
 
         def forget() -> None:
-            while self.table.forget_finished(from_ms, FORGOTTEN_MAX) == FORGOTTEN_MAX:
+            while self.table.forget_finished(from_ms, FORGOTTEN_MAX):
                 pass
 
         if self._is_queue and self.table.exists:

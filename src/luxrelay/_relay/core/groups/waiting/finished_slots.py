@@ -6,7 +6,9 @@ returns with other jobs for the same slots, which are dated earlier, and so look
 the content ids show the difference.
 
 They reach the group's table before the save that lets the queue delete their jobs, so only the
-table is asked. They matter until all peers have been connected for `KEEP_MS`.
+table is asked. They matter until all peers have been connected for `KEEP_MS`. If the table has had
+to drop some, a message in an unknown slot counts as another job: a copy then runs again, and no job
+is lost.
 """
 
 from __future__ import annotations
@@ -54,5 +56,12 @@ class FinishedSlots:
         return {}
 
     def is_other(self, name: NamespaceId, seq: int, content_id: ContentId) -> bool:
-        """Return whether a slot is known to have been finished with other contents; blocks."""
-        return content_id not in self.within(name, [(seq, seq)], 1).get(seq, [content_id])
+        """Return whether a slot may have been finished with other contents; blocks."""
+        known = self.within(name, [(seq, seq)], 1).get(seq)
+        return self.has_dropped() if known is None else content_id not in known
+
+    def has_dropped(self) -> bool:
+        """Return whether it lacks slots that a peer may need; blocks."""
+        with suppress(OSError):
+            return self._table().has_dropped_finished()
+        return False

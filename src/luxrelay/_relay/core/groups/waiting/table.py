@@ -40,8 +40,10 @@ from luxrelay.bus.seq_ranges import SeqRanges
 CACHE_KIB: Final = 1024
 """All that a table keeps in memory, however many rows it has."""
 FINISHED_MAX: Final = 4 * 1024 * 1024
-"""Most finished slots that are remembered. The earliest are kept, because a peer that returns
-after an absence offers its jobs again from where it stopped."""
+"""The earliest finished slots that are remembered: a peer that returns after an absence offers its
+jobs again from where it stopped."""
+LATEST_FINISHED_MAX: Final = 256 * 1024
+"""The latest ones that are remembered too, because the other peers may still have their jobs."""
 _LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 _SCHEMA: Final = (
     "CREATE TABLE version (identity, newest, oldest, syncs)",
@@ -57,7 +59,7 @@ _SCHEMA: Final = (
     "CREATE TABLE ids (id_key, sent_ms, content_id, PRIMARY KEY (id_key, sent_ms)) WITHOUT ROWID",
     "CREATE INDEX ids_by_content ON ids (content_id)",
     "CREATE INDEX ids_by_age ON ids (sent_ms)",
-    # Rows are deleted in the order of their arrival, so their rowids have no holes.
+    # The rowids are in the order of arrival. A row with an empty slot follows dropped ones.
     "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
 )
 _PACK_COLUMNS: Final = (
@@ -73,8 +75,9 @@ _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? 
 _WAKE_COPIES: Final = (
     "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE id_key = ? AND is_copy = 1 AND due_ms > 0"
 )
-_FINISHED: Final = (
-    "SELECT (SELECT max(rowid) FROM finished) - (SELECT min(rowid) FROM finished) + 1"
+_DROP_FINISHED: Final = (
+    "DELETE FROM finished WHERE rowid"
+    " BETWEEN (SELECT min(rowid) FROM finished) + ? AND (SELECT max(rowid) FROM finished) - ?"
 )
 _NEAR: Final = "id_key = ?1 AND sent_ms > ?2 - ?3 AND sent_ms < ?2 + ?3"
 
@@ -228,6 +231,10 @@ class WaitingTable:
                     found.setdefault(_slot(key)[1], []).append(content_id)
         return found
 
+    def has_dropped_finished(self) -> bool:
+        """Return whether slots were dropped for lack of room, and would not be forgotten yet."""
+        return bool(self._select("SELECT 1 FROM finished WHERE slot = x''"))
+
     def forget_finished(self, before_ms: int, limit: int) -> int:
         """Delete some slots that were finished before a time; return how many."""
         oldest = self._select("SELECT rowid, at_ms FROM finished ORDER BY rowid LIMIT 1")
@@ -249,9 +256,10 @@ class WaitingTable:
         """Add finished ids and slots, and make all versions durable; the file has ``saved``."""
         with self._changing(durable=True) as database:
             if finished:
-                room = max(0, FINISHED_MAX - (database.execute(_FINISHED).fetchone()[0] or 0))
-                slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished[:room])
+                slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished)
                 database.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
+                if database.execute(_DROP_FINISHED, (FINISHED_MAX, LATEST_FINISHED_MAX)).rowcount:
+                    database.execute("REPLACE INTO finished VALUES (x'', x'', ?)", [now_ms])
             rows = [(*job_id, content_id) for job_id, content_id in ids.items()]
             database.executemany("INSERT OR IGNORE INTO ids VALUES (?, ?, ?)", rows)
             database.executemany(_WAKE_COPIES, ((each.key,) for each in ids))
