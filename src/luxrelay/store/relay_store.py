@@ -663,13 +663,8 @@ class RelayStore(StoreReading):
 
         """
         require_ms("now_ms", now_ms)
-        is_due = any(each.end_ms <= now_ms for each in self._ledger.slices.live)
-        if is_due and not (doubted or self._read_only) and self._reserve.is_needed():
-            with self._reserve.lent():
-                self._recovery.try_again()
-                with self._gate.passage(), self._deleting:
-                    self._collector.drop_slices(now_ms, now)
-                    self._make_durable()
+        if not (doubted or self._read_only):
+            self._drop_slices_with_reserve(now_ms, now)
         self._recovery.try_again()
         with self._gate.passage(), self._deleting:
             stats = self._collector.cycle(now_ms, now, doubted=doubted)
@@ -687,6 +682,15 @@ class RelayStore(StoreReading):
                     self._database.flush()
             self._database.trim_cache(self._ledger.size_bytes)
             return stats
+
+    def _drop_slices_with_reserve(self, now_ms: int, now: float | None) -> None:
+        """Drop the expired slices if the disk is too full for a whole cycle."""
+        is_due = any(each.end_ms <= now_ms for each in self._ledger.slices.live)
+        if is_due and self._reserve.is_needed():
+            with self._reserve.lent():
+                self._recovery.try_again()
+                with self._gate.passage(), self._deleting:
+                    self._collector.drop_slices(now_ms, now)
 
     def make_room(self, free_bytes: Callable[[], int], reserve_bytes: int) -> int:
         """Shrink the files if the volume is about to have less than ``reserve_bytes`` free.
