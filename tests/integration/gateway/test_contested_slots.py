@@ -203,7 +203,7 @@ def test_latest_leaves_out_both_also_on_a_later_run(stand, tmp_path):
 
 
 @pytest.mark.parametrize("transport", [websocket, grpc])
-def test_a_plain_stream_has_the_loser_before_live_and_not_on_resuming(stand_with, transport):
+def test_a_plain_stream_has_the_loser_before_live_and_not_once_it_is_old(stand_with, transport):
     """Such a client would repeat it on every connection."""
     stand = stand_with(grpc_listen="127.0.0.1:0")
     slot = Slot(stand)
@@ -214,7 +214,11 @@ def test_a_plain_stream_has_the_loser_before_live_and_not_on_resuming(stand_with
         (slot.winner.blob, False),
         (slot.loser.blob, True),
     ]
-    with closing(transport(stand, dict(live.positions))) as events:
+    later = LaneSigner(slot.key, PARENT, next_seq=2).sign(b"later", later_ms := now_ms() + 20_000)
+    slot.bring(later)
+    lane = MsgHeader.decode(later.header).namespace_id
+    positions = {**live.positions, lane: 2}
+    with closing(transport(stand, positions, timestamps={lane: later_ms})) as events:
         assert len(until(events, is_live)) == 1
 
 
@@ -227,12 +231,30 @@ def test_a_resumed_plain_stream_gets_only_the_one_that_arrives(stand_with, trans
     slot.bring(first)
     with closing(transport(stand)) as events:
         positions = dict(until(events, is_live)[-1].positions)
-    with closing(transport(stand, positions)) as events:
+    header = MsgHeader.decode(first.header)
+    timestamps = {header.namespace_id: header.timestamp}
+    with closing(transport(stand, positions, timestamps=timestamps)) as events:
         until(events, is_live)
         slot.bring(second)
         slot.bring(LaneSigner(slot.key, PARENT, next_seq=2).sign(b"next", now_ms()))
         found = until(events, lambda event: payload(event) == b"next")
     assert list(filter(None, map(payload, found))) == [second.blob, b"next"]
+
+
+@ORDERS
+@pytest.mark.parametrize("transport", [websocket, grpc])
+@pytest.mark.parametrize("is_dated", [True, False], ids=["timestamps", "positions alone"])
+def test_a_resumed_plain_stream_gets_the_one_that_it_lacks(stand_with, transport, order, is_dated):
+    """Its position is from another relay, or from this one before the second message came."""
+    stand = stand_with(grpc_listen="127.0.0.1:0")
+    slot = Slot(stand)
+    slot.bring(*(getattr(slot, each) for each in order))
+    for had, lacked in permutations((slot.older, slot.newer)):
+        lane, time_ms = (header := MsgHeader.decode(had.header)).namespace_id, header.timestamp
+        timestamps = {lane: time_ms} if is_dated else {}
+        with closing(transport(stand, {lane: 1}, timestamps=timestamps)) as events:
+            found = set(filter(None, map(payload, until(events, is_live))))
+        assert found == ({lacked.blob} if is_dated else set(slot.both))
 
 
 def test_an_ordered_view_has_the_winner_alone(stand):

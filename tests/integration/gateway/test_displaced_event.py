@@ -43,7 +43,7 @@ class Rivals:
 
 def websocket(stand: RunningGateway, positions: Any = None, **more: Any) -> Events:
     with stand.client() as client:
-        place = Place(positions or {})
+        place = Place(positions or {}, timestamps=more.pop("timestamps", {}))
         yield from subscribe(client, Subscribe(namespaces=[PARENT], **more), place=place)
 
 
@@ -111,7 +111,9 @@ def test_a_subscriber_that_was_away_gets_it_when_it_resumes(
     rivals.bring(rivals.loser)
     rivals.bring(rivals.winner)
     with closing(transport(stand, {rivals.lane: 1}, displaced=True)) as events:
-        assert until(events, is_live)[:-1] == [rivals.event]
+        event, *messages, _ = until(events, is_live)
+    assert event == rivals.event
+    assert list(map(payload, messages)) == [rivals.loser.blob, rivals.winner.blob]
 
 
 @TRANSPORTS
