@@ -315,7 +315,8 @@ def rebuild(
             elif not own or own[-1].seq < x.seq:
                 own.append(x)
                 seal.listed.add(x)
-        for run, own, contestants in () if x in seal.listed else runs:
+        is_private = seal.is_for_partner and (x.blob or b"").startswith(RETRY)
+        for run, own, contestants in () if x in seal.listed or is_private else runs:
             in_the_way = (y for y in own if y.seq >= x.seq)
             if len(run.seqs) > 1 and not any(seal.covers(y.time, *DOUBTS) for y in in_the_way):
                 contestants.append(x)

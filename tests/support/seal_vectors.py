@@ -258,6 +258,13 @@ def _retries() -> Iterator[Case]:
     retry = message(ALICE, 4, hour(12), b"\xfflux.envelope.1\0\1" + bytes(10) + b"charge 1")
     listed, every = seal(SHIPPER, *RUNS, run(retry)), [*ALL, retry]
     yield case("a retry", 0, day([listed, THEIRS], every), signers=BOTH)
+    again = message(ALICE, 2, hour(10.5), retry.blob)
+    doubts = (SealDoubt("unknown", hour(10), hour(10) + 1, "a lost store"),)
+    notes = [
+        seal(SHIPPER, *RUNS, run(again, is_rival=True)),
+        seal(CARRIER, *RUNS, has_retries=False, omits_none=True, doubts=doubts),
+    ]
+    yield case("a retry contests no partner's run", 5, day(notes, [*ALL, again]), signers=BOTH)
     yield case("a retry is dropped", 1, day([listed, THEIRS], ALL), signers=BOTH)
     yield case(
         "no seal that counts lists a retry", 6, day([listed, THEIRS], every), signers=BOTH[1:]

@@ -121,7 +121,9 @@ def _check(
 ) -> None:
     header, seq = entry.header, entry.header.seq
     is_hashed = header.blob_len and not header.flags & c.FLAG_KZG_COMMITMENT
-    listed = [any([x.tally.take(header) for x in each]) for each in members]  # noqa: C419  all see it
+    is_retry = entry.may_be_retry and entry.blob_hash is not None
+    taken = ([x.tally.take(header, is_retry=is_retry) for x in each] for each in members)
+    listed = [*map(any, taken)]
     if header.blob_len and entry.blob_hash is None:
         if not any(listed):
             return  # no relay seals a header without its payload

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from luxrelay.bus import seq_ranges
+from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._seals import lines
 from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.lines import Content, ErasedRange, signed_part
@@ -77,7 +78,8 @@ def _messages(
 ) -> Iterator[tuple[MsgHeader, Content]]:
     since, until = zip(day, *(each.reach for each in tallies), strict=True)
     for header, blob in records.messages(SealPeriod(min(since), max(until))):
-        is_listed = any([each.take(header) for each in tallies])  # noqa: C419  each must see it
+        is_retry = isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+        is_listed = any([x.take(header, is_retry=is_retry) for x in tallies])  # noqa: C419  each must see it
         if not day.meets(header.timestamp, header.timestamp):
             if is_listed:  # it only completes a run, so the auditor needs no payload
                 yield header, None

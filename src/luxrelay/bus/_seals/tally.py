@@ -131,6 +131,7 @@ class RunTally:
         """The digests of the rivals in later seals of the same signer."""
         self._issued_ms = MAX_U64
         self._sealed = period
+        self._has_retries = True
         self.doubts: set[SealDoubt] = set()
         """Those of all parts, also outside the period."""
         self._failed: list[_Progress] = []
@@ -141,6 +142,7 @@ class RunTally:
         """Take the runs of one part."""
         self._issued_ms = min(self._issued_ms, part.issued_ms)
         self._sealed = part.period
+        self._has_retries = part.has_retries
         self.doubts.update(part.doubts)
         since_ms, until_ms = self.reach
         for x in part.runs:
@@ -167,7 +169,7 @@ class RunTally:
         unknown = (x for x in self.doubts if x.kind == "unknown")
         return {x for x in unknown if self._period.meets(x.since_ms, x.until_ms - 1)}
 
-    def take(self, header: MsgHeader) -> bool:
+    def take(self, header: MsgHeader, *, is_retry: bool = False) -> bool:
         """Count the next message; return whether a run has a place for it."""
         if self._certain is None:
             self._waiting.sort(reverse=True)
@@ -194,7 +196,9 @@ class RunTally:
                 self._end(begun.pop(at))
         if not begun:
             self._begun.pop(header.namespace_id, None)
-        return is_listed or any([x.contest(seq, is_certain=is_certain) for x in passed])  # noqa: C419  each must see it
+        # Another firm never gets a retry, and so cannot see that its lane has begun again with one.
+        contested = () if is_listed or (is_retry and not self._has_retries) else passed
+        return is_listed or any([x.contest(seq, is_certain=is_certain) for x in contested])  # noqa: C419  each must see it
 
     def mismatches(self) -> Iterator[Mismatch]:
         """Yield what is wrong after the day's last message."""

@@ -180,7 +180,8 @@ class _Day:
                 self._invalid(header, "it is of another topic")
             if not is_bound and signed_part(header) is not header:
                 self._verdict.unsigned += 1
-            listed = [each.tally.take(header) for each in seals]
+            is_retry = isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+            listed = [each.tally.take(header, is_retry=is_retry) for each in seals]
             if self._period.meets(header.timestamp, header.timestamp):
                 self._check_payload(header, blob, read)
                 if not all(listed):
