@@ -21,6 +21,7 @@ The rows are in the table `layout.RUNS`.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -36,6 +37,8 @@ _GENERATION: Final = Struct(">?I")
 _TIMES: Final = Struct(">QQ")
 _SUMS_VALUE: Final = Struct(">QQQ")
 _ROW_SEQS_MAX: Final = 128
+_READ_ROWS_MAX: Final = 4 * _ROW_SEQS_MAX
+"""For one question, in each generation."""
 _GENERATIONS: Final = 8
 """That many full ones reach a limit."""
 
@@ -62,7 +65,7 @@ def fingerprint(content_id: bytes) -> bytes:
 
 
 class Fingerprints:
-    """Changed under the writer's lock; any thread may call `at`."""
+    """Changed under the writer's lock; any thread may read it."""
 
     def __init__(self, database: Database, max_storage_bytes: int) -> None:
         self._database = database
@@ -107,17 +110,27 @@ class Fingerprints:
 
     def at(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[Deleted]:
         """Yield the messages that have left a slot, and may be dated in a period."""
+        for last, value in self._rows(lane, seq, seq + _ROW_SEQS_MAX - 1, period):
+            if (end := len(value) - (last - seq) * FINGERPRINT_BYTES) > _TIMES.size:
+                yield Deleted(value[end - FINGERPRINT_BYTES : end], *_TIMES.unpack_from(value))
+
+    def sequences_above(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[int]:
+        """Yield some of the higher sequences of a lane that messages of a period have left."""
+        return (last for last, _ in self._rows(lane, seq + 1, MAX_U64, period))
+
+    def _rows(
+        self, lane: bytes, low: int, high: int, period: SealPeriod
+    ) -> Iterator[tuple[int, bytes]]:
+        """Yield last sequence and value of the first rows that end between two sequences."""
         for generation, sums in self.generations.items():
-            if not period.meets(sums.oldest_ms, sums.newest_ms):
+            if low > MAX_U64 or not period.meets(sums.oldest_ms, sums.newest_ms):
                 continue
-            prefix = _GENERATION.pack(*generation) + lane
-            stop = layout.after(prefix + layout.u64(min(seq + _ROW_SEQS_MAX - 1, MAX_U64)))
-            table = self._database.table(layout.RUNS)
-            for key, value in table.scan(prefix + layout.u64(seq), stop, _ROWS):
-                later = layout.read_u64(key[len(prefix) : -FINGERPRINT_BYTES]) - seq
-                end, times = len(value) - later * FINGERPRINT_BYTES, _TIMES.unpack_from(value)
-                if end > _TIMES.size and period.meets(*times):
-                    yield Deleted(value[end - FINGERPRINT_BYTES : end], *times)
+            prefix, table = _GENERATION.pack(*generation) + lane, self._database.table(layout.RUNS)
+            stop = layout.after(prefix + layout.u64(min(high, MAX_U64)))
+            rows = [*islice(table.scan(prefix + layout.u64(low), stop, _ROWS), _READ_ROWS_MAX)]
+            for key, value in rows:
+                if period.meets(*_TIMES.unpack_from(value)):
+                    yield layout.read_u64(key[len(prefix) : -FINGERPRINT_BYTES]), value
 
 
 class NewFingerprints:

@@ -79,11 +79,17 @@ class SealedWrite:
         """By day and topic: the new runs, also those beyond its room; and that room."""
 
     def add(
-        self, header: MsgHeader, topic: bytes, blob: bytes | None, arrived_ms: int, *, rival: bool
+        self,
+        header: MsgHeader,
+        state: NamespaceState,
+        blob: bytes | None,
+        arrived_ms: int,
+        *,
+        rival: bool,
     ) -> None:
         """Record a whole message; ``rival`` if its sequence has had another content here."""
         timestamp, seq, lane = header.timestamp, header.seq, header.namespace_id
-        is_foreign = self._is_foreign(lane)
+        topic, is_foreign = state.parent, self._is_foreign(lane)
         # Only an import can be dated that far ahead, and its days would push out the present ones.
         if not self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
             return
@@ -111,10 +117,23 @@ class SealedWrite:
                 digest = chained(digest, header.content_id)
                 self._tails[series] = key, sender, first, seq, oldest_ms, timestamp, digest, pause
                 return
-        digest = chained(EMPTY_DIGEST, header.content_id)
+        self._begin_run(series, tail, header, state)
+
+    def _begin_run(
+        self, series: RunSeries, tail: Tail | None, header: MsgHeader, state: NamespaceState
+    ) -> None:
+        day, topic, lane, kind = series
+        seq, timestamp = header.seq, header.timestamp
+        digest, gone = chained(EMPTY_DIGEST, header.content_id), self.gone_from(header, timestamp)
+        if any(digest.startswith(each.fingerprint) for each in gone):
+            return  # it is listed already, and must not be both in a run and a rival
+        # If the lane has begun again, a run from here on could span messages that it had before.
+        later = self._table.fingerprints.sequences_above(lane, seq, _rest_of_day(timestamp))
+        if not kind & _RIVAL and (gone or not all(map(state.holds, later))):
+            series = day, topic, lane, kind | _RIVAL
+            tail = self._table.tail(series)
         self._split_lane(series, timestamp)
-        first_row = header.sender_address, seq, seq, timestamp, timestamp, digest
-        self._begin(series, tail, first_row)
+        self._begin(series, tail, (header.sender_address, seq, seq, timestamp, timestamp, digest))
 
     def add_doubt(self, header: MsgHeader, topic: bytes, arrived_ms: int) -> None:
         """Record a message as `RunKind.DOUBT`. One row stands for all of a burst."""
@@ -177,15 +196,15 @@ class SealedWrite:
 
     def gone_from(self, header: MsgHeader, since_ms: int = 0) -> list[Deleted]:
         """Return the messages of a header's day that have left its slot, from a time on."""
-        day_ms = header.timestamp // DAY_MS * DAY_MS
-        period = SealPeriod(max(since_ms, day_ms), day_ms + DAY_MS)
+        period = _rest_of_day(max(since_ms, header.timestamp // DAY_MS * DAY_MS))
         known = self._deleted or self._table.fingerprints
         return [*known.at(header.namespace_id, header.seq, period)]
 
-    def listing(self, header: MsgHeader, topic: bytes, gone: list[Deleted]) -> Listing:
+    def listing(self, header: MsgHeader, topic: bytes) -> Listing:
         """Return `RunTable.listing`."""
         message = Deleted(fingerprint(header.content_id), header.timestamp, header.timestamp)
-        return self._table.listing(topic, (header.namespace_id, header.seq), message, gone)
+        slot = header.namespace_id, header.seq
+        return self._table.listing(topic, slot, message, self.gone_from(header))
 
     def _is_foreign(self, lane: NamespaceId) -> bool:
         """Return whether a partner adds to a lane in this write, or has brought all of it."""
@@ -275,3 +294,7 @@ class SealedWrite:
             table.count(*account, min(begun, room))
             if begun > room:
                 table.overflown.add(account)
+
+
+def _rest_of_day(since_ms: int) -> SealPeriod:
+    return SealPeriod(since_ms, (since_ms // DAY_MS + 1) * DAY_MS)

@@ -108,10 +108,11 @@ class EraseGroup(ReleaseGroup):
             rows = self._touched.read(state, slot, header.seq)
             if not rows:
                 self._record_unstored(state, message)
-            elif header.content_id not in rows:
-                gone = self._runs.gone_from(header)
-                if self._runs.listing(header, state.parent, gone) is not Listing.COVERED:
-                    self._runs.add_doubt(header, state.parent, message.received_at)
+            elif (
+                header.content_id not in rows
+                and self._runs.listing(header, state.parent) is not Listing.COVERED
+            ):
+                self._runs.add_doubt(header, state.parent, message.received_at)
             place = header.namespace_id, header.seq
             self._note_erased(state.parent, place, header.timestamp, message.received_at)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]

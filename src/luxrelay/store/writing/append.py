@@ -99,7 +99,7 @@ class Append:
         self._first_ms, self._due_ms = min(self._first_ms, timestamp), min(self._due_ms, expires_at)
         self._add_rows(message, encoded, expires_at)
         if blob or not header.blob_len:
-            self._runs.add(header, parent, blob, message.received_at, rival=False)
+            self._runs.add(header, state, blob, message.received_at, rival=False)
         return True
 
     def _may_refuse(self, state: NamespaceState) -> bool:

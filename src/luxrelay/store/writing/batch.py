@@ -14,7 +14,7 @@ Source: LP-6421 §3.2; decisions P1, P9, P10, P14, P25, P27, J4, J6, J8, J11.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import pairwise
 from typing import Final
@@ -48,7 +48,6 @@ from luxrelay.store.messages import (
 )
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
-from luxrelay.store.sealing.fingerprints import Deleted, fingerprint
 from luxrelay.store.sealing.table import Listing
 from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
@@ -271,8 +270,7 @@ class PendingWrite:
         leaving: list[ContentId] = []
         known_equivocations = self.equivocations
         is_rival = bool(rows) or inside(state.erased, header.seq)  # an erased one is in a run too
-        # Once the lane has begun again, only the runs that are not older could be confused.
-        deleted = self._runs.gone_from(header, 0 if state.holds(header.seq) else header.timestamp)
+        is_rival = is_rival or bool(state.holds(header.seq) and self._runs.gone_from(header))
         if rows:
             held = rows.get(content)
             if held is not None:
@@ -300,29 +298,17 @@ class PendingWrite:
             self._keep_displaced(state, slot, layout.decode_row(rows[gone]), content, now_ms)
             self._keep_fingerprint(self._take_out(state, slot, rows, gone))
         self._add(state, rows, message, row, charge)
-        self._record(state, message, deleted, rival=is_rival)
+        self._record(state, message, rival=is_rival)
         return PutOutcome.STORED
 
-    def _record(
-        self,
-        state: NamespaceState,
-        message: IncomingMessage,
-        gone: Sequence[Deleted] = (),
-        *,
-        rival: bool,
-    ) -> None:
-        """Add a message to a run, if it is whole or partly erased; ``gone`` have left its slot."""
-        if any(each.fingerprint == fingerprint(message.header.content_id) for each in gone):
-            return
-        rival = rival or bool(gone)
+    def _record(self, state: NamespaceState, message: IncomingMessage, *, rival: bool) -> None:
+        """Add a message that is stored to a run, if it is whole or partly erased."""
         # A displaced message has its record, and takes its slot again if the winner is erased.
         kept = rival and self._ledger.displaced.message(message.header.content_id)
         if kept and kept.whole:
             return
         if message.blob or message.excerpt or not message.header.blob_len:
-            self._runs.add(
-                message.header, state.parent, message.blob, message.received_at, rival=rival
-            )
+            self._runs.add(message.header, state, message.blob, message.received_at, rival=rival)
 
     def _record_unstored(self, state: NamespaceState, message: IncomingMessage) -> None:
         """Record a peer's message whose slot stays empty.
@@ -334,12 +320,12 @@ class PendingWrite:
         lane, timestamp = header.namespace_id, header.timestamp
         if not message.replicated:
             return
-        gone = self._runs.gone_from(header)
-        listing = self._runs.listing(header, state.parent, gone)
+        listing = self._runs.listing(header, state.parent)
         if listing is Listing.COVERED and state.holds(header.seq):
             return
         if listing is Listing.ABSENT and (message.blob or message.excerpt or not header.blob_len):
-            self._record(state, message, gone, rival=inside(state.erased, header.seq))
+            is_rival = inside(state.erased, header.seq) or bool(self._runs.gone_from(header))
+            self._record(state, message, rival=is_rival)
             self._runs.add_deleted(header, message.received_at)
         elif listing is not Listing.COVERED:
             self._runs.add_doubt(header, state.parent, message.received_at)
@@ -706,9 +692,7 @@ class PendingWrite:
                 else row.inline_blob
             )
             if blob or not header.blob_len:
-                self._runs.add(
-                    header, state.parent, blob, row.received_at, rival=header.seq == before
-                )
+                self._runs.add(header, state, blob, row.received_at, rival=header.seq == before)
             before = header.seq
 
     def _account(self, state: NamespaceState) -> NamespaceId:

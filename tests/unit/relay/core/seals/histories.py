@@ -3,8 +3,9 @@
 Two relays of one firm and one of a partner store what senders publish, in any order and with
 restarts, expiry, repeats and changes of what they share. A faulty history adds a sender that signs
 twice, losses, erasure, wipes and lost records. A strained one has days with very many runs, a
-sender that begins again at 1, and a queue that passes over jobs which are still under way. The
-first firm then exports random periods, and signs changed ones with all its keys.
+sender that begins again at 1, a queue that deletes jobs and passes over those still under way, and
+messages that are deleted before another with their sequence arrives. The first firm then exports
+random periods, and signs changed ones with all its keys.
 """
 
 from __future__ import annotations
@@ -22,12 +23,23 @@ from tests.support.sealed_exports import run
 
 from luxrelay.bus import topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus._erasure import Erasures, Order, OrderScope
 from luxrelay.bus._retry import is_private_retry
 from luxrelay.bus._seals.erased import DatedErasure
 from luxrelay.bus._seals.seal import Seal, SealPeriod, read_seal
 
 from . import world
-from .world import HOUR_MS, MIDNIGHT_MS, PRIVATE, SHARED, Holdings, seals_of, sent, verdict_of
+from .world import (
+    HOUR_MS,
+    MIDNIGHT_MS,
+    PRIVATE,
+    SHARED,
+    Archived,
+    Holdings,
+    seals_of,
+    sent,
+    verdict_of,
+)
 
 TWICE, RETRYING, SECRET, FORGER, PARTNERS = 5, 6, 7, 8, 9
 """Senders beside the ordinary 1 to 4."""
@@ -43,11 +55,14 @@ class SealHistory:
         if self.is_strained:
             queues = frozenset([topic_namespace(SHARED)] * self.rng.randrange(2))
             limits |= {"is_crowded": self.rng.random() < 0.7, "queues": queues}
+            limits |= {"forgets_jobs": seed % 4 < 2}
         self.relays = [
             stack.enter_context(world.opened(folder, each, self, **limits)) for each in range(3)
         ]
         self.erased = set()
         """What the first relay has erased, or will erase when it arrives."""
+        self.orders = []
+        """Those of the first relay, which its archive has too."""
         self.first, self.second, self.partner = self.relays
         self.signers = (self.first, ""), (self.second, ""), (self.partner, "partner")
         self.first.cluster = self.second.cluster = self.first.id, self.second.id
@@ -78,6 +93,9 @@ class SealHistory:
             blob = wrap(blob, RETRY) if sender == RETRYING and rng.random() < 0.5 else blob
             dated_ms = self.now_ms + rng.choice((0, 0, 0, rng.randint(-30_000, 30_000)))
             batch.append(sent(sender, seq, dated_ms, blob, topic, in_lane=sender != 4))
+        self.accept(batch, at)
+
+    def accept(self, batch, at):
         self.published += batch
         self.first.expected += batch
         self.second.expected += batch
@@ -91,8 +109,56 @@ class SealHistory:
             self.pass_time(2 * self.ttl_ms + 121_000)
             self.seqs[3] = 0
             self.publish(3)
+            if self.is_faulty and self.rng.random() < 0.5:
+                self.erase_unseen(self.rng.choice(self.first.expected or self.published))
             for relay in self.relays:
                 relay.offer(self.rng.sample(relay.expected, len(relay.expected)))
+
+    def erase_unseen(self, victim):
+        """The first relay learns from the second that a hole is an erased message."""
+        self.second.offer(self.second.expected)
+        self.first.offer([each for each in self.first.expected if each != victim])
+        for relay in self.second, self.first:
+            self.erase_at(relay, victim)
+        self.first.close_holes(self.second, victim.header.namespace_id)
+
+    def delete_before_a_rival(self):
+        """Two processes sign the same sequences, and relays delete the first ones too early."""
+        rng, last = self.rng, self.seqs.get(TWICE, 0)
+        self.seqs[TWICE], self.last_ms[TWICE] = last + 4, self.now_ms
+        ones, others = (
+            [
+                sent(TWICE, last + x, self.now_ms + 10 * x + shift, rng.randbytes(8))
+                for x in range(1, 5)
+            ]
+            for shift in (0, rng.randint(-25, 25))
+        )
+        self.accept(ones, self.first)
+        self.settle()
+        self.now_ms += 100
+        for relay in rng.sample(self.relays, rng.randint(1, 3)):
+            if relay.store.config.queues and rng.random() < 0.7:
+                relay.finish_jobs()
+            else:
+                self.erase_many(relay, self.now_ms - rng.choice((0, 0, 75)))
+        self.accept(rng.sample(others, rng.randint(1, 4)), self.second)
+
+    def erase_many(self, relay, until_ms):
+        sender = OrderScope.SENDER, world.sent(TWICE, 1, 0).header.sender_address
+        order = Order(
+            *self.rng.choice((sender, (OrderScope.TOPIC, topic_namespace(SHARED)))), until_ms
+        )
+        if relay is self.first:
+            self.orders.append(order)
+            self.erased.update(filter(relay.serves, self.covered([order])))
+        relay.obey(order)
+
+    def covered(self, orders):
+        erasures = Erasures(orders)
+        return [x for x in self.shared if erasures.covers(x.header, topic_namespace(SHARED))]
+
+    def finish_jobs(self):
+        self.rng.choice(self.relays).finish_jobs()
 
     def finish_elsewhere(self):
         relay = self.rng.choice(self.relays)
@@ -177,7 +243,10 @@ class SealHistory:
         is_stored = relay.serves(victim) or relay.store.keeps_loser(content_id, self.now_ms)
         if relay is self.first and (is_stored or victim in relay.expected):
             self.erased.add(victim)
-        relay.erase(content_id)
+        header = victim.header
+        order = Order(OrderScope.MESSAGE, content_id, header.timestamp, slot=header.message_id)
+        self.orders += [order] * (relay is self.first)
+        relay.obey(order)
 
     def keep_seals(self):
         period = self.some_period()
@@ -203,6 +272,7 @@ class SealHistory:
             steps |= {self.accident: 0.1, self.erase: 0.3}
         if self.is_strained:
             steps |= {self.finish_elsewhere: 2, self.erase_one_of_two: 2 * self.is_faulty}
+            steps |= {self.finish_jobs: 0.5, self.delete_before_a_rival: 1.5 * self.is_faulty}
             steps |= {self.begin_again: 1.5 * (self.ttl_ms <= HOUR_MS)}
         for step in self.rng.choices([*steps], [*steps.values()], k=self.rng.randint(10, 70)):
             step()
@@ -222,6 +292,7 @@ class SealHistory:
                 self.check_tampering(period, notes)
                 self.check_liar(period, notes)
             self.check_erased(period, notes)
+            self.check_archived(period, notes)
             self.check_private(period)
 
     # The properties.
@@ -280,13 +351,42 @@ class SealHistory:
         """An export without what its relay has erased is neither a forgery nor verified."""
         if self.erased and not self.has_doubts:  # a wipe takes the record of erasures too
             held = [each for each in self.shared if each not in self.erased]
-            verdict = verdict_of(
-                period, Holdings(notes, held, self.first.erased(period)), self.firms
-            )
+            holdings = Holdings(notes, held, self.first.erased(period))
+            verdict = verdict_of(period, holdings, self.firms)
             assert not verdict.faults, verdict.faults
             assert verdict.state != "verified" or not self.within(
                 period, self.erased & {*self.shared}
             )
+            self.check_lost(period, holdings)
+
+    def check_archived(self, period, notes):
+        """Nor is that of an archive which has read nothing that its orders cover."""
+        if gone := self.covered(self.orders):
+            held = [each for each in self.shared if each not in gone]
+            slots = {each.header.message_id for each in held}
+            gaps = (x.header for x in gone if x.header.message_id not in slots)
+            passed = [DatedErasure(x.namespace_id, *[x.seq] * 2, *[x.timestamp] * 2) for x in gaps]
+            holdings = Archived(notes, held, passed, self.orders)
+            verdict = verdict_of(period, holdings, self.firms)
+            assert not verdict.faults, verdict.faults
+            if period.until_ms >= self.now_ms - 40_000:  # an archive has the seals of later days
+                self.check_lost(period, holdings)
+
+    def check_lost(self, period, holdings):
+        """A loss is a fault, whatever was erased of its sequence before or after a restart."""
+        runs = [x for each in holdings.notes.values() for y in each for x in read_seal(y)[1].runs]
+        gone = [each.header for each in self.covered(self.orders)]
+        slots = {each.message_id for each in gone}
+        reused = [x for x in self.within(period, holdings.held) if x.header.message_id in slots]
+        for lost in reused[:4]:
+            lane, seq, at_ms = lost.header.namespace_id, lost.header.seq, lost.header.timestamp
+            own = [x for x in runs if x.lane == lane and x.first <= seq <= x.last]
+            near = [x for x in gone if abs(x.timestamp - at_ms) <= 2 * self.ttl_ms]
+            is_listed = any(x.oldest_ms <= at_ms <= x.newest_ms for x in own)
+            if is_listed and all(each.namespace_id != lane for each in near):
+                held = [each for each in holdings.held if each != lost]
+                verdict = verdict_of(period, replace(holdings, held=held), self.firms)
+                assert verdict.state == "failed", "a lost message counts as erased"
 
     def states_with_the_partner(self, period):
         """Return what the partner's seal can support; it cuts runs only while it has them."""
