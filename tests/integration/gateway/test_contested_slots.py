@@ -214,6 +214,8 @@ def test_a_plain_stream_has_the_loser_before_live_and_not_once_it_is_old(stand_w
         (slot.winner.blob, False),
         (slot.loser.blob, True),
     ]
+    with closing(transport(stand, dict(live.positions))) as events:
+        assert len(until(events, is_live)) == (1 if transport is grpc else 3)
     later = LaneSigner(slot.key, PARENT, next_seq=2).sign(b"later", later_ms := now_ms() + 20_000)
     slot.bring(later)
     lane = MsgHeader.decode(later.header).namespace_id
@@ -232,7 +234,7 @@ def test_a_resumed_plain_stream_gets_only_the_one_that_arrives(stand_with, trans
     with closing(transport(stand)) as events:
         positions = dict(until(events, is_live)[-1].positions)
     header = MsgHeader.decode(first.header)
-    timestamps = {header.namespace_id: header.timestamp}
+    timestamps = {} if transport is grpc else {header.namespace_id: header.timestamp}
     with closing(transport(stand, positions, timestamps=timestamps)) as events:
         until(events, is_live)
         slot.bring(second)
@@ -242,17 +244,15 @@ def test_a_resumed_plain_stream_gets_only_the_one_that_arrives(stand_with, trans
 
 
 @ORDERS
-@pytest.mark.parametrize("transport", [websocket, grpc])
 @pytest.mark.parametrize("is_dated", [True, False], ids=["timestamps", "positions alone"])
-def test_a_resumed_plain_stream_gets_the_one_that_it_lacks(stand_with, transport, order, is_dated):
+def test_a_resumed_plain_websocket_gets_the_one_that_it_lacks(stand, order, is_dated):
     """Its position is from another relay, or from this one before the second message came."""
-    stand = stand_with(grpc_listen="127.0.0.1:0")
     slot = Slot(stand)
     slot.bring(*(getattr(slot, each) for each in order))
     for had, lacked in permutations((slot.older, slot.newer)):
         lane, time_ms = (header := MsgHeader.decode(had.header)).namespace_id, header.timestamp
         timestamps = {lane: time_ms} if is_dated else {}
-        with closing(transport(stand, {lane: 1}, timestamps=timestamps)) as events:
+        with closing(websocket(stand, {lane: 1}, timestamps=timestamps)) as events:
             found = set(filter(None, map(payload, until(events, is_live))))
         assert found == ({lacked.blob} if is_dated else set(slot.both))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import ClassVar, Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus._patterns import TopicPattern
@@ -71,6 +71,8 @@ class SubscribeRequest:
     handled: frozenset[bytes] | None = None
     """The client drops repeats by content id, and wants every content of a contested slot but
     these."""
+    prefers_repeats: ClassVar[bool] = False
+    """Without ``handled``, send both contents of a recent contest that a position has passed."""
     last: int = 0
     """Start with so many of the newest messages, in each topic that is not in ``positions``."""
     since_ms: int = 0

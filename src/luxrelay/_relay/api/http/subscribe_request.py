@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from luxrelay._relay.api.http.event_ids import JournalMark
 from luxrelay._relay.api.http.json_objects import SocketMessage, json_field
@@ -101,6 +101,8 @@ _HANDLED: Final = hex_string(HANDLED_BYTES, f"{2 * HANDLED_BYTES} hex digits eac
 
 class SubscribeMessage(SocketMessage, SubscribeRequest):
     """``subscribe``; `decode_subscribe` also checks that its members fit together."""
+
+    prefers_repeats: ClassVar[bool] = True
 
     namespaces: Sequence[NamespaceId] = json_field(_namespaces, ())
     patterns: Sequence[TopicPattern] = json_field(PATTERNS.or_null(()), ())

@@ -6,9 +6,10 @@ the lane's higher sequences, because a process that shares its key has sent its 
 
 The relay cannot know which content a client had from an earlier subscription or another relay. A
 client that drops repeats says so with ``handled``, and gets every content that it has not named.
-Any other client gets the losers of the slots that it reads. Of the slots that its positions have
-passed, it gets both contents if the contest is about as new as its last message of the lane, or
-newer: a repeat, and no loss.
+Any other client gets what is new to this subscription: the losers of the slots that it reads, and
+what arrives while it is connected. Over gRPC its positions stand for what was in the slots at its
+start. A WebSocket or an event stream that resumes gets both contents of the contests that are about
+as new as its last message of the lane, or newer: a repeat, and no loss.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class ContestedCursor:
         self,
         store: RelayStore,
         request: SubscribeRequest,
+        now_ms: int,
         selects: Callable[[NamespaceId], bool] | None = None,
     ) -> None:
         self._selects = selects
@@ -71,6 +73,7 @@ class ContestedCursor:
         self.starts: dict[NamespaceId, int] = {}
         """Where the relay has started lanes that the request has no position of."""
         self._started_mark = store.losers.mark
+        self._started_ms = now_ms
         from_now = request.after is None and not request.positions
         topics: Sequence[NamespaceId | None] = request.namespaces if selects is None else [None]
         first = self._started_mark if from_now else 0
@@ -155,7 +158,7 @@ class ContestedCursor:
         if self._is_in_doubt(entry):
             return self._unproven(entry, now_ms)
         if self._request.handled is None:
-            wants_loser = True
+            wants_loser = not self._was_passed(entry)
             # A winner that was here before its loser has been sent in its place in the lane.
             wants_winner = entry.had_slot and not earlier
         else:
@@ -170,7 +173,8 @@ class ContestedCursor:
     def _is_in_doubt(self, record: Displacement | DisplacedLoss) -> bool:
         """Return whether a client without ``handled`` may lack either content of a passed slot."""
         request, lane = self._request, record.namespace_id
-        if request.handled is not None or isinstance(record, DisplacedLoss):
+        may_repeat = request.prefers_repeats and request.handled is None
+        if not may_repeat or isinstance(record, DisplacedLoss):
             return False
         is_recent = record.displaced_at + _SPREAD_MS >= request.timestamps.get(lane, 0)
         return is_recent and record.seq <= request.positions.get(lane, 0)
@@ -184,6 +188,16 @@ class ContestedCursor:
         others = [each for each in both if each.message.header.timestamp != newest]
         is_last = entry.seq == self._request.positions[entry.namespace_id]
         return others if is_last and len(others) == len(both) - 1 == 1 else both
+
+    def _was_passed(self, entry: Displacement) -> bool:
+        """Return whether a loser had its slot at the start, and a named position covers it."""
+        request, lane = self._request, entry.namespace_id
+        return (
+            entry.had_slot
+            and entry.received_at <= self._started_ms
+            and entry.seq <= request.positions.get(lane, 0)
+            and entry.timestamp <= request.timestamps.get(lane, entry.timestamp)
+        )
 
     def _winner(self, entry: Displacement, now_ms: int) -> Contested | None:
         """Return the content that has displaced another, also if it has lost the slot since.

@@ -166,7 +166,7 @@ class SubscriptionDriver:
         self._anonymous = payer is not None and not payer.known
         wait_ms, wanted = request.gap_wait_ms, Filter.of(request)
         self._displacements = DisplacementCursor(store, request, wanted, selects)
-        self._contested = ContestedCursor(store, request, selects)
+        self._contested = ContestedCursor(store, request, shared.clock_ms(), selects)
         self._stored_start = StartResolver.of(store, request, shared.clock_ms())
         self._horizon = Horizon(store, request.namespaces, selects, confined=confined)
         self._state = SubscriptionMachine(
