@@ -15,7 +15,7 @@ from typing import Final
 
 from luxrelay.archive.rows.schema import PASSED, WRITTEN
 from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.tables._durability import fits_checksum, sync_files
+from luxrelay.archive.tables._durability import fits_checksum, remove_with_checksums, sync_files
 from luxrelay.archive.tables.delta import txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import Location, files_below, names_in, remove_files
@@ -89,7 +89,7 @@ def drop_empty_end(checkpoint: Location) -> None:
         end = [f"commits/{committed}"] if committed >= 0 else []
         end += [f"offsets/{planned}"] if planned > committed else []
         lost = dropwhile(lambda name: (checkpoint / name).stat().st_size, end)
-        remove_files(checkpoint, [*lost])
+        remove_with_checksums([checkpoint / name for name in lost])
 
 
 def may_repeat(checkpoint: Location, batch: int) -> bool:

@@ -8,7 +8,8 @@ removed once the commit is synced. Only then does the writer go on: it reports, 
 the checkpoint, or deletes the files that the commit has replaced. The next writer that finds the
 file checks the commit, and removes it if it is torn. What remains is what a killed process leaves.
 
-A whole commit is kept, because after a mere kill its readers may still be running.
+A whole commit is kept, with all before it: after a mere kill its readers may still be running, and
+a backup that is copied over an older one brings back the files of commits that ended long ago.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import uuid
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
@@ -66,7 +68,7 @@ def recover(root: Path) -> None:
     """Sync or roll back the commits that an earlier writer has left pending."""
     for pending in filter(None, map(_PENDING.fullmatch, sorted(names_in(root)))):
         table, first = root / pending[1], int(pending[2])
-        _remove_torn(table, _log_files(table, first))
+        _remove_torn(table, first)
         end_commit(table, first)
 
 
@@ -93,6 +95,12 @@ def fits_checksum(file: Path, data: bytes) -> bool:
         return True  # Hadoop reads the file unchecked
     chunks = (data[first : first + size] for first in range(0, len(data), size))
     return checksums[8:] == b"".join(zlib.crc32(each).to_bytes(4, "big") for each in chunks)
+
+
+def remove_with_checksums(paths: Iterable[Path]) -> None:
+    """Durably remove files; a checksum that outlived one would fail the next file of its name."""
+    for path in paths:
+        remove_files(path.parent, [_checksum_of(path).name, path.name])
 
 
 def _pending(table: Path, version: int) -> str:
@@ -125,16 +133,20 @@ def _commits(log: Iterable[Path]) -> list[Path]:
     return [file for file in log if file.name[20:] == ".json"]
 
 
-def _remove_torn(table: Path, log: list[Path]) -> None:
-    """Remove the first torn commit with all that follows it, and torn checkpoints."""
+def _is_torn(commit: Path, first: int) -> bool:
+    # Another program has vacuumed since: what is missing was removed, and there is no way back.
+    if not all(map(fs.exists, _named(commit, "remove"))):
+        return False
+    # A later commit may be a finished erasure, which has removed its change feed.
+    kinds = ("add", "cdc") if _version(commit) == first else ("add",)
+    return not all(map(_is_whole, [commit, *_named(commit, *kinds)]))
+
+
+def _remove_torn(table: Path, first: int) -> None:
+    """Remove the torn commits at the end of the log, and torn checkpoints, from a version on."""
+    log = _log_files(table, first)
     commits = _commits(log)
-    torn: list[Path] = []
-    for commit in reversed(commits):
-        # Another program has vacuumed since: what is missing was removed, and there is no way back.
-        if not all(map(fs.exists, _named(commit, "remove"))):
-            break
-        if not all(map(_is_whole, [commit, *_named(commit, "add", "cdc")])):
-            torn = commits[commits.index(commit) :]
+    torn = list(takewhile(lambda commit: _is_torn(commit, first), reversed(commits)))
     kept = set(map(_version, commits)).difference(map(_version, torn))
     # A checksum that has outlived its file would fail the next file of that name.
     whole = {x for x in log if x.name[0] != "." and _version(x) in kept and _is_whole(x)}
@@ -146,7 +158,7 @@ def _remove_torn(table: Path, log: list[Path]) -> None:
     if torn:
         logging.getLogger("luxrelay.archive").warning(
             "version %d of %s was not completely written, as after a power cut, and is rolled back",
-            _version(torn[0]),
+            _version(torn[-1]),
             table,
         )
 

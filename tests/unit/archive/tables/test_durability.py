@@ -19,7 +19,7 @@ from deltalake import DeltaTable, write_deltalake
 
 from luxrelay._base.os.files import DISK
 from luxrelay.archive.rows.schema import PASSED
-from luxrelay.archive.tables._checkpoint import sync_checkpoint
+from luxrelay.archive.tables._checkpoint import drop_empty_end, sync_checkpoint
 from luxrelay.archive.tables._committer import Committer
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.commits import append, execute, table_name
@@ -210,6 +210,29 @@ def test_files_that_another_program_has_vacuumed_are_no_damage(folder: ArchiveFo
     data_of(commit).unlink()
 
     assert after_restart(folder.path) == [3]
+
+
+def test_an_old_pending_file_from_a_backup_rolls_nothing_back(folder: ArchiveFolder) -> None:
+    """The copy lacks a file of an old commit, and the change feed that an erasure has removed."""
+    commit = interrupted(folder)
+    write(folder, 3)
+    DeltaTable(table := folder.table(PASSED)).delete("first = 2")
+    DeltaTable(table).update({"first": "4"}, predicate="first = 3")
+    shutil.rmtree(table / "_change_data")
+    data_of(commit).unlink()
+
+    assert after_restart(folder.path) == [1, 4]
+
+
+def test_an_empty_end_of_a_checkpoint_goes_with_its_checksum(folder: ArchiveFolder) -> None:
+    """Spark would not write that file again."""
+    write_whole(folder.checkpoint / "offsets" / "0", "{}")
+    write_whole(commit := folder.checkpoint / "commits" / "0", "")
+    checksum(commit, b"{}")
+
+    drop_empty_end(folder.checkpoint)
+
+    assert not [*commit.parent.iterdir()]
 
 
 def test_removed_files_stay_removed(
