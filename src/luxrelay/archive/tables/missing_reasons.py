@@ -18,7 +18,6 @@ Source: decisions P25, J2, J8.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -120,18 +119,26 @@ def passed_spans(
 
 def without_known(folder: ArchiveFolder, rows: Sequence[PassedRow]) -> list[PassedRow]:
     """Return the parts of some rows that the table ``passed`` does not have for their times."""
-    known = defaultdict[bytes, list[PassedRow]](list)
-    for row in passed_rows(folder, {row.namespace_id for row in rows}):
-        known[row.namespace_id].append(row)
+    # One sweep by sequence, in which a row meets only those that overlap it.
+    known = sorted(
+        passed_rows(folder, {row.namespace_id for row in rows}), key=_start, reverse=True
+    )
+    near: list[PassedRow] = []
     found: list[PassedRow] = []
-    for row in rows:
+    for row in sorted(rows, key=_start):
+        while known and _start(known[-1]) <= (row.namespace_id, row.last):
+            near.append(known.pop())
+        near = [x for x in near if (x.namespace_id, x.last) >= _start(row)]
         oldest_ms, newest_ms = row.times
-        own = known[row.namespace_id]
-        covering = (x.span for x in own if x.times[0] <= oldest_ms and newest_ms <= x.times[1])
+        covering = (x.span for x in near if x.times[0] <= oldest_ms and newest_ms <= x.times[1])
         new = [replace(row, first=x.first, last=x.last) for x in beside([row.span], covering)]
-        own += new
+        near += new
         found += new
     return found
+
+
+def _start(row: PassedRow) -> tuple[bytes, int]:
+    return row.namespace_id, row.first
 
 
 def rejected_spans(folder: ArchiveFolder, names: Collection[bytes]) -> dict[str, list[Span]]:
