@@ -110,6 +110,9 @@ def test_orders_erase_messages_and_dead_letters_and_nothing_is_missed_or_fetched
         rows = ArchiveReader(out).rows(["seq", "blob"]).to_pylist()
         assert sorted((x["seq"], x["blob"]) for x in rows) == [(n, b"hello") for n in (1, 3, 4)]
         assert audit(spark, **options).gaps == ()
+        passed = ArchiveReader(out).sql("SELECT * FROM passed").to_pylist()
+        assert passed
+        assert all(0 <= x["oldest_ms"] <= x["newest_ms"] for x in passed)
 
 
 class Ordered:

@@ -192,7 +192,9 @@ def test_the_end_of_a_lane_is_erased_although_a_relay_never_had_it(relays, event
         relays.wait_until_all_hold(1)
         relays.kill(3)
         secret = client.publish(ROOM, SECRET)
-    erase(relays, "--message", secret.content_id.hex(), "--yes", "--wait-s", 0)
+        signed_ms = max(each.header.timestamp for each in client.history(ROOM))
+    done = erase(relays, "--message", secret.content_id.hex(), "--yes", "--wait-s", 0)
+    assert json.loads(done.stdout)["untilMs"] == signed_ms  # an archive needs that
     eventually(lambda: not files_with_secret(relays) and relays.holds(2) == 1, WAIT_S)
     relays.start(3)
     confirmed(relays)
