@@ -129,7 +129,7 @@ class RelayStore(StoreReading):
             self._gate,
             self._reserve,
             release=self._release,
-            attach=self._attach,
+            attach=self._attach_again,
             complete=self._complete_after_reopening,
         )
         self.reopened = self._recovery.reopened
@@ -206,6 +206,10 @@ class RelayStore(StoreReading):
     def _release(self) -> None:
         """Stop all background work on the database."""
         self._durable.abandon()
+
+    def _attach_again(self) -> None:
+        self._attach()
+        self._seals.begin_pending()  # any later, and a message could be stored without a run
 
     def _attach(self, found: Mapping[int, MerkleTree] | None = None) -> None:
         """Rebuild the in-memory state from the database, keeping the counters."""

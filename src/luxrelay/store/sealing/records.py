@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
+from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.sealing.fingerprints import Deleted, fingerprint
@@ -31,23 +32,41 @@ class SealRecords:
     def __init__(self, gate: CallBarrier, parts: Callable[[], tuple[Ledger, StoreWriter]]) -> None:
         self._gate = gate
         self._parts = parts
+        self._pending: tuple[int, bytes] | None = None
+        """The arguments of a `record_from` that is not written yet."""
 
     def record_from(self, floor_ms: int, signing: bytes = b"") -> None:
         """Begin to record runs, unless the store does so already.
+
+        While the disk refuses writes, this is left to `begin_pending`.
 
         Args:
             floor_ms: No message that the store has had so far is dated at or after it.
             signing: Stands for what senders sign. When it changes, the records begin again.
 
         """
-        with self._gate.passage():
-            ledger, writer = self._parts()
-            with writer.lock:
-                has_runs = ledger.runs.floors_ms[OWN] != NEVER
-                ledger.runs.begin(floor_ms, signing)
-                if ledger.runs.fingerprints.since_ms is None:
-                    _date_erasures(ledger)
-                    ledger.runs.fingerprints.begin(floor_ms * has_runs)
+        with self._gate.passage(), self._parts()[1].lock:
+            self._pending = floor_ms, signing
+            self.begin_pending()
+
+    def begin_pending(self) -> None:
+        """Complete `record_from`; call it after a reopening, before anything else can write."""
+        if self._pending is None:
+            return
+        floor_ms, signing = self._pending
+        ledger = self._parts()[0]
+        database = ledger.slices.database
+        has_runs = ledger.runs.floors_ms[OWN] != NEVER
+        try:
+            ledger.runs.begin(floor_ms, signing)
+            if ledger.runs.fingerprints.since_ms is None and not database.failed:
+                _date_erasures(ledger)
+                ledger.runs.fingerprints.begin(floor_ms * has_runs)
+        except StoreError:
+            if not database.failed:
+                raise
+        if not database.failed:
+            self._pending = None
 
     def page(self, query: RunQuery) -> RunPage:
         """Return the runs of one part of a seal."""

@@ -145,6 +145,9 @@ class RunTable:
         # Only a clock that was far ahead, or a store without records, has a floor that late.
         is_ahead = self.floors_ms[0] > floor_ms + 2 * DAY_MS and floor_ms > 0
         if is_ahead or self.floors_ms[0] == NEVER or signing != self._signing:
+            self.floors_ms = [NEVER, NEVER]  # until the new ones are written, no run is valid
+            if self._database.failed:
+                return
             if layout.RUNS not in self._database.names:
                 self._database.create(layout.RUNS)
             self._signing = signing

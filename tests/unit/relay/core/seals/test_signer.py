@@ -547,14 +547,56 @@ def test_a_busy_queue_keeps_the_latest_fingerprints_and_doubts_older_copies(new_
     assert not [*relay.store._database.keys(layout.RUNS, b"f", b"h")]
 
 
-def test_an_upgrade_keeps_what_was_erased_and_doubts_no_copy_of_it(new_relay, clock):
+def restart_on_a_full_disk(relay, monkeypatch, **how):
+    with monkeypatch.context() as patch:
+        patch.setattr("luxrelay.store.rocks._free_bytes", lambda _: -1)
+        relay.restart(**how)
+    assert relay.store.write_error
+
+
+def test_records_begin_before_the_first_write_after_a_full_disk(new_relay, clock, monkeypatch):
+    relay = new_relay()
+    restart_on_a_full_disk(relay, monkeypatch, without_records=True)
+    clock.now_ms += DAY_MS
+    day = SealPeriod(clock.now_ms, clock.now_ms + DAY_MS)
+
+    relay.offer(held := [sent(1, 1, clock.now_ms)])
+    clock.now_ms += DAY_MS + 60_000
+
+    assert state_of(relay, held, day) == "verified"
+
+
+def test_a_full_disk_keeps_no_run_of_another_kind_of_signing(new_relay, clock, monkeypatch):
+    relay = new_relay()
+    held = steady(relay, clock)
+    clock.now_ms += DAY_MS
+    restart_on_a_full_disk(relay, monkeypatch)
+    assert state_of(relay, held) == "verified"
+
+    relay.store._seals.record_from(clock.now_ms, b"bound")
+
+    assert state_of(relay, held) == "unknown"
+    relay.store.recover()
+    assert state_of(relay, held) == "unknown"
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_an_upgrade_keeps_what_was_erased_and_doubts_no_copy_of_it(
+    new_relay, clock, monkeypatch, is_full
+):
     relay = new_relay()
     held = steady(relay, clock)
     delete_all(relay, "sender")
     batch = relay.store._database.batch()
     for start, stop in (b"f", b"t"), (b"d\2", b"d\4"), (b"u\2", b"u\4"):  # 0.7.0 wrote none
         batch.delete_range(layout.RUNS, start, stop)
-    relay.store._database.write(batch), relay.restart(), delete_all(relay, "sender")
+    relay.store._database.write(batch)
+    if is_full:
+        restart_on_a_full_disk(relay, monkeypatch)
+        relay.store.recover()
+    else:
+        relay.restart()
+    delete_all(relay, "sender")
 
     relay.offer(held[:2])
     clock.now_ms += DAY_MS
