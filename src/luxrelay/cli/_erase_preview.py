@@ -153,6 +153,8 @@ class _Search:
             self._related[target[INDEX_BYTES:]].append(target)
         self._slots: dict[bytes, bytes] = {}
         """Of the targets that have matched."""
+        self._proven: set[bytes] = set()
+        """The targets that are the content id of a header at hand, and not just claimed."""
         self._ahead: dict[bytes, Order] = {}
         self._emptied: list[Order] = []
         """For the packs that lose their last record, so that peers can close the holes."""
@@ -188,6 +190,8 @@ class _Search:
         }
         named = {x: (y, rows[y][0]) for x, y in indexes.items() if y is not None and y in rows}
         preview.single |= named
+        for target in named:  # a copy may have claimed another time
+            self._until_ms[self._scope, target] = preview.now_ms
         preview.staying += len(rows) - len(named)
         preview.packs |= dict.fromkeys(named, pack_id)
         if not found.excerpt and separable(header, blob) is None:
@@ -226,8 +230,13 @@ class _Search:
         is_ahead = named.timestamp > preview.now_ms + LIVE_TOLERANCE_MS
         is_single = is_ahead and scope is not OrderScope.MESSAGE
         for target in filter(self._targets.__contains__, targets_of(named, topic)):
+            # Anybody can write an `Original`, whereas a content id is the hash of its header.
+            if isinstance(named, Original) and (target in self._proven or target in preview.single):
+                continue
             self._slots[target] = named.message_id if scope is OrderScope.MESSAGE else b""
             if target == named.content_id:
+                if isinstance(named, MsgHeader):
+                    self._proven.add(target)
                 # It needs no time, so this one tells an archive which run had the message.
                 self._until_ms[scope, target] = max(1, min(named.timestamp, UNTIL_MAX_MS))
             elif named.timestamp > preview.now_ms and not is_single:
@@ -241,7 +250,9 @@ class _Search:
 
     def finished(self) -> ErasePreview:
         """Return the preview with its orders."""
-        preview, slots = self.preview, self._slots | self.preview.packs
+        preview = self.preview
+        preview.packs = {x: y for x, y in preview.packs.items() if x not in self._proven}
+        slots = self._slots | preview.packs
         preview.orders = [
             Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()
         ]
