@@ -675,9 +675,7 @@ class RelayStore(StoreReading):
             if not stats.paused:
                 self._writer.drop_displaced(now_ms)
             with self._writer.lock:
-                has_shrunk = self._ledger.runs.trim(None if stats.paused else now_ms)
-            if has_shrunk:  # no new row sorts among those days, so RocksDB would keep their files
-                self._database.compact(self._database.table(layout.RUNS))
+                self._ledger.runs.trim(None if stats.paused else now_ms)
             self._make_durable()  # it moves contiguous heads, which a power cut must not undo
             # Short-lived messages are deleted while still in memory, so no write buffer fills, and
             # one unflushed head would keep the write-ahead log of all of them.
@@ -685,7 +683,9 @@ class RelayStore(StoreReading):
                 with self._writer.lock:
                     self._database.flush()
             self._database.trim_cache(self._ledger.size_bytes)
-            return stats
+        with self._gate.passage():
+            self._ledger.runs.compact()
+        return stats
 
     def _drop_slices_with_reserve(self, now_ms: int, now: float | None) -> None:
         """Drop the expired slices if the disk is too full for a whole cycle."""

@@ -344,11 +344,17 @@ class Database:
             refusal = StoreError("the disk has no room to open the store", where=str(self._path))
         else:
             try:
-                return self._open(read_only=False)
+                root = self._open(read_only=False)
             except StoreError as error:
                 if not any(words in error.what for words in _NO_ROOM):
                     raise
                 refusal = error
+            else:
+                # Only half, since the free space includes the reserve that is lent for an opening.
+                if self._paused and (spare_bytes := _free_bytes(self._path) // 2) > MIB:
+                    with suppress(StoreError):  # the store is usable, and a write reports the disk
+                        self.pause_compactions_above(spare_bytes)
+                return root
         try:
             root = self._open(read_only=True)
         except StoreError as error:
@@ -557,14 +563,29 @@ class Database:
             except Exception as error:
                 raise _ours(error, self._path) from error
 
+    def pause_compactions_above(self, spare_bytes: int) -> None:
+        """Pause exactly the tables in which one compaction might write more than this."""
+        needs = {name: self.table(name).compaction_bytes() for name in self.names}
+        too_large = (name for name, need in needs.items() if need > max(spare_bytes, MIB))
+        self.pause_compaction(frozenset(too_large))
+
+    def compact_range(self, name: str, start: bytes, stop: bytes) -> bool:
+        """Rewrite the files of a table that have some keys; False if the disk has no room now."""
+        if self.failed or name in self._paused:
+            return False
+        rows = self.table(name).rows
+        try:
+            rows.compact_range(start, stop, _compact_options())
+        except Exception as error:
+            raise _ours(error, self._path) from error
+        return True
+
     def compact(self, table: RocksTable) -> bool:
         """Rewrite a table without its deleted rows; return whether that has worked.
 
         Other threads run meanwhile.
         """
-        rows, options = table.rows, CompactOptions()
-        # A file that is only moved to the last level would keep its markers.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        rows, options = table.rows, _compact_options()
         try:
             files, errors = table.file_numbers(), self._root.property_int_value(_ERRORS)
             rows.compact_range(None, None, options)
@@ -625,6 +646,13 @@ def file_bytes(path: Path) -> tuple[int, int]:
                 every += size
                 log += size if file.name.endswith(".log") else 0
     return log, every
+
+
+def _compact_options() -> CompactOptions:
+    options = CompactOptions()
+    # A file that is only moved to the last level would keep its markers.
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+    return options
 
 
 def _free_bytes(path: Path) -> int:

@@ -254,6 +254,21 @@ def test_a_compaction_of_level_0_may_exceed_rocksdbs_limit(tmp_path, monkeypatch
         assert table.compaction_bytes() == table.file_bytes()
 
 
+def test_a_store_larger_than_the_free_space_compacts_the_tables_that_fit(tmp_path, monkeypatch):
+    with closing(open_at(tmp_path)) as database:
+        batch = database.batch()
+        batch.put("b", b"large", random.Random(0).randbytes(4 << 20))
+        database.write(batch), put(database, b"small")
+        database.compact(database.table("b"))
+    monkeypatch.setattr("luxrelay.store.rocks._free_bytes", lambda _: 3 << 20)
+
+    with closing(open_at(tmp_path)):
+        options = max(tmp_path.glob("OPTIONS-*")).read_text()
+
+    pattern = r'(?s)CFOptions "(\w+)".*?disable_auto_compactions=(\w+)'
+    assert dict(re.findall(pattern, options)) == {"default": "false", "a": "false", "b": "true"}
+
+
 def test_compaction_resumes_without_stopping_writes(tmp_path):
     with closing(open_at(tmp_path)) as database:
         database.pause_compaction(frozenset("a"))

@@ -30,10 +30,7 @@ def make_room(
 ) -> int:
     """Return the number of finished messages of queues that were deleted."""
     # A compaction that fails for lack of room stops all writes, and begins again after a reopening.
-    spare_bytes = free_bytes() - reserve_bytes // 2
-    needs = {name: database.table(name).compaction_bytes() for name in database.names}
-    too_large = (name for name, need in needs.items() if need > max(spare_bytes, MIB))
-    database.pause_compaction(frozenset(too_large))
+    database.pause_compactions_above(free_bytes() - reserve_bytes // 2)
     if database.failed:
         return 0
     removed = 0

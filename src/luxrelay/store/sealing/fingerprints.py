@@ -91,8 +91,14 @@ class Fingerprints:
             self._database.write(batch)
             self.since_ms = since_ms
 
-    def trim(self, first_ms: int) -> bool:
-        """Delete the generations that are older than a time or exceed a limit; False if none."""
+    def trim(self, first_ms: int) -> list[tuple[bytes, bytes]]:
+        """Delete the generations that are older than a time or exceed a limit.
+
+        Returns:
+            Ranges of keys that have their rows; each begins where its kind of lanes does.
+
+        """
+        dropped: list[tuple[bytes, bytes]] = []
         batch, kept, totals = self._database.batch(), dict[_Generation, _Sums](), [0, 0]
         for generation, sums in sorted(self.generations.items(), reverse=True):
             is_foreign, name = generation[0], _GENERATION.pack(*generation)
@@ -102,11 +108,11 @@ class Fingerprints:
             else:
                 batch.delete(layout.RUNS, _SUMS + name)
                 batch.delete_range(layout.RUNS, _ROWS + name, layout.after(_ROWS + name))
-        if len(kept) == len(self.generations):
-            return False
-        self._database.write(batch)
-        self.generations = kept
-        return True
+                dropped.append((_ROWS + name[:1], layout.after(_ROWS + name)))
+        if dropped:
+            self._database.write(batch)
+            self.generations = kept
+        return dropped
 
     def at(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[Deleted]:
         """Yield the messages that have left a slot, and may be dated in a period."""

@@ -127,6 +127,8 @@ class RunTable:
         """The rows before the latest, which no longer change, with the key that follows them."""
         self._indexed = 0
         self._indexing = threading.Lock()
+        self._dropped: dict[bytes, bytes] = {}
+        """Start and stop of the deleted keys that await `compact`; one range for each limit."""
 
     def load(self) -> None:
         """Read the counts of a store that records runs."""
@@ -153,8 +155,8 @@ class RunTable:
             self._signing = signing
             self._set_floors([floor_ms, floor_ms])
 
-    def trim(self, now_ms: int | None) -> bool:
-        """Delete the days that are too old or exceed a limit; return whether there were any.
+    def trim(self, now_ms: int | None) -> None:
+        """Delete the days that are too old or exceed a limit; `compact` frees their space.
 
         With None, because the clock is suspect, no day is too old.
         """
@@ -167,7 +169,21 @@ class RunTable:
         if any(floors_ms):
             of_runs = list(map(max, floors_ms, self.floors_ms, strict=False))
             self._set_floors(of_runs, floors_ms[ERASURES:])
-        return self.fingerprints.trim(first_day * DAY_MS) or any(floors_ms)
+        days = [
+            (_RUNS + _DAY.pack(account, 0), _RUNS + _DAY.pack(account, floor_ms // DAY_MS))
+            for account, floor_ms in enumerate(floors_ms)
+            if floor_ms
+        ]
+        for start, stop in *days, *self.fingerprints.trim(first_day * DAY_MS):
+            self._dropped[start] = max(stop, self._dropped.get(start, b""))
+
+    def compact(self) -> None:
+        """Free the space of what `trim` has deleted, once the disk has room; needs no lock."""
+        # No new row sorts among those keys, so RocksDB would keep their files.
+        for start in [*self._dropped]:
+            stop = self._dropped.pop(start, None)
+            if stop and not self._database.compact_range(layout.RUNS, start, stop):
+                self._dropped.setdefault(start, stop)
 
     def _set_floors(self, floors_ms: list[int], erasures_ms: Collection[int] = (0, 0)) -> None:
         batch = self._database.batch()

@@ -547,6 +547,31 @@ def test_a_busy_queue_keeps_the_latest_fingerprints_and_doubts_older_copies(new_
     assert not [*relay.store._database.keys(layout.RUNS, b"f", b"h")]
 
 
+def test_old_fingerprints_are_compacted_alone_and_not_during_a_pause(new_relay, clock):
+    relay = new_relay(**QUEUE)
+    database = relay.store._database
+    table, batch = database.table(layout.RUNS), database.batch()
+    database.compact(table)
+    batch.put(layout.RUNS, b"~", b"a file that is far from the fingerprints")
+    database.write(batch), table.rows.flush(wait=True)
+    far = max(table.file_numbers())
+    for seq in 1, 2:
+        relay.offer([sent(1, seq, clock.now_ms)]), relay.finish_jobs()
+    table.rows.flush(wait=True)
+    files = table.file_numbers()
+    relay.store._ledger.runs.fingerprints.bytes_max = 0, 0
+
+    database.pause_compaction(frozenset({layout.RUNS}))
+    relay.store.expire(clock.now_ms)
+    assert files <= table.file_numbers()
+
+    database.pause_compaction(frozenset())
+    relay.store.expire(clock.now_ms)
+    assert far in table.file_numbers()
+    assert max(files) not in table.file_numbers()
+    assert not table.has_deletions()
+
+
 def restart_on_a_full_disk(relay, monkeypatch, **how):
     with monkeypatch.context() as patch:
         patch.setattr("luxrelay.store.rocks._free_bytes", lambda _: -1)
