@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
 from luxrelay._relay.cluster.link.table import LinkTable, State
+from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay._relay.core.groups import lane, lane_reader, rejoining
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, Outgoing
@@ -16,7 +18,7 @@ from luxrelay.gossip import PeerId
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, now_ms
-from .test_consumer_groups import Relay, payloads_of, relays
+from .test_consumer_groups import WAIT_S, Relay, payloads_of, relays
 
 __all__ = ["relays"]
 
@@ -115,7 +117,7 @@ def test_beyond_its_limits_a_lane_keeps_the_order_of_each_process(
 def rejoin(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     """Return the peers that the relay awaits, as after a partition."""
     peers = {b"peer"}
-    monkeypatch.setattr(relay.stand.feed, "awaited_peers", lambda: frozenset(peers))
+    monkeypatch.setattr(relay.stand.feed, "awaited_peers", lambda: AwaitedPeers(frozenset(peers)))
     return peers
 
 
@@ -138,6 +140,46 @@ def test_a_job_that_has_overtaken_waits_although_its_lane_has_no_gap(
     assert payloads_of(work(relay, 3)) == blobs(later)
 
 
+def test_it_also_waits_if_its_notice_was_dropped(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lane_reader, "CATCH_UP_POLL_S", 0.01)
+    relay, (earlier, later) = relays(), two_processes(2, 3)
+    relay.stand.publish(earlier)
+    work(relay, 2)
+    peers, put_off = rejoin(relay, monkeypatch), SimpleQueue[int]()
+    monkeypatch.setattr(relay.stand.feed, "_pending_max", 0)
+    original = lane_reader.GroupReader.put_off
+
+    def watch(reader: lane_reader.GroupReader, reads: Sequence[Any], now: float) -> None:
+        put_off.put(len(reads))
+        original(reader, reads, now)
+
+    monkeypatch.setattr(lane_reader.GroupReader, "put_off", watch)
+    copy(relay, later[2:])
+    socket = relay.socket(window=1, ordered=True)
+    assert put_off.get(timeout=WAIT_S) == 1
+    socket.close()
+    monkeypatch.setattr(relay.stand.feed, "_pending_max", 99)
+    copy(relay, later[:2])
+    peers.clear()
+
+    assert payloads_of(work(relay, 3)) == blobs(later)
+
+
+def test_dropped_notices_of_clients_hold_nothing(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    relay = relays()
+    work(relay, 0)
+    rejoin(relay, monkeypatch)
+    monkeypatch.setattr(relay.stand.feed, "_pending_max", 0)
+
+    relay.publish(b"of a client")
+
+    assert payloads_of(work(relay, 1)) == [b"of a client"]
+
+
 def test_that_wait_ends_without_a_peer(
     relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,12 +199,15 @@ def test_that_wait_ends_without_a_peer(
     [
         ((State.AWAY, State.COMPARING), {b"a", b"b"}),
         ((State.AWAY, State.LIVE), set()),
+        ((State.COMPARING, State.LIVE), {b"a"}),
         ((State.REFUSED, State.AWAY), {b"b"}),
     ],
 )
-def test_a_relay_is_level_once_one_link_is(states: Sequence[State], awaited: set[bytes]) -> None:
+def test_a_live_link_ends_the_wait_only_for_absent_peers(
+    states: Sequence[State], awaited: set[bytes]
+) -> None:
     links = LinkTable([b"a", b"b"], PeerId(b"own"))
     for link, state in zip(links.inbound.values(), states, strict=True):
         link.state = state
 
-    assert links.awaited_peers() == awaited
+    assert links.awaited_peers() == (awaited, State.LIVE in states)

@@ -59,6 +59,14 @@ class CommitNotice:
     """A peer has brought it while earlier messages of its lane may be missing without a gap."""
 
 
+class AwaitedPeers(NamedTuple):
+    """The peers that may yet bring what this relay has missed."""
+
+    peers: frozenset[bytes] = frozenset()
+    has_live_link: bool = False
+    """Whether another peer has brought all that it had."""
+
+
 class Preview(NamedTuple):
     """A stored message as the dashboard shows it."""
 
@@ -90,7 +98,7 @@ class CommitFeed:
         *,
         expects: Callable[[NamespaceId], bool],
         credit: Callable[[int, int], None],
-        awaited_peers: Callable[[], frozenset[bytes]] = frozenset,
+        awaited_peers: Callable[[], AwaitedPeers] = AwaitedPeers,
         pending_max: int = PENDING_MAX,
     ) -> None:
         """Start without listeners.
@@ -99,7 +107,7 @@ class CommitFeed:
             soon: Runs a function on the loop, from any thread.
             expects: Whether a catch-up is under way or due that may bring what a topic lacks.
             credit: Called with the number of new messages and payload bytes, before any listener.
-            awaited_peers: Returns the configured peers while none has brought all that was missed.
+            awaited_peers: Returns the configured peers that may yet bring what was missed.
             pending_max: Notices that wait for the loop.
 
         """
@@ -108,6 +116,7 @@ class CommitFeed:
         self._lock = threading.Lock()
         self._pending: list[CommitNotice] = []
         self._overflow = False
+        self._has_rejoining = False
         self._asked = False
         self._listeners: dict[NamespaceId, dict[Listener, None]] = {}
         self._lacking: dict[NamespaceId, CommitNotice] = {}
@@ -124,6 +133,8 @@ class CommitFeed:
         """Grows when listeners join or are notified; a read in this turn has all they know of."""
         self.overflows = 0
         """Times that notices were dropped."""
+        self.has_dropped_rejoining = False
+        """For `look_everywhere`: whether a notice that was dropped just now was `rejoining`."""
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
@@ -154,7 +165,7 @@ class CommitFeed:
             self._enqueue(losers)
 
     def _is_of_awaited_peer(self, commit: Commit) -> bool:
-        if not (peers := self.awaited_peers()):
+        if not (peers := self.awaited_peers().peers):
             return False
         if commit.origin is Origin.SYNC:  # a catch-up names no source
             return not commit.batch.unlisted
@@ -220,6 +231,7 @@ class CommitFeed:
         with self._lock:
             if not self._listeners or not (notes or everywhere):
                 return
+            self._has_rejoining |= bool(notes) and notes[0].rejoining  # all of a commit, or none
             if everywhere or len(self._pending) + len(notes) > self._pending_max:
                 self._pending.clear()
                 self._overflow = True
@@ -277,6 +289,8 @@ class CommitFeed:
         with self._lock:
             pending, self._pending = self._pending, []
             overflow, self._overflow = self._overflow, False
+            self.has_dropped_rejoining = overflow and self._has_rejoining
+            self._has_rejoining = False
             self._asked = False
             self.turns += 1
             named = {name for note in pending for name in (note.namespace_id, note.parent)}

@@ -14,6 +14,7 @@ from typing import Final
 
 from luxrelay._relay.cluster.link.backlog import PeerBacklog
 from luxrelay._relay.cluster.link.selection import Share
+from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import PeerId
 
@@ -111,12 +112,16 @@ class LinkTable:
             return True
         return by_pattern and any(x.state in {State.AWAY, State.COMPARING} for x in links)
 
-    def awaited_peers(self) -> frozenset[bytes]:
-        """Return the peers that may yet bring what this relay has missed; none once one has."""
-        if any(each.state is State.LIVE for each in self.inbound.values()):
-            return frozenset()
-        awaited = State.AWAY, State.COMPARING
-        return frozenset(peer for peer, link in self.inbound.items() if link.state in awaited)
+    def awaited_peers(self) -> AwaitedPeers:
+        """Return the peers that may yet bring what this relay has missed.
+
+        A live peer may have been on this side of a partition, so those that compare still count.
+        Those that are away do not, or a dead relay would delay a healthy cluster.
+        """
+        has_live_link = any(each.state is State.LIVE for each in self.inbound.values())
+        awaited = (State.COMPARING,) if has_live_link else (State.COMPARING, State.AWAY)
+        peers = frozenset(peer for peer, link in self.inbound.items() if link.state in awaited)
+        return AwaitedPeers(peers, has_live_link)
 
     def is_bringing(self) -> bool:
         """Return whether any link brings missed messages, which nothing else should fetch too."""

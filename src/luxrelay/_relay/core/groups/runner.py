@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -379,8 +379,8 @@ class GroupRunner:
             self._payloads.wake(arrived=True)
         if notes[0].lacking or (notes[0].blob and not (notes[0].displaced and notes[0].seq)):
             return
-        if self.record.settings.ordered and any(each.rejoining for each in notes):
-            self._state.rejoining.add(notes[0].namespace_id, trio.current_time())
+        if any(each.rejoining for each in notes):
+            self._hold(notes[0].namespace_id)
         if not self._store_lock.locked():
             self._apply(notes)
             self.step()
@@ -398,9 +398,15 @@ class GroupRunner:
 
     def look_everywhere(self) -> None:
         """Compare with the store, because notices were dropped."""
+        if self._parts.feed.has_dropped_rejoining:
+            self._hold(None)
         if self._unchecked_since is None:
             self._unchecked_since = self._parts.clock_ms()
         self._work_due.set()
+
+    def _hold(self, name: NamespaceId | None) -> None:
+        if self.record.settings.ordered:
+            self._state.rejoining.add(name, trio.current_time(), self._parts.feed.awaited_peers())
 
     # The store.
 
@@ -503,23 +509,22 @@ class GroupRunner:
             return
         turn, pages = state.reader.next_reads(), dict[NamespaceId, GroupPage]()
         # Before the read, or a page from before the missed messages could pass.
-        rejoining = self._check_rejoining()
+        self._check_rejoining()
         try:
             pages = await self._waiting.read(turn)
         finally:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
-            state.reader.put_off([x for x in turn.reads if x.namespace_id in rejoining], now)
-            reads = [each for each in turn.reads if each.namespace_id not in rejoining]
+            state.reader.put_off([x for x in turn.reads if x.namespace_id in state.rejoining], now)
+            reads = [each for each in turn.reads if each.namespace_id not in state.rejoining]
             gaps = state.reader.read(
                 reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
             self.warnings.gaps(gaps)
 
-    def _check_rejoining(self) -> Container[NamespaceId]:
-        is_level = not self._parts.feed.awaited_peers()
-        return self._state.rejoining.check(trio.current_time(), is_level=is_level)
+    def _check_rejoining(self) -> None:
+        self._state.rejoining.check(trio.current_time(), self._parts.feed.awaited_peers())
 
     async def _expire(self) -> None:
         """Report what has left the store unhandled, and drop the lanes that are idle."""
