@@ -9,6 +9,7 @@ import pytest
 from luxrelay._relay.core.groups import exchange
 from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
 from luxrelay._relay.core.groups.replication import Replication
+from luxrelay._relay.core.groups.values import FinishedMessage
 from luxrelay._relay.core.groups.waiting import table
 from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
@@ -129,6 +130,24 @@ def test_it_also_runs_if_the_queue_had_no_room_to_remember_its_slot(
     wire = [WireMessage(header=each.header, blob=each.blob) for each in (jobs[1], earlier)]
     relay.stand.ingest.history(PARENT, wire)
     assert sorted(relay.work(2, window=5)) == [b"earlier", b"slow"]
+
+
+def test_slots_that_were_dropped_of_another_lane_repeat_nothing(
+    works: Callable[..., Works], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "FINISHED_MAX", 1)
+    monkeypatch.setattr(table, "LATEST_FINISHED_MAX", 1)
+    relay, peer, one = works(**SMALL), works("peer", **SMALL), sender()
+    jobs, other = work_behind_a_slow_job(relay, one), sender().namespace_id
+    relay.group.finished.add([FinishedMessage(other, seq, bytes(32)) for seq in range(1, 6)])
+    relay.on_loop(relay.group.saver.save)
+
+    copy(peer, jobs[:3])
+    exchange_progress(peer, relay)
+    relay.stand.ingest.history(PARENT, [WireMessage(header=jobs[1].header, blob=jobs[1].blob)])
+
+    assert peer.status().lag == 1
+    assert relay.stand.store.gaps(one.namespace_id) == [(2, 4)]
 
 
 def test_a_peer_stops_expecting_the_jobs_that_it_never_had(works: Callable[..., Works]) -> None:

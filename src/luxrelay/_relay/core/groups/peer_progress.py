@@ -228,12 +228,12 @@ class PeerProgress:
         self, name: NamespaceId, runs: Sequence[ReleasedRun]
     ) -> tuple[list[ReleasedRun], float]:
         """Return the first parts of runs without known contents, and where those begin; blocks."""
-        if self._finished.has_dropped():  # the peer may have another job in any slot
-            return [], 0
-        named_from = min(self._finished.within(name, [(1, MAX_U64)], 1), default=math.inf)
+        lowest = self._finished.within(name, [(1, MAX_U64)], 1)
         known = self._finished.within(name, spans(runs), _DELETED_SLOTS_MAX)
         unread = [(max(known), MAX_U64)] if len(known) == _DELETED_SLOTS_MAX else []
-        named = union(of_seqs(known), unread)
+        dropped = self._finished.dropped(name)  # the peer may have another job in any of them
+        named_from = min([*lowest, *(first for first, _ in dropped)], default=math.inf)
+        named = union(of_seqs(known), unread, dropped)
         rest = [ReleasedRun(*x, run.newest_ms) for run in runs for x in minus([run[:2]], named)]
         return rest[:RUNS_MAX], named_from
 

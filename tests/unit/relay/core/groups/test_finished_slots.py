@@ -43,6 +43,28 @@ def test_a_dropped_slot_may_have_another_job_until_it_would_be_forgotten(table, 
     assert not slots.is_other(LANE, 2, bytes(32))
 
 
+def test_only_the_span_of_a_lanes_dropped_slots_is_doubted(table, monkeypatch):
+    monkeypatch.setattr(table_module, "FINISHED_MAX", 1)
+    monkeypatch.setattr(table_module, "LATEST_FINISHED_MAX", 1)
+    slots = FinishedSlots(lambda: table, START_MS)
+    for seq in (254, 256, 255, 257, 258):
+        table.sync({}, 0, finished(seq), START_MS)
+    doubted = [x for x in range(1, 300) if slots.is_other(LANE, x, x.to_bytes(32))]
+    assert doubted == [255, 256, 257]
+    assert not slots.is_other(b"b" * 20, 256, bytes(32))
+
+
+def test_beyond_the_limit_of_spans_every_unknown_slot_is_doubted(table, monkeypatch):
+    monkeypatch.setattr(table_module, "FINISHED_MAX", 1)
+    monkeypatch.setattr(table_module, "LATEST_FINISHED_MAX", 1)
+    monkeypatch.setattr(table_module, "DROPPED_LANES_MAX", 1)
+    slots = FinishedSlots(lambda: table, START_MS)
+    table.sync({}, 0, [FinishedMessage(bytes([x]) * 20, 1, bytes(32)) for x in range(4)], START_MS)
+    assert slots.is_other(LANE, 9, bytes(32))
+    table.forget_finished(START_MS + 1, 9)
+    assert not slots.is_other(LANE, 9, bytes(32))
+
+
 def test_only_an_unknown_content_of_a_known_slot_is_another_job(table):
     slots = FinishedSlots(lambda: table, START_MS)
     table.sync({}, 0, [*finished(1), FinishedMessage(LANE, 1, (2).to_bytes(32))], START_MS)

@@ -7,8 +7,8 @@ the content ids show the difference.
 
 They reach the group's table before the save that lets the queue delete their jobs, so only the
 table is asked. They matter until all peers have been connected for `KEEP_MS`. If the table has had
-to drop some, a message in an unknown slot counts as another job: a copy then runs again, and no job
-is lost.
+to drop some, a message in an unknown slot within their span counts as another job: a copy then runs
+again, and no job is lost. The span is of sequences, because the other job may have any date.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 from luxrelay._relay.core.groups.values import FinishedMessage
 from luxrelay._relay.core.groups.waiting.table import WaitingTable
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.seq_ranges import SeqRanges, inside
 
 KEEP_MS: Final = 60_000
 """Longer than it takes to notice a silent peer, or to compare with one that has returned."""
@@ -58,10 +58,10 @@ class FinishedSlots:
     def is_other(self, name: NamespaceId, seq: int, content_id: ContentId) -> bool:
         """Return whether a slot may have been finished with other contents; blocks."""
         known = self.within(name, [(seq, seq)], 1).get(seq)
-        return self.has_dropped() if known is None else content_id not in known
+        return inside(self.dropped(name), seq) if known is None else content_id not in known
 
-    def has_dropped(self) -> bool:
-        """Return whether it lacks slots that a peer may need; blocks."""
+    def dropped(self, name: NamespaceId) -> SeqRanges:
+        """Return where it lacks slots that a peer may need; blocks."""
         with suppress(OSError):
-            return self._table().has_dropped_finished()
-        return False
+            return self._table().dropped(name)
+        return []

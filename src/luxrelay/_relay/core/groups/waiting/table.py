@@ -35,7 +35,7 @@ from luxrelay._relay.core.groups.values import (
 )
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
-from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.seq_ranges import SeqRanges, union
 
 CACHE_KIB: Final = 1024
 """All that a table keeps in memory, however many rows it has."""
@@ -44,6 +44,8 @@ FINISHED_MAX: Final = 4 * 1024 * 1024
 jobs again from where it stopped."""
 LATEST_FINISHED_MAX: Final = 256 * 1024
 """The latest ones that are remembered too, because the other peers may still have their jobs."""
+DROPPED_LANES_MAX: Final = 16_384
+"""Lanes whose dropped slots have a span; beyond it, one span covers all slots of all lanes."""
 _LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 _SCHEMA: Final = (
     "CREATE TABLE version (identity, newest, oldest, syncs)",
@@ -59,7 +61,7 @@ _SCHEMA: Final = (
     "CREATE TABLE ids (id_key, sent_ms, content_id, PRIMARY KEY (id_key, sent_ms)) WITHOUT ROWID",
     "CREATE INDEX ids_by_content ON ids (content_id)",
     "CREATE INDEX ids_by_age ON ids (sent_ms)",
-    # The rowids are in the order of arrival. A row with an empty slot follows dropped ones.
+    # The rowids are in the order of arrival.
     "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
 )
 _PACK_COLUMNS: Final = (
@@ -67,6 +69,10 @@ _PACK_COLUMNS: Final = (
     "ALTER TABLE jobs ADD COLUMN records DEFAULT 1",
 )
 """The state of a pack as JSON, and its unfinished records; a table without them gets them."""
+_DROPPED_SCHEMA: Final = (
+    "CREATE TABLE IF NOT EXISTS dropped (lane PRIMARY KEY, low, high, at_ms) WITHOUT ROWID"
+)
+"""The span of each lane's finished slots that found no room; an empty lane stands for all."""
 _ROWS: Final = (
     "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack FROM jobs"
     " WHERE taken = 0 AND "
@@ -75,9 +81,13 @@ _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? 
 _WAKE_COPIES: Final = (
     "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE id_key = ? AND is_copy = 1 AND due_ms > 0"
 )
-_DROP_FINISHED: Final = (
-    "DELETE FROM finished WHERE rowid"
+_SURPLUS: Final = (
+    " FROM finished WHERE rowid"
     " BETWEEN (SELECT min(rowid) FROM finished) + ? AND (SELECT max(rowid) FROM finished) - ?"
+)
+_WIDEN_DROPPED: Final = (
+    "INSERT INTO dropped VALUES (?1, ?2, ?2, ?3) ON CONFLICT (lane)"
+    " DO UPDATE SET low = min(low, ?2), high = max(high, ?2), at_ms = ?3"
 )
 _NEAR: Final = "id_key = ?1 AND sent_ms > ?2 - ?3 AND sent_ms < ?2 + ?3"
 
@@ -231,9 +241,10 @@ class WaitingTable:
                     found.setdefault(_slot(key)[1], []).append(content_id)
         return found
 
-    def has_dropped_finished(self) -> bool:
-        """Return whether slots were dropped for lack of room, and would not be forgotten yet."""
-        return bool(self._select("SELECT 1 FROM finished WHERE slot = x''"))
+    def dropped(self, lane: NamespaceId) -> SeqRanges:
+        """Return where slots were dropped for lack of room, and would not be forgotten yet."""
+        found = self._select("SELECT low, high FROM dropped WHERE lane IN (?, x'')", lane)
+        return union((int.from_bytes(low), int.from_bytes(high)) for low, high in found)
 
     def forget_finished(self, before_ms: int, limit: int) -> int:
         """Delete some slots that were finished before a time; return how many."""
@@ -242,6 +253,7 @@ class WaitingTable:
             return 0
         query = "DELETE FROM finished WHERE rowid < ? AND at_ms < ?"
         with self._changing() as database:
+            database.execute("DELETE FROM dropped WHERE at_ms < ?", [before_ms])
             return database.execute(query, (oldest[0][0] + limit, before_ms)).rowcount
 
     # Its file.
@@ -258,8 +270,7 @@ class WaitingTable:
             if finished:
                 slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished)
                 database.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
-                if database.execute(_DROP_FINISHED, (FINISHED_MAX, LATEST_FINISHED_MAX)).rowcount:
-                    database.execute("REPLACE INTO finished VALUES (x'', x'', ?)", [now_ms])
+                _drop_finished(database, now_ms)
             rows = [(*job_id, content_id) for job_id, content_id in ids.items()]
             database.executemany("INSERT OR IGNORE INTO ids VALUES (?, ?, ?)", rows)
             database.executemany(_WAKE_COPIES, ((each.key,) for each in ids))
@@ -337,6 +348,7 @@ class WaitingTable:
             with database:
                 database.execute("BEGIN")
                 (self._return_to_version if self.exists else self._create)(database)
+                database.execute(_DROPPED_SCHEMA)
                 if "pack" not in (
                     x[1] for x in database.execute("PRAGMA table_info(jobs)").fetchall()
                 ):
@@ -363,6 +375,20 @@ class WaitingTable:
             database.execute("DELETE FROM jobs WHERE added > ?", [number])
             database.execute("UPDATE jobs SET taken = 0 WHERE taken > 0 AND taken > ?", [number])
             database.execute("UPDATE version SET newest = ?", [number])
+
+
+def _drop_finished(database: sqlite3.Connection, now_ms: int) -> None:
+    """Replace the finished slots beyond the limits with their spans."""
+    limits = FINISHED_MAX, LATEST_FINISHED_MAX
+    if not (keys := database.execute("SELECT slot" + _SURPLUS, limits).fetchall()):
+        return
+    database.execute("DELETE" + _SURPLUS, limits)
+    slots = ((key[:NAMESPACE_BYTES], key[NAMESPACE_BYTES:], now_ms) for (key,) in keys)
+    database.executemany(_WIDEN_DROPPED, slots)
+    if database.execute("SELECT count(*) FROM dropped").fetchone()[0] > DROPPED_LANES_MAX:
+        database.execute("DELETE FROM dropped")
+        everything = b"", bytes(8), MAX_U64.to_bytes(8), now_ms
+        database.execute("INSERT INTO dropped VALUES (?, ?, ?, ?)", everything)
 
 
 def _next_due_ms(database: sqlite3.Connection) -> int | None:
