@@ -11,11 +11,13 @@ Does no I/O.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay._relay.core.subscriptions.gaps import CATCH_UP_WAIT_S
 from luxrelay.bus import NamespaceId
+
+if TYPE_CHECKING:
+    from luxrelay._relay.core.feed import AwaitedPeers
 
 LINKED_WAIT_S: Final = 15.0
 """The limit beside a live link: two healthy relays must not wait long for a slow third one."""
