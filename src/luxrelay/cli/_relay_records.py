@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._base.parsing.wire import from_hex
-from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges, topic_namespace
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
 from luxrelay.bus._model.resolution import Resolution
@@ -62,6 +62,8 @@ class RelayRecords:
         self._failed: set[str] = set()
         self._erased = DatedErasures()
         """What the relay has erased on the day of the last `seals`."""
+        self._lacks_erased = False
+        """Whether its records of that are incomplete."""
         self._erased_by_head: dict[bytes, SeqRanges] = {}
         self._lists_erased = True
         """False for a relay of 0.7.0."""
@@ -84,6 +86,7 @@ class RelayRecords:
     def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield the seal of each signer that gives one."""
         self._erased, self._erased_by_head = DatedErasures(), {}
+        self._lacks_erased = False
         for signer in [each for each in self.signers if each not in self._failed]:
             try:
                 yield from self._seal(SealRequest(self._topic, period, signer))
@@ -102,6 +105,7 @@ class RelayRecords:
                 answers = [answer, *(each for each, _, _ in parts)]
                 if erased := [x for each in answers for x in each.erased]:  # only with its own seal
                     self._erased = DatedErasures(erased)
+                self._lacks_erased |= any(each.lacks_erased for each in answers)
                 return [each.note for each in answers]
 
     def _has_waited(self, period: SealPeriod) -> bool:
@@ -150,11 +154,17 @@ class RelayRecords:
 
     def erased(self, run: SealedRun) -> SeqRanges:
         """Return what the relay has erased of a run."""
-        if self._lists_erased:
+        # A head has no times, so it could also excuse a loss from before its lane began again.
+        if self._lists_erased and not self._lacks_erased:
             return self._erased.of(run)
+        if self._lacks_erased and not self._erased_by_head:
+            self._warn(
+                "the relay's records of erasures have reached their limit, so a missing message "
+                "may have been erased; raise store.max_storage_bytes"
+            )
         if run.lane not in self._erased_by_head:
             self._erased_by_head[run.lane] = self._call(calls.head(NamespaceId(run.lane))).erased
-        return self._erased_by_head[run.lane]
+        return seq_ranges.union(self._erased_by_head[run.lane], self._erased.of(run))
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
@@ -191,7 +201,7 @@ class RelayRecords:
             )
             for x in found.get("erased", ())
         ]
-        return SealAnswer(str(found["note"]), signers, erased)
+        return SealAnswer(str(found["note"]), signers, erased, bool(found.get("lacksErased")))
 
 
 def _packed(message: Message) -> bytes:

@@ -47,6 +47,8 @@ class SealAnswer(NamedTuple):
     its member's name; that is empty without a consortium."""
     erased: Sequence[DatedErasure] = ()
     """With the relay's own seal: what it has erased of that day. All parts together have it all."""
+    lacks_erased: bool = False
+    """Unless its records have reached a limit; the lanes' heads may then know of more."""
 
 
 def seal_parts(

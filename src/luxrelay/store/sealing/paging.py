@@ -52,6 +52,8 @@ class RunPage:
     """The times of the messages that are recorded as `RunKind.DOUBT`."""
     erased: list[DatedErasure] = field(default_factory=list)
     """Of the whole day; only for the firm's own readers."""
+    lacks_erased: bool = False
+    """Whether the records of that day's erasures have reached a limit."""
     omits_retries: bool = False
     floor_ms: int = 0
     """Messages dated before this time may have no run."""

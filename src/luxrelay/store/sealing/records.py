@@ -77,6 +77,7 @@ class SealRecords:
                 page.floor_ms, page.partners_floor_ms = ledger.runs.floors_ms
                 days = ((is_foreign, query.period.day) for is_foreign in (False, True))
                 page.is_overflown = any((x, query.topic) in ledger.runs.overflown for x in days)
+                page.lacks_erased = ledger.runs.lacks_erasures(query.topic, query.period.day)
             return page
 
     def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int, content: bytes) -> bool:

@@ -12,6 +12,7 @@ u     `RunDay` ‖ topic ‖ lane ‖ `RunKind` ‖ count  sender, first and las
                                                    may have a `RunPause` too
 d     `RunDay`                                     the number of its runs
 d     `RunDay` ‖ topic                             empty; some of its messages have no run
+e                                                  both `RunTable.erasure_floors_ms`
 z                                                  both `RunTable.floors_ms`, the kind of signing
 ====  ===========================================  ================================================
 
@@ -39,7 +40,7 @@ from luxrelay.store.slices import NEVER
 
 DAYS_KEPT: Final = 30
 """Beside the present one; as long as the resolved time remembers its losses."""
-_RUNS, _DAYS, _FLOORS = b"u", b"d", b"z"
+_RUNS, _DAYS, _FLOORS, _ERASURE_FLOORS = b"u", b"d", b"z", b"e"
 _DAY: Final = Struct(">BI")
 _VALUE: Final = Struct(">20sQQQQ32s")
 _PAUSE: Final = Struct(">QQ32sQ32s")
@@ -105,7 +106,7 @@ class Listing(Enum):
 class RunTable:
     """Changed and read under the writer's lock, except for `runs` and the methods below it.
 
-    Limits and floors are in the order of the accounts; those of erasures have no floor.
+    Limits and floors are in the order of the accounts.
     """
 
     def __init__(self, database: Database, config: RelayStoreConfig) -> None:
@@ -115,6 +116,8 @@ class RunTable:
         self.fingerprints = Fingerprints(database, config.max_storage_bytes)
         self.floors_ms = [NEVER, NEVER]
         """Messages dated before these times may have no run. NEVER while none is recorded."""
+        self.erasure_floors_ms = [0, 0]
+        """The records of erasures before these times have been deleted."""
         self._signing = b""
         self.rows: Counter[RunDay] = Counter()
         self._counted: dict[tuple[RunDay, bytes], int] = {}
@@ -140,6 +143,8 @@ class RunTable:
                     self.overflown.add((_DAY.unpack_from(key), topic))
                 else:
                     self.rows[_DAY.unpack(key)] = layout.read_u64(value)
+            if floors := database.get(layout.RUNS, _ERASURE_FLOORS):
+                self.erasure_floors_ms = [*_TIMES.unpack(floors)]
             self.fingerprints.load()
 
     def begin(self, floor_ms: int, signing: bytes) -> None:
@@ -188,6 +193,9 @@ class RunTable:
     def _set_floors(self, floors_ms: list[int], erasures_ms: Collection[int] = (0, 0)) -> None:
         batch = self._database.batch()
         batch.put(layout.RUNS, _FLOORS, _TIMES.pack(*floors_ms) + self._signing)
+        erasures_ms = list(map(max, erasures_ms, self.erasure_floors_ms, strict=True))
+        if any(erasures_ms):
+            batch.put(layout.RUNS, _ERASURE_FLOORS, _TIMES.pack(*erasures_ms))
         first_days = [x // DAY_MS for x in (*floors_ms, *erasures_ms)]
         for account, first_day in enumerate(first_days if self.rows else ()):
             start, stop = _DAY.pack(account, 0), _DAY.pack(account, first_day)
@@ -195,11 +203,19 @@ class RunTable:
                 batch.delete_range(layout.RUNS, kind + start, kind + stop)
         self._database.write(batch)
         self.floors_ms = floors_ms
+        self.erasure_floors_ms = erasures_ms
         self.rows = Counter({x: n for x, n in self.rows.items() if x[1] >= first_days[x[0]]})
         self.overflown = {each for each in self.overflown if each[0] in self.rows}
         self.tails, self._counted = {}, {}
         with self._indexing:
             self._indexes, self._indexed = {}, 0
+
+    def lacks_erasures(self, topic: bytes, day: int) -> bool:
+        """Return whether some erasures of a topic's day may have found no room, or lost it."""
+        is_overflown = any(
+            ((account, day), topic) in self.overflown for account in (ERASURES, FOREIGN_ERASURES)
+        )
+        return is_overflown or day * DAY_MS < max(self.erasure_floors_ms)
 
     def is_crowded(self, day: RunDay) -> bool:
         """Return whether a day has too many runs to end each at the full hour."""

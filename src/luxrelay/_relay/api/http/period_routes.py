@@ -116,5 +116,10 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
         }
         for each in found.erased
     ]
-    answer = {"note": found.note, "signers": found.signers, "erased": erased}
+    answer = {
+        "note": found.note,
+        "signers": found.signers,
+        "erased": erased,
+        "lacksErased": found.lacks_erased,
+    }
     return Response(body=json.dumps(answer, separators=(",", ":")).encode() + b"\n")

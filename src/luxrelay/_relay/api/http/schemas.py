@@ -241,6 +241,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                     }
                 )
             ),
+            "lacksErased": _FLAG,
         }
     ),
     "PossibleLoss": _object(

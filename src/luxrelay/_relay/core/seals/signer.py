@@ -113,7 +113,7 @@ class SealSigner:
             doubts=within(period, doubts),
             runs=tuple(page.runs),
         )
-        return SealAnswer(seal.signed(self._identity), {}, page.erased)
+        return SealAnswer(seal.signed(self._identity), {}, page.erased, page.lacks_erased)
 
     def _expected(
         self, topic: TopicCover, periods: Sequence[Period]
