@@ -50,6 +50,15 @@ def originals_after(
     return *texts[:kept], *texts[kept:][kept - ORIGINALS_MAX :]
 
 
+def is_marked_retry(blob: object) -> bool:
+    """Return whether a blob begins as a retry does, which is all that a check of seals asks.
+
+    Unlike `is_private_retry`, it does not parse the envelope. A payload that is left out shows
+    nothing, and a retry has no excerpt.
+    """
+    return isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+
+
 def is_private_retry(blob: bytes | None) -> bool:
     """Return whether a blob is a retry, which stays within its firm whenever it was made."""
     return bool(blob and blob.startswith(RETRY_MARKS) and read_envelope(blob))

@@ -28,8 +28,8 @@ from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables.delta import all_rows, file_counts, reading, scan_of
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges
-from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus._retry import is_marked_retry
 from luxrelay.bus._seals.seal import SealedRun, SealPeriod
 from luxrelay.bus._seals.verdict import SHOWN_MAX
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -157,7 +157,7 @@ class _Auditor:
                 topic = next(named, b"")
             if topic:
                 blob_hash = None if blob is None else sha3_256(blob).digest()
-                may_be_retry = blob is None or blob.startswith(RETRY_MARKS)
+                may_be_retry = blob is None or is_marked_retry(blob)
                 yield (
                     (topic, *row[:4]),
                     (header, sender or b"", blob_hash, may_be_retry, ingested_ms),

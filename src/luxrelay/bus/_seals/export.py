@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from luxrelay.bus import seq_ranges
-from luxrelay.bus._envelope import RETRY_MARKS
+from luxrelay.bus._retry import is_marked_retry
 from luxrelay.bus._seals import lines
 from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.lines import Content, ErasedRange, signed_part
@@ -78,7 +78,7 @@ def _messages(
 ) -> Iterator[tuple[MsgHeader, Content]]:
     since, until = zip(day, *(each.reach for each in tallies), strict=True)
     for header, blob in records.messages(SealPeriod(min(since), max(until))):
-        is_retry = isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+        is_retry = is_marked_retry(blob)
         is_listed = any([x.take(header, is_retry=is_retry) for x in tallies])  # noqa: C419  each must see it
         if not day.meets(header.timestamp, header.timestamp):
             if is_listed:  # it only completes a run, so the auditor needs no payload

@@ -25,9 +25,9 @@ from typing import Final, NamedTuple
 
 from luxrelay._base.parsing.text import clean
 from luxrelay.bus import seq_ranges
-from luxrelay.bus._envelope import RETRY_MARKS
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._pack import record_count
+from luxrelay.bus._retry import is_marked_retry
 from luxrelay.bus._seals.day_seals import DaySeals, WholeSeal, meeting
 from luxrelay.bus._seals.lines import Content, ExportReader, signed_part, time_text
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
@@ -180,7 +180,7 @@ class _Day:
                 self._invalid(header, "it is of another topic")
             if not is_bound and signed_part(header) is not header:
                 self._verdict.unsigned += 1
-            is_retry = isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+            is_retry = is_marked_retry(blob)
             listed = [each.tally.take(header, is_retry=is_retry) for each in seals]
             if self._period.meets(header.timestamp, header.timestamp):
                 self._check_payload(header, blob, read)
@@ -217,7 +217,7 @@ class _Day:
             read(header, excerpt)
 
     def _check_listed(self, header: MsgHeader, blob: Content, listing: list[WholeSeal]) -> None:
-        may_be_retry = blob is None or (isinstance(blob, bytes) and blob.startswith(RETRY_MARKS))
+        may_be_retry = blob is None or is_marked_retry(blob)
         is_excused = is_unvouched = False
         for witness in self._witnesses:
             certain = [x for x in witness if seq_ranges.inside(x.certain, header.timestamp)]
