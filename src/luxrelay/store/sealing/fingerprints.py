@@ -51,7 +51,7 @@ class _Sums(NamedTuple):
     size_bytes: int = 0
 
 
-class Deleted(NamedTuple):
+class DeletedMessage(NamedTuple):
     """A message that has left a slot, and the times between which it is dated."""
 
     fingerprint: bytes
@@ -114,11 +114,13 @@ class Fingerprints:
             self.generations = kept
         return dropped
 
-    def at(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[Deleted]:
+    def at(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[DeletedMessage]:
         """Yield the messages that have left a slot, and may be dated in a period."""
         for last, value in self._rows(lane, seq, seq + _ROW_SEQS_MAX - 1, period):
             if (end := len(value) - (last - seq) * FINGERPRINT_BYTES) > _TIMES.size:
-                yield Deleted(value[end - FINGERPRINT_BYTES : end], *_TIMES.unpack_from(value))
+                yield DeletedMessage(
+                    value[end - FINGERPRINT_BYTES : end], *_TIMES.unpack_from(value)
+                )
 
     def sequences_above(self, lane: bytes, seq: int, period: SealPeriod) -> Iterator[int]:
         """Yield some of the higher sequences of a lane that messages of a period have left."""
@@ -144,17 +146,17 @@ class NewFingerprints:
 
     def __init__(self, stored: Fingerprints) -> None:
         self._stored = stored
-        self._slots: dict[tuple[bytes, int], list[Deleted]] = {}
+        self._slots: dict[tuple[bytes, int], list[DeletedMessage]] = {}
         self._foreign: set[bytes] = set()
         self._generations: dict[_Generation, _Sums] = {}
 
-    def add(self, lane: bytes, seq: int, deleted: Deleted, *, is_foreign: bool) -> None:
+    def add(self, lane: bytes, seq: int, deleted: DeletedMessage, *, is_foreign: bool) -> None:
         """Remember a message."""
         self._slots.setdefault((lane, seq), []).append(deleted)
         if is_foreign:
             self._foreign.add(lane)
 
-    def at(self, lane: bytes, seq: int, period: SealPeriod) -> list[Deleted]:
+    def at(self, lane: bytes, seq: int, period: SealPeriod) -> list[DeletedMessage]:
         """Return `Fingerprints.at`, with those of this write."""
         new = (x for x in self._slots.get((lane, seq), ()) if period.meets(*x[1:]))
         return [*self._stored.at(lane, seq, period), *new]
@@ -186,9 +188,9 @@ class NewFingerprints:
         for generation, each in sums.items() - self._stored.generations.items():
             batch.put(layout.RUNS, _SUMS + _GENERATION.pack(*generation), _SUMS_VALUE.pack(*each))
 
-    def _rows(self) -> Iterator[tuple[bytes, int, list[Deleted]]]:
+    def _rows(self) -> Iterator[tuple[bytes, int, list[DeletedMessage]]]:
         """Yield a lane, a sequence, and the messages of consecutive sequences up to that one."""
-        row: list[Deleted] = []
+        row: list[DeletedMessage] = []
         for (lane, seq), (deleted, *others) in sorted(self._slots.items()):
             row.append(deleted)
             if len(row) == _ROW_SEQS_MAX or (lane, seq + 1) not in self._slots:

@@ -9,9 +9,9 @@ from luxrelay.bus._seals.seal import DAY_MS, SealPeriod
 from luxrelay.errors import StoreError
 from luxrelay.store._locks import CallBarrier
 from luxrelay.store.ledger import Ledger
-from luxrelay.store.sealing.fingerprints import Deleted, fingerprint
+from luxrelay.store.sealing.fingerprints import DeletedMessage, fingerprint
 from luxrelay.store.sealing.paging import RunPage, RunPager, RunQuery
-from luxrelay.store.sealing.table import ERASURES, OWN, Listing
+from luxrelay.store.sealing.table import ERASURES, OWN, SealCoverage
 from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER
 from luxrelay.store.writing.writer import StoreWriter
@@ -83,11 +83,11 @@ class SealRecords:
     def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int, content: bytes) -> bool:
         """Return whether seals lose nothing if a message that is not stored never arrives."""
         day_ms = timestamp // DAY_MS * DAY_MS
-        message = Deleted(fingerprint(content), timestamp, timestamp)
+        message = DeletedMessage(fingerprint(content), timestamp, timestamp)
         with self._gate.passage():
             table = self._parts()[0].runs
             gone = [*table.fingerprints.at(lane, seq, SealPeriod(day_ms, day_ms + DAY_MS))]
-            return table.listing(topic, (lane, seq), message, gone) is Listing.COVERED
+            return table.listing(topic, (lane, seq), message, gone) is SealCoverage.COVERED
 
     def pressure(self, now_ms: int) -> RunPressure:
         """Return it for the health check; takes no lock, and reads no disk."""

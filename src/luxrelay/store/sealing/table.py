@@ -34,7 +34,7 @@ from luxrelay.errors import StoreError
 from luxrelay.store import layout
 from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.rocks import Database
-from luxrelay.store.sealing.fingerprints import FINGERPRINT_BYTES, Deleted, Fingerprints
+from luxrelay.store.sealing.fingerprints import FINGERPRINT_BYTES, DeletedMessage, Fingerprints
 from luxrelay.store.sealing.lookup import RangeIndex
 from luxrelay.store.slices import NEVER
 
@@ -93,7 +93,7 @@ LISTED_KINDS: Final = range(RunKind.DOUBT)
 """The kinds of the rows that a seal lists."""
 
 
-class Listing(Enum):
+class SealCoverage(Enum):
     """What seals say of a message that is not stored."""
 
     COVERED = auto()
@@ -282,8 +282,12 @@ class RunTable:
                     yield run
 
     def listing(
-        self, topic: bytes, slot: tuple[bytes, int], message: Deleted, gone: Collection[Deleted]
-    ) -> Listing:
+        self,
+        topic: bytes,
+        slot: tuple[bytes, int],
+        message: DeletedMessage,
+        gone: Collection[DeletedMessage],
+    ) -> SealCoverage:
         """Return what seals say of a message; ``gone`` have left its slot, and are of its day."""
         (lane, seq), (own, timestamp, _) = slot, message
         days = [(account, timestamp // DAY_MS) for account in (OWN, FOREIGN)]
@@ -293,12 +297,12 @@ class RunTable:
             or any((x, topic) in self.overflown for x in days)
             or any(self.rows_at((x, topic, lane, RunKind.DOUBT), timestamp) for x in days)
         ):
-            return Listing.COVERED
+            return SealCoverage.COVERED
         series = ((day, topic, lane, kind) for day in days for kind in LISTED_KINDS)
         runs = [run for each in series for run in self.rows_at(each, seq)]
         alone = {x.digest[:FINGERPRINT_BYTES] for x in runs if x.first == x.last}
         if own in alone:
-            return Listing.COVERED
+            return SealCoverage.COVERED
         # Each longer run that could have it must be known to have another message there.
         longer = [x for x in runs if x.first < x.last and x.oldest_ms <= timestamp <= x.newest_ms]
         others = [each for each in gone if each.fingerprint not in alone]
@@ -306,10 +310,10 @@ class RunTable:
             any(x.oldest_ms <= run.newest_ms and run.oldest_ms <= x.newest_ms for x in others)
             for run in longer
         ):
-            return Listing.ABSENT
+            return SealCoverage.ABSENT
         # Otherwise an upgrade would cast doubt on each finished job that a peer still has.
         is_earlier = timestamp < (self.fingerprints.since_ms or 0)
-        return Listing.COVERED if is_earlier else Listing.UNSURE
+        return SealCoverage.COVERED if is_earlier else SealCoverage.UNSURE
 
     def rows_at(self, series: RunSeries, number: int) -> list[SealedRun]:
         """Return the rows of a series that have a sequence; of doubts, those that have a time.

@@ -28,19 +28,19 @@ from luxrelay.store import layout
 from luxrelay.store._quotas import QuotaAccounts
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import RowBatch
-from luxrelay.store.sealing.fingerprints import Deleted, NewFingerprints, fingerprint
+from luxrelay.store.sealing.fingerprints import DeletedMessage, NewFingerprints, fingerprint
 from luxrelay.store.sealing.table import (
     DAYS_KEPT,
     ERASURES,
     FOREIGN,
     LISTED_KINDS,
     OWN,
-    Listing,
     RunDay,
     RunKind,
     RunPause,
     RunSeries,
     RunTable,
+    SealCoverage,
     Tail,
     day_key,
     next_key,
@@ -191,18 +191,18 @@ class SealedWrite:
         is_foreign = self._is_foreign(lane)
         if self._table.floors_ms[is_foreign] <= timestamp <= arrived_ms + DAY_MS:
             self._deleted = self._deleted or NewFingerprints(self._table.fingerprints)
-            deleted = Deleted(fingerprint(header.content_id), timestamp, timestamp)
+            deleted = DeletedMessage(fingerprint(header.content_id), timestamp, timestamp)
             self._deleted.add(lane, header.seq, deleted, is_foreign=is_foreign)
 
-    def gone_from(self, header: MsgHeader, since_ms: int = 0) -> list[Deleted]:
+    def gone_from(self, header: MsgHeader, since_ms: int = 0) -> list[DeletedMessage]:
         """Return the messages of a header's day that have left its slot, from a time on."""
         period = _rest_of_day(max(since_ms, header.timestamp // DAY_MS * DAY_MS))
         known = self._deleted or self._table.fingerprints
         return [*known.at(header.namespace_id, header.seq, period)]
 
-    def listing(self, header: MsgHeader, topic: bytes) -> Listing:
+    def listing(self, header: MsgHeader, topic: bytes) -> SealCoverage:
         """Return `RunTable.listing`."""
-        message = Deleted(fingerprint(header.content_id), header.timestamp, header.timestamp)
+        message = DeletedMessage(fingerprint(header.content_id), header.timestamp, header.timestamp)
         slot = header.namespace_id, header.seq
         return self._table.listing(topic, slot, message, self.gone_from(header))
 

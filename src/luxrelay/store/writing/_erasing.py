@@ -20,7 +20,7 @@ from luxrelay.store.config import RelayStoreConfig
 from luxrelay.store.ledger import Ledger
 from luxrelay.store.messages import IncomingMessage
 from luxrelay.store.rocks import Database
-from luxrelay.store.sealing.table import Listing
+from luxrelay.store.sealing.table import SealCoverage
 from luxrelay.store.writing._releasing import ReleaseGroup
 from luxrelay.store.writing.batch import with_excerpt
 
@@ -110,7 +110,7 @@ class EraseGroup(ReleaseGroup):
                 self._record_unstored(state, message)
             elif (
                 header.content_id not in rows
-                and self._runs.listing(header, state.parent) is not Listing.COVERED
+                and self._runs.listing(header, state.parent) is not SealCoverage.COVERED
             ):
                 self._runs.add_doubt(header, state.parent, message.received_at)
             place = header.namespace_id, header.seq

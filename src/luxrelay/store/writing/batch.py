@@ -48,7 +48,7 @@ from luxrelay.store.messages import (
 )
 from luxrelay.store.namespaces import NamespaceState
 from luxrelay.store.rocks import Database
-from luxrelay.store.sealing.table import Listing
+from luxrelay.store.sealing.table import SealCoverage
 from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER, Slice, Slices, expiry_of
 from luxrelay.store.writing.rows import Rows, stage_state
@@ -321,13 +321,15 @@ class PendingWrite:
         if not message.replicated:
             return
         listing = self._runs.listing(header, state.parent)
-        if listing is Listing.COVERED and state.holds(header.seq):
+        if listing is SealCoverage.COVERED and state.holds(header.seq):
             return
-        if listing is Listing.ABSENT and (message.blob or message.excerpt or not header.blob_len):
+        if listing is SealCoverage.ABSENT and (
+            message.blob or message.excerpt or not header.blob_len
+        ):
             is_rival = inside(state.erased, header.seq) or bool(self._runs.gone_from(header))
             self._record(state, message, rival=is_rival)
             self._runs.add_deleted(header, message.received_at)
-        elif listing is not Listing.COVERED:
+        elif listing is not SealCoverage.COVERED:
             self._runs.add_doubt(header, state.parent, message.received_at)
         # It counts as deleted, but not as arrived: this relay has never owed it to a peer.
         newest_ms, arrived_ms = self._deleted.get((lane, True), (0, 0))
