@@ -125,7 +125,7 @@ def _run(arguments: argparse.Namespace) -> int:
             raise UsageError(what, where="--old")
         answer = next(iter(relays.values())).policy(name)
     count = sum(each.messages for each in known.retirements[_address(old)])
-    print(f"retired the old key; its {count:,} messages stay valid", file=sys.stderr)
+    print(f"retired the old key; its {count:,} signed messages stay valid", file=sys.stderr)
     print_versions(arguments, answer)
     return 0
 

@@ -57,7 +57,7 @@ from luxrelay.node._lifecycle.following import apply_followed
 from luxrelay.node._lifecycle.modules import Module, Modules, ModulesConfig
 from luxrelay.node._lifecycle.process import be_prompt, collector_switch
 from luxrelay.node._lifecycle.record_counts import keep_counting
-from luxrelay.node._lifecycle.reload import changes_between
+from luxrelay.node._lifecycle.reload import changes_between, with_carried_namespaces
 from luxrelay.node._lifecycle.repair import accept_request, repair_if_requested
 from luxrelay.node._lifecycle.shutdown import (
     ShutdownDeadline,
@@ -586,8 +586,7 @@ class Node:
         try:
             new = self._reread()
             changes = changes_between(self._config, new)
-            if "namespaces" not in changes.refused:
-                parts.policies.reload(new)
+            parts.policies.reload(with_carried_namespaces(self._config, new))
         except ConfigError as error:
             log(logging.ERROR, "the changed file is invalid; nothing changes", error=str(error))
             return

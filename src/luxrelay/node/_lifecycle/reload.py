@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Final
 
+from luxrelay.bus._patterns import TopicPattern
 from luxrelay.node._config.node import RELOADABLE
 from luxrelay.node.config import NamespaceEntry, NodeConfig
 
@@ -49,6 +50,20 @@ def changes_between(old: NodeConfig, new: NodeConfig) -> ConfigChanges:
     if _names(old.namespaces) == _names(new.namespaces) and old.namespaces != new.namespaces:
         taken.append("policies")
     return ConfigChanges(tuple(taken), tuple(refused))
+
+
+def with_carried_namespaces(old: NodeConfig, new: NodeConfig) -> NodeConfig:
+    """Return a new configuration with the tables of the topics that are carried until a restart.
+
+    Their policies apply at once, also while other tables have come or gone.
+    """
+    patterns = [TopicPattern.parse(each) for each in old.patterns]
+    carried = {entry.namespace_id: entry for entry in old.namespaces}
+    for entry in new.namespaces:
+        is_matched = any(each.matches(entry.content_topic) for each in patterns)
+        if entry.namespace_id in carried or is_matched or old.following.carry == "open":
+            carried[entry.namespace_id] = entry
+    return replace(new, namespaces=tuple(carried.values()))
 
 
 def _names(entries: tuple[NamespaceEntry, ...]) -> set[tuple[bytes, bool]]:
