@@ -1,8 +1,11 @@
 """`Dispatcher`: gives jobs to the members of a group and takes them back, without I/O.
 
-A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, or a
-member. The oldest job of a queue is given out first, also one that has come back. A pack goes to
-`open_packs` instead of a queue, and its records come back as jobs.
+A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, the
+expired jobs, or a member. The oldest job of a queue is given out first, also one that has come
+back. A pack goes to `open_packs` instead of a queue, and its records come back as jobs.
+
+*Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
+one that times out goes from member to member at once, so a periodic check would never find it free.
 
 *Timeouts.* A member that works on several jobs at once has a timer for each. Any other works
 through its jobs one at a time, so it has one timer, which starts again whenever it finishes a job;
@@ -100,6 +103,10 @@ class Dispatcher:
         """Those without a payload, with the time at which they will be reported."""
         self.dead: dict[GroupJob, None] = {}
         """To be published as dead letters."""
+        self.expired: dict[GroupJob, None] = {}
+        """To be reported as lost."""
+        self._first_expiry_ms = math.inf
+        """No queued job expires earlier, so most dispatches need not look at each."""
         self.opening: dict[GroupJob, None] = {}
         """The packs whose records may be delivered; `OpenPacks` empties it."""
         self.splits = True
@@ -161,6 +168,7 @@ class Dispatcher:
                 self.opening[job] = None
             else:
                 self._queue_of(job).add(job)
+                self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
 
     def _goes_whole(self, pack: PackOfJobs) -> bool:
         return not (self.splits or pack.job.message.excerpt or (self.holds_begun and pack.is_begun))
@@ -215,7 +223,7 @@ class Dispatcher:
             self.ready.discard(job)
             self._suspects.discard(job)
             self._last_attempts.discard(job)
-            for place in (self.delayed, self.lacking, self.dead, self.opening):
+            for place in (self.delayed, self.lacking, self.dead, self.expired, self.opening):
                 place.pop(job, None)
 
     def remove(self, job: GroupJob, now: float) -> None:
@@ -231,6 +239,7 @@ class Dispatcher:
         self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
         for place in (self.delayed, self.lacking, self.dead, self.blocked, self._failed_unread):
             place.clear()
+        self.expired.clear()
         self.opening.clear()
         self.kept_bytes = 0
 
@@ -468,8 +477,23 @@ class Dispatcher:
                 self.block(job, "dead_letter", detail)
         self.release(job, delay_s, now)
 
-    def dispatch(self, now: float, until: LaneKey | None, held_max: int) -> None:
-        """Give out what the members have room for, but no ready job after a timestamp and lane."""
+    def _set_aside_expired(self, expired_ms: int) -> None:
+        self._first_expiry_ms = math.inf
+        for queue in (self.ready, self._suspects, self._last_attempts):
+            for job in list(queue):
+                if job.expires_ms <= expired_ms:
+                    queue.discard(job)
+                    self.expired[job] = None
+                else:
+                    self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
+
+    def dispatch(self, now: float, until: LaneKey | None, held_max: int, expired_ms: int) -> None:
+        """Give out what the members have room for, but no ready job after a timestamp and lane.
+
+        The jobs that expire up to ``expired_ms`` go to `expired` instead.
+        """
+        if self._first_expiry_ms <= expired_ms:
+            self._set_aside_expired(expired_ms)
         spared = self._give_suspects(now, held_max) if self.suspects else ()
         free = [member for member in self.members if member.room and member not in spared]
         left = held_max - self._held() if free and self.ready else 0

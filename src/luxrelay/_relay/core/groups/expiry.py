@@ -108,17 +108,26 @@ class Expiry:
             self.reused(self._state.told.ranges),
         )
 
+    def expired_ms(self, now_ms: int) -> int:
+        """Return the time up to which messages have expired; 0 after a jump of the wall clock."""
+        return now_ms if self._store.believes(now_ms, time.monotonic()) else 0
+
+    def with_heads(self, jobs: Iterable[GroupJob]) -> list[tuple[GroupJob, NamespaceHead]]:
+        """Return lost jobs, each with the head that dates its gap; blocks."""
+        heads = ((job, self._store.head(job.message.namespace_id)) for job in jobs)
+        return [
+            (job, replace(head, floor_ms=max(head.floor_ms, job.message.timestamp)))
+            for job, head in heads
+        ]
+
     def _gone(self, jobs: Sequence[GroupJob], now_ms: int) -> list[tuple[GroupJob, NamespaceHead]]:
-        store, found = self._store, []
-        # With a member, a job in memory may still run before the store deletes it.
-        expires = not self._state.dispatcher.members and store.believes(now_ms, time.monotonic())
-        for job in jobs:
-            message, content_id = job.message, job.content_id
-            has_expired = expires and 0 < message.expires_at <= now_ms
-            if has_expired or not (store.has(content_id) or store.losers.entry(content_id, now_ms)):
-                head = store.head(message.namespace_id)
-                found.append((job, replace(head, floor_ms=max(head.floor_ms, message.timestamp))))
-        return found
+        store, expired_ms = self._store, self.expired_ms(now_ms)
+        return self.with_heads(
+            job
+            for job in jobs
+            if job.expires_ms <= expired_ms
+            or not (store.has(job.content_id) or store.losers.entry(job.content_id, now_ms))
+        )
 
     def _served(self, head: NamespaceHead, now_ms: int) -> NamespaceHead:
         """Return a head without the unread messages that have expired."""

@@ -1,4 +1,4 @@
-"""`LossReports`: ends the jobs that have left the store, and reports them to the members; no I/O.
+"""`LossReports`: ends the jobs that have expired or were deleted, and reports them; no I/O.
 
 `losses` holds a report back while a peer may have the jobs, and `told` leaves out what a member
 has confirmed.
@@ -134,15 +134,24 @@ class LossReports:
                 lane.given_up_to = ranges[-1][1] if ranges else lane.given_up_to
         self._jobs.resume_held(now)
 
-    def expirable(self) -> list[GroupJob]:
-        """Return the jobs that may wait for ever."""
-        waiting = (job for job in self._jobs.values() if not _is_held(job))
+    def expirable(self, expired_ms: int = 0) -> list[GroupJob]:
+        """Return the jobs that may wait for ever, and those that expire up to ``expired_ms``."""
+        # A void job needs no delivery, so it is no loss; it ends when its turn comes.
+        waiting = (job for job in self._jobs.values() if not (job.is_held or job.is_void))
         unattended = not self._dispatcher.members
         return [
             job
             for job in waiting
-            if unattended or job.message.blob is None or any(x.attempts or x.due for x in job.parts)
+            if unattended
+            or job.expires_ms <= expired_ms
+            or job.message.blob is None
+            or any(x.attempts or x.due for x in job.parts)
         ]
+
+    def withheld(self) -> list[GroupJob]:
+        """Return the messages that the dispatcher has found expired, and that no member has."""
+        messages = dict.fromkeys(x.pack.job if x.pack else x for x in self._dispatcher.expired)
+        return [job for job in messages if not job.is_held]
 
     def expire(self, heads: Iterable[NamespaceHead]) -> list[Gap]:
         """Report and return what has left the store unread, up to the floors of some lanes."""
@@ -155,10 +164,10 @@ class LossReports:
         return self.tell(gaps)
 
     def expire_jobs(self, gone: Iterable[tuple[GroupJob, NamespaceHead]], now: float) -> list[Gap]:
-        """Report and return the loss of jobs that have left the store, unless a member has them."""
+        """Report and return the loss of expired or deleted jobs, unless a member has them."""
         gaps, lost = list[Gap](), list[ContentId]()
         for job, head in gone:
-            if job.content_id in self._jobs and not _is_held(job):
+            if job.content_id in self._jobs and not job.is_held:
                 gaps += self._lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
                 lost.append(job.content_id)
                 if job.pack is not None:
@@ -180,7 +189,3 @@ class LossReports:
             gone = within(of_seqs(row.slot[1] for row in own), 1, progress.position)
             gaps += progress.lose(minus(gone, progress.unread), heads[name])
         return self.tell(gaps)
-
-
-def _is_held(job: GroupJob) -> bool:
-    return any(each.holder is not None for each in job.parts)

@@ -1,11 +1,11 @@
 """`GroupLosses`: jobs that have left the store unfinished, until they are reported; no I/O.
 
-A peer that keeps more may still have them. So while peers are connected, such jobs stay with their
-lane, durably, and each check for expiry offers them to the peers. What a peer finishes was no loss.
-What no peer has kept since the check before is reported. While one keeps some, this relay *lacks*
-jobs, and the election prefers that peer as the coordinator. It has to keep them over two checks,
-since relays with equal quotas evict the same jobs a moment apart. An ordered group gives out
-none of a lane's later jobs meanwhile.
+A peer that keeps more may still have them, or a member there may still run them. So while peers are
+connected, such jobs stay with their lane, durably, and each check for expiry offers them to the
+peers. What a peer finishes was no loss. What no peer has kept since the check before is reported.
+While one keeps some, this relay *lacks* jobs, and the election prefers that peer as the
+coordinator. It has to keep them over two checks, since relays with equal quotas evict the same jobs
+a moment apart. An ordered group gives out none of a lane's later jobs meanwhile.
 """
 
 from __future__ import annotations

@@ -174,7 +174,7 @@ class OpenPacks:
 
     # Opening.
 
-    def open(self, now: float, held_max: int) -> None:
+    def open(self, now: float, held_max: int, expired_ms: int) -> None:
         """Make the jobs that the members have room for; call it before each dispatch."""
         dispatcher = self._dispatcher
         if not self._packs:
@@ -190,6 +190,10 @@ class OpenPacks:
                 continue
             pack = self.waiting.first().pack
             assert pack is not None
+            if pack.job.expires_ms <= expired_ms:  # the jobs of its records would only take memory
+                self.waiting.discard(pack.job)
+                dispatcher.expired[pack.job] = None
+                continue
             # So many go before every later message, which therefore overtakes no record.
             if (count := wanted - dispatcher.ready.count_up_to(pack.job)) <= 0:
                 return

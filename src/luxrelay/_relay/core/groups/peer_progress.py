@@ -170,7 +170,7 @@ class PeerProgress:
                 absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
                 unknown = state.merging.wanted(name, union(offer.ranges, absent), span=not reopened)
                 lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
-                kept = state.merging.wanted(name, held.get(name, ()))
+                kept = state.merging.wanted(name, union(held.get(name, ()), self._running(offer)))
                 self.kept_at = trio.current_time() if kept else self.kept_at
                 if lacking or deleted or kept:
                     # The ids of messages that are far from arriving would be forgotten by then.
@@ -179,6 +179,18 @@ class PeerProgress:
         if moved:  # their relay may be lost before it has told every other
             self._moved(moved)
         return answers
+
+    def _running(self, offer: LaneOffer) -> SeqRanges:
+        """Return which of the jobs that a peer has deleted a member has, and may yet finish."""
+        if not offer.deleted_jobs or (lane := self._state.lanes.get(offer.namespace_id)) is None:
+            return ()
+        return of_seqs(
+            job.seq
+            for job in lane.jobs.values()
+            if job.is_held
+            and inside(offer.deleted_jobs, job.seq)
+            and job.message.timestamp <= offer.newest_ms  # or the lane has begun again
+        )
 
     def _stored(self, offers: Sequence[LaneOffer]) -> dict[NamespaceId, SeqRanges]:
         """Return which of the jobs that a peer has deleted are here, and not expired; blocks."""

@@ -92,6 +92,11 @@ class GroupJob:
         )
 
     @property
+    def is_held(self) -> bool:
+        """Whether a member has it, or one of its records."""
+        return any(each.holder is not None for each in self.parts)
+
+    @property
     def size(self) -> int:
         """How many unfinished records it stands for; 1 unless it is a pack."""
         pack = self.pack
@@ -101,6 +106,11 @@ class GroupJob:
     def since_ms(self) -> int:
         """From when its age counts, Unix milliseconds."""
         return max(sent_ms(self.message), self.not_before_ms)
+
+    @property
+    def expires_ms(self) -> float:
+        """When its message expires, Unix milliseconds."""
+        return self.message.expires_at or math.inf
 
     def retry_ms(self, epoch_ms: int) -> int:
         """Return the end of a wait that its message does not show, Unix milliseconds; or 0."""

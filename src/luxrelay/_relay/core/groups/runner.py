@@ -309,7 +309,7 @@ class GroupRunner:
             self._timer.deadline = min(self._timer.deadline, now + _HANDOVER_POLL_S)
         else:
             self._handover_until = 0.0
-            state.dispatch(now)
+            state.dispatch(now, self._expiry.expired_ms(self._parts.clock_ms()))
         while state.dispatcher.woken:
             if (wake := self._members.get(state.dispatcher.woken.pop())) is not None:
                 wake()
@@ -432,6 +432,8 @@ class GroupRunner:
             return lambda: self.letters.publish(self.record)
         if self._expiry_at <= trio.current_time():
             return self._expire
+        if self._state.dispatcher.expired and self._state.reports.withheld():
+            return self._end_withheld
         if self._waiting.next_step() is not None:
             return self._use_table
         return self._read if self._state.reader.wants_read else None
@@ -539,7 +541,8 @@ class GroupRunner:
         state.dispatcher.coordinates = self._may_deliver()
         state.wake(began, now_ms)  # the wall clock may have been set forward
         self.warnings.gaps(await self._waiting.expire())
-        look = partial(self._expiry.look, state.reports.expirable(), now_ms)
+        jobs = state.reports.expirable(self._expiry.expired_ms(now_ms))
+        look = partial(self._expiry.look, jobs, now_ms)
         survey, gone, lag, reused = await self._work.wait_and_run(look)
         if state.told.forget(reused):
             self.saver.request()
@@ -557,6 +560,12 @@ class GroupRunner:
         if (shrinks := self._dropped > len(state.lanes)) or state.lanes.extended:
             self.saver.request(whole=shrinks)
         self._expiry_at = max(self._expiry_at, now + _EXPIRY_PAUSE_FACTOR * (now - began))
+
+    async def _end_withheld(self) -> None:
+        """Report expired jobs at once: until the next check, those behind them could expire too."""
+        reports = self._state.reports
+        gone = await self._work.wait_and_run(partial(self._expiry.with_heads, reports.withheld()))
+        self.warnings.gaps(reports.expire_jobs(gone, trio.current_time()))
 
     def _check_losses(self) -> None:
         losses = self._state.losses

@@ -161,12 +161,12 @@ class GroupMachine:
     def _job_changed(self, job: GroupJob) -> None:
         self.lanes.changed.add(job.message.namespace_id)
 
-    def dispatch(self, now: float) -> None:
-        """Give out what the members have room for."""
+    def dispatch(self, now: float, expired_ms: int = 0) -> None:
+        """Give out what the members have room for, except what expires up to ``expired_ms``."""
         held_max = self._limits.unacknowledged_max
         if self.jobs.reading_ahead and self._is_stuck():
             self.jobs.stop_reading_ahead(now)
-        self.jobs.packs.open(now, held_max)
+        self.jobs.packs.open(now, held_max, expired_ms)
         if self.expected > 1 and (members := self.dispatcher.members):
             self._rejoin_by = self._rejoin_by or now + REJOIN_S
             if sum(x.reported for x in members) < self.expected and now < self._rejoin_by:
@@ -174,12 +174,13 @@ class GroupMachine:
             self.expected = 0
         self._rejoin_by = None
         until = self._schedule.oldest() if self.reader.can_read() else None
-        self.dispatcher.dispatch(now, until, held_max)
+        self.dispatcher.dispatch(now, until, held_max, expired_ms)
 
     def _is_stuck(self) -> bool:
         """Return whether the group has no room to read, and no job whose end would make some."""
         dispatcher = self.dispatcher
-        has_jobs = dispatcher.ready or dispatcher.opening or any(x.jobs for x in dispatcher.members)
+        has_free_jobs = dispatcher.ready or dispatcher.opening or dispatcher.expired
+        has_jobs = has_free_jobs or any(x.jobs for x in dispatcher.members)
         return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:

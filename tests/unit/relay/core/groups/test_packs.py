@@ -21,7 +21,7 @@ from luxrelay._relay.core.groups.values import (
     StoredSlots,
 )
 from luxrelay.bus._excerpt import Excerpt, sign_pack
-from luxrelay.bus._model.groups import id_of_job
+from luxrelay.bus._model.groups import MemberReport, id_of_job
 from luxrelay.bus._model.recent_packs import RecentPacks
 from luxrelay.bus._pack import pack
 from luxrelay.client._core.groups.queued import KeptPacks, QueuedJob
@@ -310,6 +310,25 @@ def test_a_lost_pack_counts_as_its_unfinished_records(is_read):
         restart(world)
         world.group.reports.expire([head])
     assert world.group.counts.expired == 3
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_an_expired_pack_gives_out_no_more_records_and_loses_none_that_runs(ordered):
+    world = World(ordered=ordered)
+    first, *_ = put_pack(world, A, 1, 50)
+    group, member = world.group, join(world, 1)
+    expired_ms = world.slots[A][1].expires_at
+    assert got(member) == [(1, 0)]
+    group.report(member, MemberReport(window=10), world.now)
+    group.dispatch(world.now, expired_ms)
+    assert (got(member), group.reports.withheld()) == ([], [])
+    assert len(group.jobs.packs.records()) == 1
+
+    group.report(member, MemberReport(ack=[first]), world.now)
+    group.dispatch(world.now, expired_ms)
+    group.reports.expire_jobs([(x, world.head(A)) for x in group.reports.withheld()], world.now)
+    assert (got(member), group.counts.expired) == ([], 49)
+    assert (group.jobs, group.dispatcher.expired) == ({}, {})
 
 
 def test_an_excerpt_waits_for_a_member_that_takes_records_and_holds_up_no_other_job():

@@ -1,0 +1,151 @@
+"""Jobs that expire after their group has read them, while it has a worker."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from luxrelay._relay.core.groups import runner
+from luxrelay.client import Gap, Group
+
+from .conftest import TTL_MS, now_ms
+from .test_consumer_groups import one, payloads_of
+from .test_group_lanes import copy, sender, works
+from .test_group_losses import ask
+
+__all__ = ["works"]
+
+ordered_or_not = pytest.mark.parametrize("ordered", [False, True], ids=["unordered", "ordered"])
+
+
+@pytest.fixture
+def relay(works, monkeypatch):
+    """A relay whose store deletes nothing by itself; a real one does so up to an hour late."""
+    relay = works()
+    relay.delete_expired = lambda expire=relay.stand.store.expire: expire(now_ms())
+    monkeypatch.setattr(type(relay.stand.store), "expire", lambda *_, **__: 0)
+    return relay
+
+
+def lost(gaps):
+    assert {each.reason for each in gaps} <= {"expired"}
+    return sorted(seq for each in gaps for seq in range(each.first, each.last + 1))
+
+
+def time_out(relay):
+    """Let `ack_wait_s` pass for the jobs that the workers have."""
+
+    def end_timers():
+        for member in relay.group._members:
+            member.active_at -= 3600
+            for job in member.jobs.values():
+                job.given_at -= 3600
+        relay.group.step()
+
+    relay.stand.on_loop(end_timers)
+
+
+def stop_checks(relay, monkeypatch):
+    monkeypatch.setattr(runner, "EXPIRY_CHECK_S", 3600.0)
+    relay.eventually(lambda: relay.stand.on_loop(lambda: is_far(relay.group._expiry_at)))
+
+
+def is_far(deadline):
+    return deadline > trio.current_time() + 1800
+
+
+@ordered_or_not
+@pytest.mark.parametrize("deleted", [False, True], ids=["stored", "deleted"])
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [({}, {}), ({"max_attempts": 0}, {"max_in_flight": 1})],
+    ids=["defaults", "endless"],
+)
+def test_an_expired_job_that_times_out_is_reported_and_the_group_goes_on(
+    relay, monkeypatch, *, ordered, deleted, settings, options
+):
+    stop_checks(relay, monkeypatch)  # the group must not stand still until the next one
+    signer, events = sender(), []
+    relay.send(signer, b"never acknowledged", b"behind it", b"behind it")
+    group = Group("billing", ordered=ordered, **settings)
+    worker = relay.subscriber(group=group, ack="explicit", on_event=events.append, **options)
+    assert one(worker).payload == b"never acknowledged"
+    relay.clock[0] += TTL_MS + 1000
+    if deleted:
+        relay.delete_expired()
+    time_out(relay)
+    relay.send(signer, b"new")
+    assert one(worker).payload == b"new"
+    relay.eventually(lambda: lost([x for x in events if isinstance(x, Gap)]) == [1, 2, 3])
+    assert relay.status().expired == 3
+
+
+@ordered_or_not
+@pytest.mark.parametrize("deleted", [False, True], ids=["stored", "deleted"])
+def test_a_job_that_expires_while_it_runs_is_no_loss_but_those_behind_it_are(
+    relay, ordered, deleted
+):
+    signer = sender()
+    relay.send(signer, b"slow", b"behind it", b"behind it")
+    socket = relay.socket(1, ordered=ordered)
+    job = socket.until("message")[-1]
+    relay.clock[0] += TTL_MS + 1000
+    if deleted:
+        relay.delete_expired()
+    relay.checked()
+    assert relay.status().expired == 2
+    socket.send(type="report", ack=[job["contentId"]])
+    relay.send(signer, b"new")
+    assert payloads_of(relay.take(socket, 1)) == [b"new"]
+    relay.checked()
+    assert (lost(relay.gaps), relay.status().expired) == ([2, 3], 2)
+
+
+def test_a_job_that_waits_for_a_retry_is_reported_before_the_store_deletes_it(relay):
+    relay.send(sender(), b"fails")
+    worker = relay.subscriber(group="billing", ack="explicit")
+    one(worker).nak(600)
+    relay.eventually(lambda: relay.group._state.dispatcher.delayed)
+    relay.clock[0] += TTL_MS + 1000
+    relay.checked()
+    assert relay.status().expired == 1
+
+
+def test_no_job_expires_by_a_clock_that_the_store_does_not_believe(relay, monkeypatch):
+    relay.send(sender(), b"first", b"second")
+    socket = relay.socket(1)
+    job = socket.until("message")[-1]
+    monkeypatch.setattr(type(relay.stand.store), "believes", lambda *_: False)
+    relay.clock[0] += TTL_MS + 1000
+    relay.checked()
+    socket.send(type="report", ack=[job["contentId"]])
+    assert (payloads_of(relay.take(socket, 1)), relay.status().expired) == ([b"second"], 0)
+
+
+@pytest.mark.parametrize("acknowledged", [True, False])
+def test_a_peer_counts_no_loss_while_a_worker_elsewhere_runs_the_job(
+    works, monkeypatch, acknowledged
+):
+    peer, serving = works("peer"), works("serving")
+    peer.check_losses = runner.GroupRunner._check_losses
+    monkeypatch.setattr(runner.GroupRunner, "_check_losses", lambda _: None)
+    peer.group._state.reports._has_peers = lambda: True
+    copy(peer, serving.send(sender(), b"slow", b"behind it"))
+    socket = serving.socket(1)
+    job = socket.until("message")[-1]
+    peer.pass_time(TTL_MS + 1000)
+    for _ in range(4):
+        ask(peer, serving)
+    assert peer.status().expired == 1
+
+    if acknowledged:
+        socket.send(type="report", ack=[job["contentId"]])
+    else:
+        time_out(serving)
+    serving.eventually(lambda: not serving.group._state.jobs)
+    offers = [serving.group.progress.offer(name, ()) for name in serving.lanes()]
+    peer.on_loop(peer.group.progress.merge, offers)
+    for _ in range(4):
+        ask(peer, serving)
+    expected = 1 if acknowledged else 2
+    assert (peer.status().expired, serving.status().expired) == (expected, expected)
