@@ -88,11 +88,12 @@ def interpreter(version: str) -> Path:
 
 
 def wheel_faults(wheel: Path) -> list[str]:
-    """Return what is wrong with the wheel: it is pure, and no source file is left out."""
+    """Return what is wrong with the wheel: it is pure, and lacks only private stubs."""
     with ZipFile(wheel) as files:
         names = files.namelist()
     faults = [] if "py3-none-any" in wheel.name else [f"{wheel.name} is not pure"]
-    missing = set(output(["git", "ls-files"], ROOT / "src").split()) - set(names)
+    listed = ["git", "ls-files", "--", ":!luxrelay/_base/proto/*.pyi"]
+    missing = set(output(listed, ROOT / "src").split()) - set(names)
     return faults + [f"{name} is not in the wheel" for name in sorted(missing)]
 
 
