@@ -510,7 +510,9 @@ class GroupRunner:
         if not state.reader.wants_read:  # it was due before this task had the lock
             return
         turn, pages = state.reader.next_reads(), dict[NamespaceId, GroupPage]()
-        # Before the read, or a page from before the missed messages could pass.
+        # A wait that ends now still holds for this read, since the notices of the last missed
+        # messages may be on their way, and only those show the ones in slots that were passed.
+        held = {x.namespace_id for x in turn.reads if x.namespace_id in state.rejoining}
         self._check_rejoining()
         try:
             pages = await self._waiting.read(turn)
@@ -518,8 +520,9 @@ class GroupRunner:
             now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
-            state.reader.put_off([x for x in turn.reads if x.namespace_id in state.rejoining], now)
-            reads = [each for each in turn.reads if each.namespace_id not in state.rejoining]
+            held |= {x.namespace_id for x in turn.reads if x.namespace_id in state.rejoining}
+            state.reader.put_off([x for x in turn.reads if x.namespace_id in held], now)
+            reads = [each for each in turn.reads if each.namespace_id not in held]
             gaps = state.reader.read(
                 reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
