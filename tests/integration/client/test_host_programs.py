@@ -257,6 +257,21 @@ def test_all_blocking_clients_work_under_gevent(run):
     assert errors == ""
 
 
+def test_under_gevent_a_client_uses_no_worker_of_one_that_has_closed(run):
+    pytest.importorskip("gevent")
+    errors = run(
+        """
+        for name in "abc":
+            with Channel(topic, name, relay=relay, state=name) as channel:
+                channel.send(name)
+            with Client(relay, state={topic + "p": name + "p"}) as publisher:
+                publisher.publish(topic + "p", name)
+        """,
+        "from gevent import monkey; monkey.patch_all()\n",
+    )
+    assert errors == ""
+
+
 def test_clients_and_commands_work_without_what_windows_lacks(run, relay, topic):
     errors = run(
         """

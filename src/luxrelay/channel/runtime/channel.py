@@ -22,7 +22,6 @@ from typing import Final
 
 import anyio
 import anyio.lowlevel
-import anyio.to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
 from luxrelay._base.foreign import describe, describe_at
@@ -41,6 +40,7 @@ from luxrelay.channel.runtime.unreadable import UnreadableWarnings
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import RowStore
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._io.runtime import in_worker
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 
 _LOG: Final = logging.getLogger("luxrelay.channel")
@@ -464,7 +464,7 @@ class ReliableChannel:
     async def _call[Result](self, act: Callable[[], Result]) -> Result:
         """Call something of the persistence, in a thread when it blocks; not cut short."""
         if self._blocking:
-            return await anyio.to_thread.run_sync(act)
+            return await in_worker(act)
         return act()
 
     def _check_open(self) -> None:

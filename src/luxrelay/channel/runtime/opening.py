@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
 from luxrelay.channel.budget import check_fits
@@ -38,6 +37,7 @@ from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore
 from luxrelay.channel.wire import ID_BYTES_MAX
 from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client._io.runtime import in_worker
 from luxrelay.client._io.tasks import spawn
 from luxrelay.errors import ChannelArgumentError, ChannelError
 
@@ -395,4 +395,4 @@ async def _opened(persistence: Persistence, scope: ChannelScope) -> tuple[RowSto
             rows.close()
             raise
 
-    return await anyio.to_thread.run_sync(rows_of) if persistence.blocking else rows_of()
+    return await in_worker(rows_of) if persistence.blocking else rows_of()

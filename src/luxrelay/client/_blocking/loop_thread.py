@@ -32,14 +32,9 @@ from typing import Any, Final
 import anyio
 
 from luxrelay.bus._ed25519 import backend
-from luxrelay.client._blocking.threads import (
-    ThreadWakeup,
-    patching_gevent,
-    start_beside,
-    start_native,
-)
+from luxrelay.client._blocking.threads import ThreadWakeup, start_beside, start_native
 from luxrelay.client._io.flags import AsyncioFlag
-from luxrelay.client._io.tasks import choose_asyncio, spawn
+from luxrelay.client._io.tasks import choose_asyncio, patching_gevent, spawn
 
 POLL_S: Final = 0.5
 """A wait without a timeout does not notice Ctrl-C on Windows."""

@@ -7,14 +7,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import Any
 
-
-def patching_gevent() -> Any:
-    """Return gevent if it has patched `threading`; workers do that long after our import."""
-    # Another thread may be halfway through importing it.
-    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
-    return sys.modules["gevent"] if is_patched and is_patched("threading") else None
+from luxrelay.client._io.tasks import patching_gevent
 
 
 def start_native(

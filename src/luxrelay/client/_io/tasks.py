@@ -37,6 +37,13 @@ def running_trio() -> Any:
     return sys.modules["trio"] if LIBRARY.name == "trio" else None
 
 
+def patching_gevent() -> Any:
+    """Return gevent if it has patched `threading`; workers do that long after our import."""
+    # Another thread may be halfway through importing it.
+    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    return sys.modules["gevent"] if is_patched and is_patched("threading") else None
+
+
 def choose_asyncio() -> None:
     """Declare this thread's loop, whatever the context variables of a caller on trio say."""
     LIBRARY.name = "asyncio"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from luxrelay.client._blocking.process_exit import ExitHooks
-from luxrelay.client._blocking.threads import patching_gevent
+from luxrelay.client._io.tasks import patching_gevent
 from luxrelay.client._logs.queue import LogQueue
 from luxrelay.client._logs.reports import SHIPPING
 from luxrelay.client._logs.stranded import StrandedReport

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 
 from luxrelay._base.os import fs
 from luxrelay._base.os.files import locked, read_bounded, write_whole
 from luxrelay._base.os.formats import check_version
 from luxrelay._base.parsing.text import parse_json
 from luxrelay.bus import NamespaceId
+from luxrelay.client._io.runtime import in_worker
 from luxrelay.client.connection import file_errors
 from luxrelay.errors import ClientFileError
 
@@ -26,7 +26,7 @@ async def in_thread(call: Callable[[], object]) -> None:
     """Wait for the disk beside the event loop, also in a task that is cancelled."""
     with anyio.CancelScope(shield=True):
         try:
-            await anyio.to_thread.run_sync(call)
+            await in_worker(call)
         except RuntimeError:  # the interpreter is ending and starts no thread
             call()
 
