@@ -44,6 +44,23 @@ class FullRelay(MemoryRelay):
         return super()._store(outgoing)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_waiting_for_room_on_a_full_disk_is_logged(count, caplog):
+    async def test():
+        relays = [FullRelay() for _ in range(count)]
+        _, lanes = await opened(*relays)
+        for relay in relays:
+            relay.full = True
+        await lanes.lane(TOPIC).send(b"waits")
+        await trio.sleep(20)
+        assert 1 <= caplog.text.count("it is full") <= count
+        relays[0].full = False
+        await lanes.flush()
+        assert stored(relays[0]) == [b"waits"]
+
+    in_virtual_time(test)
+
+
 @pytest.mark.parametrize(("fault", "value"), [("up", False), ("full", True)])
 def test_a_message_that_no_relay_has_is_withdrawn_from_among_others(fault, value):
     async def test():

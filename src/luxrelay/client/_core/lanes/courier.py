@@ -103,6 +103,8 @@ class Courier:
         self._visiting = self._has_stored = False
         self._has_lost = False
         """Another process has taken a slot, and nothing was stored since."""
+        self._has_reported = False
+        """An outage was logged, and nothing was stored since."""
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
@@ -266,10 +268,15 @@ class Courier:
             if not may_retry(error, known=True):
                 raise error
             retry_after_s = error.retry_after or 0.0
-        if self._is_retried and not self.trouble and not retry_after_s:
-            self._core.report_outage(error)
+        if not retry_after_s:
+            self._report_outage(error)
         self.trouble, self.fault = error.what, error
         return retry_after_s
+
+    def _report_outage(self, error: Fault) -> None:
+        if self._is_retried and not self._has_reported:
+            self._has_reported = True
+            self._core.report_outage(error)
 
     def _stays(self, since: float, *, progress_at: float = -math.inf) -> bool:
         """Return whether to wait on for an overloaded relay, which has had a request ``since``."""
@@ -435,6 +442,8 @@ class Courier:
         if taken:
             self.state.confirmed(self._relay)
             self._has_stored, self._has_lost = True, False
+            # `Submitter` itself reports that replicas are lacking.
+            self._has_reported = self.submitter.shortfall is not None
             self.end.forget_claims()
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
@@ -458,13 +467,20 @@ class Courier:
             self.backlog.count_as_asked(self._index, batch)
         if self._visiting or (unclear and self._visit_is_due()):
             return None
-        answer = self.backlog.needs_another_relay(batch) if self.relays.several else None
+        return self._unfinished(batch, refused, stays=stays)
+
+    def _unfinished(
+        self, batch: Sequence[QueuedMessage], refused: Sequence[Receipt], *, stays: bool
+    ) -> float | None:
+        """Return what `attempt` returns when a relay has answered, and messages are left."""
+        answer = self.backlog.needs_another_relay(batch)
         if answer is not None and not (stays and answer.stored):
-            # It answers but does not store. There is a pause once all have been tried.
             reason = answer.reason if not answer.stored else self.trouble
-            return self._failed(
-                ClientUnreachableError(reason, where=self.relays.places[self._index])
-            )
+            error = ClientUnreachableError(reason, where=self.relays.places[self._index])
+            if self.relays.several:  # there is a pause once all have been tried
+                return self._failed(error)
+            if answer.code == Code.STORE_FULL:  # other refusals pass without an operator
+                self._report_outage(error)
         pause_s = refused[0].retry_after_ms / 1000 if refused else 0.0
         return pause_s and self._limited(pause_s)
 
