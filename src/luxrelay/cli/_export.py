@@ -5,15 +5,27 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._seals.export import TopicRecords, export_lines
-from luxrelay.bus._seals.lines import ExportReader, time_text
-from luxrelay.bus._seals.verdict import ExportVerdict
+from luxrelay.bus._seals.lines import ExportReader, end_line, time_text
+from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus._seals.unaccounted import Unaccounted
+from luxrelay.bus._seals.verdict import ExportVerdict, add_time
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
-from luxrelay.cli._verify_period import EXIT_CODES, verdict_lines
+from luxrelay.cli._verify_period import EXIT_CODES, finding_lines, verdict_lines
 from luxrelay.cli.output import printable
+
+
+class WrittenExport(NamedTuple):
+    """The result of `write_export`."""
+
+    verdict: ExportVerdict
+    unaccounted: list[str]
+    """If it fails only because records of deletions are incomplete: the causes. The file then
+    lacks its last line, so that nobody takes its faults for a forgery."""
 
 
 def add_export_options(parser: argparse.ArgumentParser) -> None:
@@ -26,12 +38,17 @@ def add_export_options(parser: argparse.ArgumentParser) -> None:
 
 
 def write_export(
-    arguments: argparse.Namespace, question: ExportQuestion, records: TopicRecords
-) -> ExportVerdict:
-    """Write an export to standard output, and return its verdict.
+    arguments: argparse.Namespace,
+    question: ExportQuestion,
+    records: TopicRecords,
+    unsealed: Sequence[tuple[str, SealPeriod]] = (),
+) -> WrittenExport:
+    """Write an export to standard output, and verify it.
 
-    ``question`` requires each firm that has the topic.
+    ``question`` requires each firm that has the topic. ``unsealed`` has further firms whose seals
+    are absent, and is read after the records.
     """
+    unaccounted, end = Unaccounted(), end_line()
     has_messages = not arguments.seals_only
     lines = export_lines(
         question.topic,
@@ -39,25 +56,37 @@ def write_export(
         records,
         messages=has_messages,
         payloads=not arguments.without_payload,
+        unaccounted=unaccounted,
     )
 
     def written() -> Iterator[bytes]:
         for line in lines:
-            sys.stdout.buffer.write(line)
+            if line != end:
+                sys.stdout.buffer.write(line)
             yield line
 
     verdict = verify_export(question, ExportReader(written(), "the export"), runs=has_messages)
+    for member, day in unsealed:
+        add_time(verdict.unsealed, member, day)
+    if not (causes := unaccounted.causes_of(verdict)):
+        sys.stdout.buffer.write(end)
     sys.stdout.flush()
-    return verdict
+    return WrittenExport(verdict, causes)
 
 
 def report_export(
-    arguments: argparse.Namespace, question: ExportQuestion, verdict: ExportVerdict
+    arguments: argparse.Namespace, question: ExportQuestion, written: WrittenExport
 ) -> int:
     """Write a verdict to standard error, and return the exit code.
 
     Payloads that the user has chosen to leave out do not change the exit code.
     """
+    verdict, causes = written
+    if causes:
+        summary = "unknown: records of deletions are incomplete, so this export was not finished"
+        causes = [f"{'cause':10} {each}" for each in causes]
+        print(summary, *causes, *finding_lines(verdict), sep="\n", file=sys.stderr)
+        return EXIT_CODES["unknown"]
     lines = verdict_lines(question, verdict, seals_only=arguments.seals_only)
     command = _command(question._replace(network=verdict.network), seals_only=arguments.seals_only)
     advice = _later_start(question, verdict), "An auditor checks it with:", printable(command)

@@ -71,13 +71,13 @@ def _run(arguments: argparse.Namespace) -> int:
     with chosen_relays(arguments).client() as client:
         records = RelayRecords(client, topic, arguments.wait, _warn, is_exact=arguments.seals_only)
         question = ExportQuestion(topic, period, _required(records, period))
-        verdict = write_export(arguments, question, records)
+        written = write_export(arguments, question, records)
         day_ms = period.day * DAY_MS  # a run that could not be cut begins before the period
-        if not (
-            _only_lacks(verdict, own=question.signers[0])
+        if written.unaccounted or not (
+            _only_lacks(written.verdict, own=question.signers[0])
             and _has_deleted(records.resolved(period._replace(since_ms=day_ms)))
         ):
-            return report_export(arguments, question, verdict)
+            return report_export(arguments, question, written)
     print(_EXPIRED, file=sys.stderr)
     words = ["luxrelay", "archive", "prove", "--out", "ARCHIVE", *subject_words(question)]
     print(printable(f"  {shlex.join(words)}"), file=sys.stderr)

@@ -13,6 +13,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from luxrelay._base.parsing.wire import from_hex
+from luxrelay._base.times import utc_text
 from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges, topic_namespace
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._model.history import CURSOR_BYTES
@@ -21,6 +22,7 @@ from luxrelay.bus._seals.collect import SealAnswer, SealRequest, seal_parts
 from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.lines import Content, order_of
 from luxrelay.bus._seals.seal import SealedRun, SealPeriod
+from luxrelay.bus._seals.unaccounted import UnsureErasures
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.client import Checks, RelayClient, calls
 from luxrelay.client._core.resolved import POLL_S, resolved_call
@@ -32,6 +34,11 @@ _PAGE_MESSAGES: Final = 1000
 _RATE_WAIT_S: Final = 120.0
 _LENGTHS: Final = Struct(">Ii?")
 """In the temporary file: of a header and its blob, -1 without one; and if that is an excerpt."""
+_INCOMPLETE: Final = (
+    "the relay's records of erasures for {} are incomplete, because they have reached their limit "
+    "or began later, as after an upgrade from 0.7.0. Export from another relay or an archive, or "
+    "prove the other days. For more records, raise store.max_storage_bytes"
+)
 
 
 class RelayRecords:
@@ -62,11 +69,9 @@ class RelayRecords:
         self._failed: set[str] = set()
         self._erased = DatedErasures()
         """What the relay has erased on the day of the last `seals`."""
-        self._lacks_erased = False
-        """Whether its records of that are incomplete."""
+        self._is_unsure = False
+        """Whether its records of that are incomplete, and no message of the day has expired."""
         self._erased_by_head: dict[bytes, SeqRanges] = {}
-        self._lists_erased = True
-        """False for a relay of 0.7.0."""
         self._until_ms = 0
         self._is_exact = is_exact
         client.name_topic(topic)
@@ -86,7 +91,7 @@ class RelayRecords:
     def seals(self, period: SealPeriod) -> Iterator[str]:
         """Yield the seal of each signer that gives one."""
         self._erased, self._erased_by_head = DatedErasures(), {}
-        self._lacks_erased = False
+        self._is_unsure = False
         for signer in [each for each in self.signers if each not in self._failed]:
             try:
                 yield from self._seal(SealRequest(self._topic, period, signer))
@@ -105,7 +110,9 @@ class RelayRecords:
                 answers = [answer, *(each for each, _, _ in parts)]
                 if erased := [x for each in answers for x in each.erased]:  # only with its own seal
                     self._erased = DatedErasures(erased)
-                self._lacks_erased |= any(each.lacks_erased for each in answers)
+                if any(each.lacks_erased for each in answers):
+                    # After an expiry, a head may be of a lane that has begun again.
+                    self._is_unsure = not self.resolved(request.period).expired
                 return [each.note for each in answers]
 
     def _has_waited(self, period: SealPeriod) -> bool:
@@ -154,17 +161,17 @@ class RelayRecords:
 
     def erased(self, run: SealedRun) -> SeqRanges:
         """Return what the relay has erased of a run."""
-        # A head has no times, so it could also excuse a loss from before its lane began again.
-        if self._lists_erased and not self._lacks_erased:
-            return self._erased.of(run)
-        if self._lacks_erased and not self._erased_by_head:
-            self._warn(
-                "the relay's records of erasures have reached their limit, so a missing message "
-                "may have been erased; raise store.max_storage_bytes"
-            )
+        return self._erased.of(run)
+
+    def unsure(self, run: SealedRun) -> UnsureErasures:
+        """Return what the lane's head adds; it lists only its latest empty slots, without times."""
+        if not self._is_unsure:
+            return UnsureErasures()
         if run.lane not in self._erased_by_head:
             self._erased_by_head[run.lane] = self._call(calls.head(NamespaceId(run.lane))).erased
-        return seq_ranges.union(self._erased_by_head[run.lane], self._erased.of(run))
+        undated = seq_ranges.within(self._erased_by_head[run.lane], run.first, run.last)
+        cause = _INCOMPLETE.format(utc_text(run.oldest_ms)[:10])
+        return UnsureErasures(undated, [(run.first, run.last)], cause)
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
@@ -192,7 +199,6 @@ class RelayRecords:
 
     def _answer(self, response: GatewayResponse) -> SealAnswer:
         found = json.loads(response.body)
-        self._lists_erased = "erased" in found
         signers = {k: str(v) for k, v in found["signers"].items()}
         erased = [
             DatedErasure(
@@ -201,7 +207,8 @@ class RelayRecords:
             )
             for x in found.get("erased", ())
         ]
-        return SealAnswer(str(found["note"]), signers, erased, bool(found.get("lacksErased")))
+        lacks_erased = bool(found.get("lacksErased", True))  # a relay of 0.7.0 records none
+        return SealAnswer(str(found["note"]), signers, erased, lacks_erased)
 
 
 def _packed(message: Message) -> bytes:

@@ -9,7 +9,7 @@ import stat
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from itertools import chain
+from itertools import chain, starmap
 from pathlib import Path
 from typing import Any, Final
 
@@ -141,8 +141,8 @@ def verdict_lines(
     else:
         yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
     network = f" in the network {verdict.network}" * bool(verdict.network)
+    yield from finding_lines(verdict)
     rows = [
-        *_findings(verdict),
         *_on_trust(verdict),
         ("topic", question.topic + network),
         ("period", _times(*question.period)),
@@ -152,7 +152,16 @@ def verdict_lines(
     rows += (("seal", _seal_text(each)) for each in verdict.seals)
     if verdict.other_signers:
         rows.append(("ignored", f"the seals of {', '.join(sorted(verdict.other_signers))}"))
-    yield from (f"{name:10} {printable(text)}" for name, text in rows)
+    yield from starmap(_row, rows)
+
+
+def finding_lines(verdict: ExportVerdict) -> Iterator[str]:
+    """Yield the lines of a verdict that say what is wrong or in doubt."""
+    return starmap(_row, _findings(verdict))
+
+
+def _row(name: str, text: str) -> str:
+    return f"{name:10} {printable(text)}"
 
 
 def _findings(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:

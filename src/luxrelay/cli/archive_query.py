@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from luxrelay._base.times import time_text
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._seals.verdict import add_time
 from luxrelay.bus._seals.verifier import ExportQuestion
 from luxrelay.cli._dates import add_period, moment_ms
 from luxrelay.cli._envelope import envelope_json, labelled
@@ -199,10 +198,8 @@ def _prove_period(arguments: argparse.Namespace) -> int:
     for reason in records.absences():
         print(f"luxrelay: {printable(reason)}", file=sys.stderr)
     question = ExportQuestion(arguments.topic, period, records.signers)
-    verdict = write_export(arguments, question, records)
-    for member, day in records.unsealed:
-        add_time(verdict.unsealed, member, day)
-    return report_export(arguments, question, verdict)
+    written = write_export(arguments, question, records, records.unsealed)
+    return report_export(arguments, question, written)
 
 
 def run_query(arguments: argparse.Namespace) -> int:

@@ -193,6 +193,8 @@ class _Auditor:
         yield deleted, self._deletions.of(topic, run)
         if self._rules.passed_over(NamespaceId(run.lane), NamespaceId(topic)):
             yield deleted, whole
+        undated, possible, _ = self._deletions.unsure(topic, run)
+        yield "messages may have been erased under 0.7.0", seq_ranges.union(undated, possible)
         times = run.oldest_ms - SKEW_MS, run.newest_ms + SKEW_MS
         is_lost = any(each.meets(*times) for each in self._known.periods)
         yield "a loss was accepted", whole if is_lost else self._lost.get(run.lane, [])

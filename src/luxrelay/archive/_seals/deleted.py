@@ -13,6 +13,7 @@ from luxrelay.archive._seals.schedule import TopicDay
 from luxrelay.archive._seals.table import SealTable, date_of, seals_of
 from luxrelay.archive.rows.finished_rows import runs_of
 from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY
+from luxrelay.archive.tables._account import restarts_of
 from luxrelay.archive.tables.delta import (
     erasure_orders,
     erasures,
@@ -21,14 +22,20 @@ from luxrelay.archive.tables.delta import (
     table_batches,
 )
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.archive.tables.missing_reasons import passed_by_time
+from luxrelay.archive.tables.missing_reasons import passed_by_time, passed_rows
 from luxrelay.bus import seq_ranges
 from luxrelay.bus._erasure import OrderScope
 from luxrelay.bus._seals.seal import SealedRun
+from luxrelay.bus._seals.unaccounted import UnsureErasures
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges
 
 _READS_KEPT: Final = 8
 """Results of reading a day's seals or messages, which most runs of a day share."""
+_INCOMPLETE: Final = (
+    "an erasure has no date or no sequence in the archive, as under 0.7.0, and a sender has used "
+    "a sequence twice. Give `archive erase` the relays' orders again, or prove the times around it"
+)
 
 
 class ErasedTopics:
@@ -55,18 +62,33 @@ class DeletedSequences(ErasedTopics):
         super().__init__(folder)
         sealed = lru_cache(_READS_KEPT)(partial(_sealed, folder))
         archived = lru_cache(_READS_KEPT)(partial(_archived_after, folder))
+        restarted_ms = {lane: min(times) for lane, times in restarts_of(folder).items() if times}
         self._ordered = OrderedErasures(
             [*erasure_orders(folder), *lasting_orders(folder)],
             lambda topic, day, lane: sealed(TopicDay(day, topic)).get(lane, ()),
             lambda after_ms, lane: seq_ranges.union(archived(after_ms).get(lane, ())),
+            restarted_ms,
         )
         self._floors = retired(folder)
-        self._passed = passed_by_time(folder)
+        rows = passed_rows(folder)
+        self._passed = passed_by_time(x for x in rows if x.oldest_ms is not None)
+        undated = [x for x in rows if x.oldest_ms is None]
+        self._undated = passed_by_time(undated)
+        self._of_any_numbering = passed_by_time(
+            x for x in undated if restarted_ms.get(x.namespace_id, MAX_U64) < x.times[1]
+        )
 
     def of(self, topic: bytes, run: SealedRun) -> SeqRanges:
         """Return those of a run."""
         retained = seq_ranges.within([(0, self._floors.get(run.lane, 0))], run.first, run.last)
         return seq_ranges.union(self._ordered.of(topic, run), self._passed.of(run), retained)
+
+    def unsure(self, topic: bytes, run: SealedRun) -> UnsureErasures:
+        """Return what the records of 0.7.0 add to `of`."""
+        ambiguous = self._of_any_numbering.of(run)
+        undated = seq_ranges.minus(self._undated.of(run), ambiguous)
+        possible = seq_ranges.union(ambiguous, self._ordered.possible(topic, run))
+        return UnsureErasures(undated, possible, _INCOMPLETE)
 
 
 def _sealed(folder: ArchiveFolder, subject: TopicDay) -> dict[bytes, list[SealedRun]]:

@@ -21,6 +21,7 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus._excerpt import Excerpt
 from luxrelay.bus._seals.lines import Content
 from luxrelay.bus._seals.seal import SealedRun, SealPeriod, members_among, read_seal
+from luxrelay.bus._seals.unaccounted import UnsureErasures
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import ArchiveError
 
@@ -142,6 +143,10 @@ class ArchivedTopic:
     def erased(self, run: SealedRun) -> SeqRanges:
         """Return which of a run's sequences the archive has deleted on purpose."""
         return self._deletions.of(self._topic, run)
+
+    def unsure(self, run: SealedRun) -> UnsureErasures:
+        """Return which of them it may have deleted."""
+        return self._deletions.unsure(self._topic, run)
 
 
 def _awaited(seals: Iterable[KeptSeal]) -> set[str]:

@@ -97,9 +97,8 @@ def passed_rows(folder: ArchiveFolder, names: Collection[bytes] | None = None) -
     return [PassedRow(**row) for row in rows_of(folder, PASSED, names)]
 
 
-def passed_by_time(folder: ArchiveFolder, names: Collection[bytes] | None = None) -> DatedErasures:
+def passed_by_time(rows: Iterable[PassedRow]) -> DatedErasures:
     """Return what was passed over, for questions about messages whose times are known."""
-    rows = passed_rows(folder, names)
     return DatedErasures(DatedErasure(*row.span, *row.times) for row in rows)
 
 

@@ -11,7 +11,7 @@ from luxrelay.archive.source._tasks.late_contents import within
 from luxrelay.archive.tables._account import extents_of
 from luxrelay.archive.tables.delta import is_in, retired, table_rows
 from luxrelay.archive.tables.folder import ArchiveFolder
-from luxrelay.archive.tables.missing_reasons import passed_by_time
+from luxrelay.archive.tables.missing_reasons import passed_by_time, passed_rows
 from luxrelay.bus import MsgHeader
 
 
@@ -23,7 +23,7 @@ def unarchived(folder: ArchiveFolder, contests: Contests) -> list[Offer]:
     if not (names := {contest.slot.namespace for contest in contests}):
         return []
     owed = above(extents_of(folder, names).values(), retired(folder, names))
-    passed = passed_by_time(folder, names)
+    passed = passed_by_time(passed_rows(folder, names))
     offers = [offer for each in within(contests, owed) for offer in each.offers.values()]
     dates = (MsgHeader.decode(offer.message.header).timestamp for offer in offers)
     offers = [

@@ -48,7 +48,7 @@ class SealAnswer(NamedTuple):
     erased: Sequence[DatedErasure] = ()
     """With the relay's own seal: what it has erased of that day. All parts together have it all."""
     lacks_erased: bool = False
-    """Unless its records have reached a limit; the lanes' heads may then know of more."""
+    """Unless its records are incomplete; the lanes' heads may then know of more."""
 
 
 def seal_parts(

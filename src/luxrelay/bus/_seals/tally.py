@@ -54,6 +54,8 @@ class Mismatch(NamedTuple):
     stand_ins: SeqRanges = ()
     """If its digest differs: the sequences at which it may have taken a message that its signer
     never had."""
+    has_skipped: bool = False
+    """Whether a message of its sequences and times has found its place taken."""
 
 
 @dataclass(slots=True)
@@ -66,6 +68,7 @@ class _Progress:
     digest: bytes = EMPTY_DIGEST
     is_contested: bool = False
     has_certain_contestant: bool = False
+    has_skipped: bool = False
 
     def take(self, header: MsgHeader, *, is_certain: bool) -> bool:
         """Add a message of its lane, sequences and times if it can be the next."""
@@ -74,6 +77,7 @@ class _Progress:
             self.taken, self.digest = 1, chained(EMPTY_DIGEST, header.content_id)
             return self.digest == self.run.digest  # else its message may still come
         if self.taken.bit_length() > place:
+            self.has_skipped = True
             return False
         self.taken |= 1 << place
         self.digest = chained(self.digest, header.content_id)
@@ -100,7 +104,8 @@ class _Progress:
         # A message that the signer must have had is neither in the run nor a rival.
         is_refuted = self.has_certain_contestant and self.has_digest()
         stand_ins = () if missing or self.is_contested else self._unset(self.certain)
-        return Mismatch(self.run, missing, self.is_contested and not is_refuted, stand_ins)
+        is_contested = self.is_contested and not is_refuted
+        return Mismatch(self.run, missing, is_contested, stand_ins, self.has_skipped)
 
     def _unset(self, bits: int) -> list[tuple[int, int]]:
         first, last = self.run.first, self.run.last

@@ -260,7 +260,7 @@ class _Day:
     def _check_seal(self, seal: WholeSeal, declared: Mapping[bytes, SeqRanges]) -> _Excused:
         erased = uncompared = contested = 0
         cause = "in the kept seal" * seal.is_kept
-        for run, missing, is_contested, stand_ins in seal.tally.mismatches():
+        for run, missing, is_contested, stand_ins, _ in seal.tally.mismatches():
             gone, size = declared.get(run.lane, []), run.last - run.first + 1
             lacking = _without(missing, gone)
             for first, last in lacking:

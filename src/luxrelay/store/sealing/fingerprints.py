@@ -74,7 +74,7 @@ class Fingerprints:
         self.generations: dict[_Generation, _Sums] = {}
         """Replaced with each change."""
         self.since_ms: int | None = None
-        """Release 0.7.0, which kept no fingerprints, may have deleted messages dated before it."""
+        """Release 0.7.0 may have deleted messages dated before it, and kept no record of that."""
 
     def load(self) -> None:
         """Read the sums of a store that records runs."""

@@ -53,7 +53,7 @@ class RunPage:
     erased: list[DatedErasure] = field(default_factory=list)
     """Of the whole day; only for the firm's own readers."""
     lacks_erased: bool = False
-    """Whether the records of that day's erasures have reached a limit."""
+    """Whether the records of that day's erasures may be incomplete."""
     omits_retries: bool = False
     floor_ms: int = 0
     """Messages dated before this time may have no run."""

@@ -12,7 +12,6 @@ from luxrelay.store.ledger import Ledger
 from luxrelay.store.sealing.fingerprints import DeletedMessage, fingerprint
 from luxrelay.store.sealing.paging import RunPage, RunPager, RunQuery
 from luxrelay.store.sealing.table import ERASURES, OWN, SealCoverage
-from luxrelay.store.sealing.writing import SealedWrite
 from luxrelay.store.slices import NEVER
 from luxrelay.store.writing.writer import StoreWriter
 
@@ -59,8 +58,7 @@ class SealRecords:
         has_runs = ledger.runs.floors_ms[OWN] != NEVER
         try:
             ledger.runs.begin(floor_ms, signing)
-            if ledger.runs.fingerprints.since_ms is None and not database.failed:
-                _date_erasures(ledger)
+            if not database.failed:
                 ledger.runs.fingerprints.begin(floor_ms * has_runs)
         except StoreError:
             if not database.failed:
@@ -100,14 +98,3 @@ class SealRecords:
                 days.append(max(0, today - min(counts)))
         topics = {topic for (x, day), topic in overflown if x < ERASURES and day >= today - 1}
         return RunPressure(min(days, default=None), sorted(topics))
-
-
-def _date_erasures(ledger: Ledger) -> None:
-    """Record the erasures that only heads know of: those of 0.7.0, and of a restored store."""
-    write, batch = SealedWrite(ledger.runs, ledger.quotas), ledger.slices.database.batch()
-    for state in ledger.states.values():
-        if state.erased:
-            write.add_erased_unseen(state, state.erased)
-    write.stage(batch)
-    ledger.slices.database.write(batch)
-    write.publish()

@@ -211,11 +211,12 @@ class RunTable:
             self._indexes, self._indexed = {}, 0
 
     def lacks_erasures(self, topic: bytes, day: int) -> bool:
-        """Return whether some erasures of a topic's day may have found no room, or lost it."""
+        """Return whether some erasures of a topic's day may have no record."""
         is_overflown = any(
             ((account, day), topic) in self.overflown for account in (ERASURES, FOREIGN_ERASURES)
         )
-        return is_overflown or day * DAY_MS < max(self.erasure_floors_ms)
+        began_ms = max(self.floors_ms[OWN], self.fingerprints.since_ms or 0)
+        return is_overflown or day * DAY_MS < max(began_ms, *self.erasure_floors_ms)
 
     def is_crowded(self, day: RunDay) -> bool:
         """Return whether a day has too many runs to end each at the full hour."""

@@ -30,7 +30,7 @@ from luxrelay.archive.rows.schema import (
 from luxrelay.archive.source._relays.survey import Survey
 from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._account import settle_account
+from luxrelay.archive.tables._account import note_restarts, settle_account
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows, version_of
 from luxrelay.archive.tables.folder import open_folder
@@ -119,7 +119,7 @@ class World:
             policy_hash=b"p" * 32,
             **fields,
         )
-        header = key.sign_header(header)
+        header = self.last_published = key.sign_header(header)
         for signer in [only] if only else (self.own, self.partner):
             signer.headers.append((parent, header))
         self.heads[name] = SimpleNamespace(parent_id=parent, newest_ms=at(day))
@@ -457,6 +457,56 @@ def test_an_erasure_does_not_excuse_a_loss_on_the_other_side_of_a_restart(
         "partial",
     )
     assert (world.prove(lost_day, lost_day + 1), world.audit(lost_day).state) == (1, "differs")
+
+
+def assert_unaccounted(world):
+    assert (world.prove(0, 1), '"end"' in world.export) == (5, False)
+    assert "under 0.7.0" in world.said
+
+
+def test_an_order_of_0_7_0_does_not_say_which_sequence_it_has_erased(world):
+    erased = hide_behind_a_rival(world, 0.15)
+    world.add(ERASURES, scope="message", target=erased.content_id, until_ms=at(0.9))
+
+    assert_unaccounted(world)
+    assert (world.audit().state, "may have been erased" in world.audit().reason) == (
+        "partial",
+        True,
+    )
+
+    world.delete(world.own.headers[0][1])
+    assert (world.prove(0, 1), world.audit().state) == (1, "differs")
+
+
+@pytest.mark.parametrize("record", ["passed", "order"])
+def test_what_0_7_0_has_erased_does_not_excuse_the_loss_of_its_rival(world, record):
+    lost = hide_behind_a_rival(world, 0.15)
+    rival = world.last_published
+    world.delete(rival)
+    if record == "passed":
+        world.add(ERASURES, scope="message", target=rival.content_id, until_ms=at(0.9))
+        world.add(PASSED, **asdict(PassedRow(lost.namespace_id, 2, 2, at(1.1))))
+    else:
+        order = {"target": rival.content_id, "until_ms": at(0.9), "slot": rival.message_id}
+        world.add(ERASURES, scope="message", **order)
+
+    assert_unaccounted(world)
+
+
+@pytest.mark.parametrize("record", ["passed", "order"])
+def test_what_0_7_0_has_erased_does_not_excuse_a_loss_before_a_restart(world, record):
+    lost = [world.publish(ANN, x) for x in (0.1, 0.2, 0.3)][1]
+    world.ingest(1.1)
+    world.delete(lost)
+    note_restarts(world.run, {lost.namespace_id: (at(1.2), 1)})
+    if record == "passed":
+        world.add(PASSED, **asdict(PassedRow(lost.namespace_id, 2, 2, at(2.5))))
+    else:
+        order = {"target": bytes(32), "until_ms": at(2.5), "slot": lost.message_id}
+        world.add(ERASURES, scope="message", **order)
+
+    assert_unaccounted(world)
+    assert "messages were erased" not in world.audit().reason
 
 
 def test_an_export_has_the_rest_of_a_partly_erased_pack(world):

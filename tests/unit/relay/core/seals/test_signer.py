@@ -606,16 +606,10 @@ def test_a_full_disk_keeps_no_run_of_another_kind_of_signing(new_relay, clock, m
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_an_upgrade_keeps_what_was_erased_and_doubts_no_copy_of_it(
-    new_relay, clock, monkeypatch, is_full
-):
+def test_an_upgrade_doubts_no_copy_of_what_was_erased(new_relay, clock, monkeypatch, is_full):
     relay = new_relay()
     held = steady(relay, clock)
-    delete_all(relay, "sender")
-    batch = relay.store._database.batch()
-    for start, stop in (b"f", b"t"), (b"d\2", b"d\4"), (b"u\2", b"u\4"):  # 0.7.0 wrote none
-        batch.delete_range(layout.RUNS, start, stop)
-    relay.store._database.write(batch)
+    delete_all(relay, "sender"), relay.forget_deletions()
     if is_full:
         restart_on_a_full_disk(relay, monkeypatch)
         relay.store.recover()
@@ -627,8 +621,6 @@ def test_an_upgrade_keeps_what_was_erased_and_doubts_no_copy_of_it(
     clock.now_ms += DAY_MS
 
     assert state_of(relay, held) == "verified"
-    holdings = Holdings(seals_of(DAY, (relay, "")), [], relay.erased(DAY))
-    assert verdict_of(DAY, holdings, [[relay]]).state == "partial"
 
 
 def test_an_erased_hole_excuses_no_message_from_before_a_restart(new_relay, tmp_path, clock):

@@ -27,6 +27,7 @@ from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus._seals.export import export_lines
 from luxrelay.bus._seals.lines import ExportReader, order_of
 from luxrelay.bus._seals.seal import DAY_MS, SealPeriod, read_seal
+from luxrelay.bus._seals.unaccounted import UnsureErasures
 from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus._storage_receipt import peer_text
 from luxrelay.bus.header import message_id, sha3_commitment
@@ -116,6 +117,17 @@ class Relay:
             self.store._database.drop(layout.RUNS)
         self.close()
         self._open(self.clock_ms() + AHEAD_MS)
+
+    def forget_deletions(self):
+        """Leave the rows that 0.7.0 would have written: no fingerprints and no erasures."""
+        batch = self.store._database.batch()
+        for start, stop in (b"f", b"t"), (b"d\2", b"d\4"), (b"u\2", b"u\4"):
+            batch.delete_range(layout.RUNS, start, stop)
+        self.store._database.write(batch)
+
+    def upgrade(self):
+        self.forget_deletions()
+        self.restart()
 
     def wipe(self):
         self.close()
@@ -240,6 +252,9 @@ class Holdings:
     def erased(self, run):
         return DatedErasures(self.declared).of(run)
 
+    def unsure(self, _run):
+        return UnsureErasures()
+
 
 @dataclass
 class Archived(Holdings):
@@ -248,7 +263,7 @@ class Archived(Holdings):
     orders: Sequence[Order] = ()
 
     def __post_init__(self):
-        self._ordered = OrderedErasures(self.orders, self._sealed, self._archived_after)
+        self._ordered = OrderedErasures(self.orders, self._sealed, self._archived_after, {})
 
     def _sealed(self, _topic, day, name):
         runs = (x for note in self.notes.get(day, ()) for x in read_seal(note)[1].runs)
