@@ -268,3 +268,29 @@ def test_a_relay_that_was_away_repeats_no_lane_that_was_released_and_dropped(rel
     relays.start(1, 2)
     assert relays.work(2, 12) == [f"new-{number}" for number in range(12)]
     assert [relays.groups(each)[0]["expired"] for each in (1, 2)] == [0, 0]
+
+
+@pytest.mark.long
+def test_a_job_that_expires_while_it_runs_outlasts_its_coordinator(relays, eventually):
+    for number in (1, 2):
+        relays.stop(number)
+        config = relays.folder / f"relay-{number}" / "relay.toml"
+        config.write_text(with_short_ttl(config.read_text()))
+    relays.start(1, 2)
+    both = connect([relays.at(x).gateway for x in (1, 2)], relays.token)
+    group = Group(GROUP, ack_wait_s=600)
+    with Client(both) as client, client.subscribe(TOPIC, group=group, ack="explicit") as jobs:
+        job = eventually(lambda: client.publish(TOPIC, "slow") and jobs.receive(2), 60)
+        ids = [relays.at(x).peer_id for x in (1, 2)]
+        coordinator = 1 + ids.index(relays.groups(1)[0]["coordinator"])
+        (path,) = (relays.folder / f"relay-{3 - coordinator}").rglob("*.group")
+
+        def has_waiting_loss():
+            return any(each.unreported for each in read_group(path).lanes.values())
+
+        eventually(has_waiting_loss, 60)
+        relays.kill(coordinator)
+        eventually(lambda: relays.groups(3 - coordinator)[0]["members"], 60)
+        job.ack(wait=True)
+        eventually(lambda: not has_waiting_loss(), 60)
+    assert relays.groups(3 - coordinator)[0]["expired"] == 0

@@ -227,6 +227,19 @@ def test_a_link_resumes_after_a_break_and_compares_after_a_restart(cluster, even
     assert (second.holds, first.metrics.comparisons, first.metrics.resumed) == (3, 2, 1)
 
 
+def test_a_relay_awaits_an_absent_peer_once_that_is_back_at_another(cluster, eventually):
+    first, second, third = cluster.linked(3)
+    peer, links = third.parts.host.peer_id, first.parts.links.table
+    for each in first, second:
+        each.on_loop(each.parts.driver.ban, peer, 3600, "a test")
+    eventually(lambda: peer not in links.backlogs[second.parts.host.peer_id].sources, WAIT_S)
+    eventually(lambda: first.metrics.links == 1 and not links.awaited_peers().peers, WAIT_S)
+    second.parts.host.bans.lift(peer)
+    eventually(lambda: links.awaited_peers().peers == {peer}, WAIT_S)
+    first.parts.host.bans.lift(peer)
+    eventually(lambda: first.is_level(2) and not links.awaited_peers().peers, WAIT_S)
+
+
 def test_what_a_peer_refuses_for_the_moment_comes_again(cluster, monkeypatch, eventually):
     first, second = cluster.linked(2)
     refused = []

@@ -5,10 +5,14 @@ from __future__ import annotations
 import pytest
 import trio
 
-from luxrelay._relay.core.groups import runner
+from luxrelay._relay.core.groups import loss_reports, returning, runner
+from luxrelay.bus import MsgHeader
+from luxrelay.bus._model.groups import id_of_job
+from luxrelay.bus._pack import pack
 from luxrelay.client import Gap, Group
 
-from .conftest import TTL_MS, now_ms
+from .conftest import TOPIC, TTL_MS, now_ms
+from .end_users import BrowserSocket
 from .test_consumer_groups import one, payloads_of
 from .test_group_lanes import copy, sender, works
 from .test_group_losses import ask
@@ -21,6 +25,7 @@ ordered_or_not = pytest.mark.parametrize("ordered", [False, True], ids=["unorder
 @pytest.fixture
 def relay(works, monkeypatch):
     """A relay whose store deletes nothing by itself; a real one does so up to an hour late."""
+    monkeypatch.setattr(loss_reports, "RUNS_LONG_S", 0.0)
     relay = works()
     relay.delete_expired = lambda expire=relay.stand.store.expire: expire(now_ms())
     monkeypatch.setattr(type(relay.stand.store), "expire", lambda *_, **__: 0)
@@ -149,3 +154,138 @@ def test_a_peer_counts_no_loss_while_a_worker_elsewhere_runs_the_job(
         ask(peer, serving)
     expected = 1 if acknowledged else 2
     assert (peer.status().expired, serving.status().expired) == (expected, expected)
+
+
+def expire_while_running(relay, *, deleted):
+    relay.clock[0] += TTL_MS + 1000
+    if deleted:
+        relay.delete_expired()
+    relay.checked()
+
+
+def restart(relay):
+    relay.stand.stop()
+    relay.start()
+    relay.checked()
+
+
+def on_state(relay, call):
+    return relay.stand.on_loop(lambda: call(relay.group._state))
+
+
+def rejoin(relay, holding, member="one"):
+    socket = BrowserSocket(relay.stand.address, relay.token)
+    relay._stack.callback(socket.close)
+    socket.send(type="join", topic=TOPIC, group="billing", member=member, holding=holding)
+    socket.until("joined")
+    return socket
+
+
+def settle(relay, socket, **report):
+    socket.send(type="report", id=1, sync=True, window=1, **report)
+    relay.gaps += [Gap.of(x) for x in socket.until("saved") if x["type"] == "gap"]
+    relay.checked()
+
+
+@ordered_or_not
+@pytest.mark.parametrize("expiry", ["stored", "deleted", "while stopped"])
+@pytest.mark.parametrize("end", ["ack", "nak", "ack at once"])
+def test_a_job_that_outlives_its_message_and_a_restart_is_lost_only_if_it_fails(
+    relay, ordered, expiry, end
+):
+    signer = sender()
+    relay.send(signer, b"slow")
+    job = relay.socket(1, ordered=ordered, member="one").until("message")[-1]["contentId"]
+    if expiry != "while stopped":
+        expire_while_running(relay, deleted=expiry == "deleted")
+    relay.stand.stop()
+    relay.clock[0] += TTL_MS + 1000
+    relay.start()
+    relay.checked()
+    assert relay.status().expired == 0
+
+    socket = rejoin(relay, [] if end == "ack at once" else [job])
+    if end != "ack at once":
+        settle(relay, socket)
+        assert relay.status().expired == 0
+    settle(relay, socket, **({"nak": {job: 0}} if end == "nak" else {"ack": [job]}))
+    relay.send(signer, b"new")
+
+    assert payloads_of(relay.take(socket, 1)) == [b"new"]
+    assert (lost(relay.gaps), relay.status().expired) == (([1], 1) if end == "nak" else ([], 0))
+
+
+def test_that_job_is_lost_if_its_worker_does_not_return(relay, monkeypatch):
+    relay.send(sender(), b"slow")
+    relay.socket(1, member="one").until("message")
+    expire_while_running(relay, deleted=True)
+    monkeypatch.setattr(returning, "RETURN_WAIT_S", 0.0)
+    restart(relay)
+    relay.eventually(lambda: relay.status().expired == 1)
+
+
+def test_that_job_is_lost_if_it_hangs_after_the_return(relay):
+    relay.send(sender(), b"slow")
+    job = relay.socket(1, member="one").until("message")[-1]["contentId"]
+    expire_while_running(relay, deleted=True)
+    restart(relay)
+    settle(relay, rejoin(relay, [job]))
+    restart(relay)
+    settle(relay, rejoin(relay, [job]))
+    assert relay.status().expired == 0
+
+    def pass_ack_wait(state):
+        state.reports.check_losses(trio.current_time() + 3600)
+
+    on_state(relay, pass_ack_wait)
+    relay.eventually(lambda: relay.status().expired == 1)
+
+
+@pytest.mark.parametrize(("records", "expired"), [(2, 0), (5, 3)])
+def test_a_pack_that_outlives_a_restart_loses_only_its_unfinished_records(relay, records, expired):
+    (sent,) = relay.send(sender(), pack([(b"%d" % each, b"") for each in range(records)]))
+    pack_id = MsgHeader.decode(sent.header).content_id
+    first, second = (id_of_job(pack_id, index).hex() for index in range(2))
+    socket = rejoin(relay, [])
+    settle(relay, socket, records=True)
+    settle(relay, socket, ack=[first])
+    expire_while_running(relay, deleted=True)
+    restart(relay)
+
+    socket = rejoin(relay, [second])
+    settle(relay, socket, ack=[first])  # as after a confirmation that was lost
+    assert relay.status().expired == 0
+    settle(relay, socket, ack=[second])
+
+    relay.eventually(lambda: on_state(relay, lambda state: not state.losses.lanes))
+    assert relay.status().expired == expired
+
+
+@pytest.mark.parametrize("deleted", [False, True], ids=["stored", "deleted"])
+@pytest.mark.parametrize("acknowledged", [True, False])
+def test_a_peer_that_takes_over_counts_only_the_job_that_fails(
+    relay, works, monkeypatch, deleted, acknowledged
+):
+    peer, serving = relay, works("serving")
+    peer.check_losses = runner.GroupRunner._check_losses
+    monkeypatch.setattr(runner.GroupRunner, "_check_losses", lambda _: None)
+    peer.group._state.reports._has_peers = lambda: True
+    copy(peer, serving.send(sender(), b"slow"))
+    job = serving.socket(1).until("message")[-1]["contentId"]
+    expire_while_running(peer, deleted=deleted)
+    if deleted:  # only the answer tells it the job's id
+        ask(peer, serving)
+
+    peer.stand.on_loop(lambda: peer.group.expect_return(trio.current_time()))
+    for _ in range(4):
+        ask(peer)
+    socket = rejoin(peer, [job])
+    settle(peer, socket)
+    on_state(peer, lambda state: setattr(state.returning, "_failover_until", 0.0))
+    for _ in range(4):
+        ask(peer)
+    assert peer.status().expired == 0
+    settle(peer, socket, **({"ack": [job]} if acknowledged else {"nak": {job: 0}}))
+    ask(peer)
+
+    assert peer.status().expired == (not acknowledged)

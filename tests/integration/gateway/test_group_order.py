@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
-from luxrelay._relay.cluster.link.table import LinkTable, State
+from luxrelay._relay.cluster.link.table import RETURN_S, LinkTable, State
+from luxrelay._relay.core.commit.batch import Batch
 from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay._relay.core.groups import lane, lane_reader, rejoining
 from luxrelay.bus import SigningKey
@@ -210,4 +212,92 @@ def test_a_live_link_ends_the_wait_only_for_absent_peers(
     for link, state in zip(links.inbound.values(), states, strict=True):
         link.state = state
 
-    assert links.awaited_peers() == (awaited, State.LIVE in states)
+    assert links.awaited_peers() == AwaitedPeers(frozenset(awaited), State.LIVE in states)
+
+
+NEAR, FAR, DEAD = PeerId(b"near"), PeerId(b"far"), PeerId(b"dead")
+
+
+def split(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> LinkTable:
+    """Return the links of a relay whose half has one other."""
+    links = LinkTable([NEAR, FAR, DEAD], PeerId(b"own"))
+    links.inbound[NEAR].state = State.LIVE
+    monkeypatch.setattr(relay.stand.feed, "awaited_peers", links.awaited_peers)
+    return links
+
+
+def open_link(links: LinkTable, state: State = State.COMPARING) -> None:
+    link = links.inbound[FAR]
+    link.state, link.linked, link.heard_at = state, True, time.monotonic()
+
+
+def bring(relay: Relay, messages: Sequence[Outgoing], source: bytes) -> None:
+    batch = Batch()
+    for each in messages:
+        batch.add_served(PARENT, WireMessage(header=each.header, blob=each.blob), source)
+    relay.stand.ingest.served(batch)
+
+
+@pytest.mark.parametrize("route", ["long comparison", "own half", "client", "catch-up"])
+def test_after_a_split_into_halves_no_job_overtakes_by_any_route(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    monkeypatch.setattr(lane_reader, "CATCH_UP_POLL_S", 0.01)
+    relay, (earlier, later) = relays(), two_processes(2, 3)
+    relay.stand.publish(earlier)
+    work(relay, 2)
+    links, held = split(relay, monkeypatch), SimpleQueue[int]()
+    put_off = lane_reader.GroupReader.put_off
+
+    def watch(reader: lane_reader.GroupReader, reads: Sequence[Any], now: float) -> None:
+        held.put(len(reads))
+        put_off(reader, reads, now)
+
+    monkeypatch.setattr(lane_reader.GroupReader, "put_off", watch)
+    match route:
+        case "long comparison":
+            monkeypatch.setattr(rejoining, "LINKED_WAIT_S", 0.0)
+            open_link(links)
+            bring(relay, later[2:], FAR)
+        case "own half":
+            links.note_linked_elsewhere([FAR])
+            bring(relay, later[2:], NEAR)
+        case "client":
+            open_link(links)
+            relay.stand.publish(later[2:])
+        case _:
+            links.note_messages_of([FAR])
+            copy(relay, later[2:])
+    socket = relay.socket(window=1, ordered=True)
+    assert [held.get(timeout=WAIT_S) for _ in range(2)] == [1, 1]
+    socket.close()
+    bring(relay, later[:2], FAR)
+    open_link(links, State.LIVE)
+
+    assert payloads_of(work(relay, 3)) == blobs(later)
+
+
+def test_a_dead_relay_holds_nothing(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rejoining, "LINKED_WAIT_S", 3600.0)
+    relay, (jobs, _) = relays(), two_processes(2, 0)
+    work(relay, 0)
+    split(relay, monkeypatch).note_messages_of([NEAR])
+
+    bring(relay, jobs[:1], NEAR)
+    copy(relay, jobs[1:])
+
+    assert payloads_of(work(relay, 2)) == blobs(jobs)
+
+
+def test_a_peer_whose_link_never_opens_is_awaited_once() -> None:
+    links = LinkTable([NEAR, FAR], PeerId(b"own"))
+    links.inbound[NEAR].state = State.LIVE
+    links.note_messages_of([FAR])
+    assert links.awaited_peers().peers == {FAR}
+
+    links.inbound[FAR].returned_at -= RETURN_S
+    links.note_messages_of([FAR])
+
+    assert not links.awaited_peers().peers

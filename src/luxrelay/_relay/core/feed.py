@@ -14,6 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -36,6 +37,16 @@ _KEPT_BYTES: Final = PACK_BYTES_MAX
 """A whole pack, or any envelope with the start of its payload."""
 
 
+class Overtaking(IntEnum):
+    """Whether earlier messages of a lane may be missing without a gap, since a peer is awaited."""
+
+    NO = 0
+    POSSIBLE = 1
+    """The message has come from this side of a partition, to which its sender may have moved."""
+    LIKELY = 2
+    """It has come from the other side, or its sequence was signed twice."""
+
+
 @dataclass(slots=True, kw_only=True)
 class CommitNotice:
     """A message was stored; a value, not frozen for its cost."""
@@ -55,8 +66,7 @@ class CommitNotice:
     """What the payload that came says of their number."""
     lacking: int = 0
     """If not 0, nothing arrived: peers report this many sequences up to ``seq`` that we lack."""
-    rejoining: bool = False
-    """A peer has brought it while earlier messages of its lane may be missing without a gap."""
+    overtaking: Overtaking = Overtaking.NO
 
 
 class AwaitedPeers(NamedTuple):
@@ -65,6 +75,12 @@ class AwaitedPeers(NamedTuple):
     peers: frozenset[bytes] = frozenset()
     has_live_link: bool = False
     """Whether another peer has brought all that it had."""
+    is_returning: bool = False
+    """Whether one of them is known to be reachable again."""
+    is_comparing: bool = False
+    """Whether the link of one is open, and has lately carried a frame."""
+    is_bringing: bool = False
+    """Whether such a link has lately brought messages from before its opening."""
 
 
 class Preview(NamedTuple):
@@ -116,7 +132,7 @@ class CommitFeed:
         self._lock = threading.Lock()
         self._pending: list[CommitNotice] = []
         self._overflow = False
-        self._has_rejoining = False
+        self._overtaking = Overtaking.NO
         self._asked = False
         self._listeners: dict[NamespaceId, dict[Listener, None]] = {}
         self._lacking: dict[NamespaceId, CommitNotice] = {}
@@ -133,15 +149,16 @@ class CommitFeed:
         """Grows when listeners join or are notified; a read in this turn has all they know of."""
         self.overflows = 0
         """Times that notices were dropped."""
-        self.has_dropped_rejoining = False
-        """For `look_everywhere`: whether a notice that was dropped just now was `rejoining`."""
+        self.dropped_overtaking = Overtaking.NO
+        """For `look_everywhere`: the highest among the notices that were dropped just now."""
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""
         losers: list[CommitNotice] = []
-        rejoining = commit.origin is not Origin.CLIENT and self._is_of_awaited_peer(commit)
+        overtaking = self._overtaking_of(commit)
         if commit.displaced.headers:
-            notices = _notices(commit.displaced, blob=True, rejoining=rejoining)
+            likely = Overtaking.LIKELY if overtaking else overtaking
+            notices = _notices(commit.displaced, blob=True, overtaking=likely)
             losers = [replace(each, displaced=True) for each in notices]
         if commit.completed.headers:
             self._arrived(commit.completed, blob=True)
@@ -160,16 +177,20 @@ class CommitFeed:
                         )
                     )
             # Together, or a group could give out a loser ahead of its process's earlier winner.
-            self._arrived(stored, ahead=losers, rejoining=rejoining)
+            self._arrived(stored, ahead=losers, overtaking=overtaking)
         elif losers:
             self._enqueue(losers)
 
-    def _is_of_awaited_peer(self, commit: Commit) -> bool:
-        if not (peers := self.awaited_peers().peers):
-            return False
-        if commit.origin is Origin.SYNC:  # a catch-up names no source
-            return not commit.batch.unlisted
-        return not peers.isdisjoint(commit.batch.sources)
+    def _overtaking_of(self, commit: Commit) -> Overtaking:
+        awaited, batch = self.awaited_peers(), commit.batch
+        if not awaited.peers or batch.unlisted:
+            return Overtaking.NO
+        is_catch_up = commit.origin is Origin.SYNC and not any(batch.sources)
+        if is_catch_up or not awaited.peers.isdisjoint(batch.sources):
+            return Overtaking.LIKELY
+        # A relay that is still cut off serves its clients at once.
+        is_possible = awaited.is_returning or commit.origin is Origin.SYNC
+        return Overtaking.POSSIBLE if is_possible else Overtaking.NO
 
     def lost(self, losses: Sequence[DisplacedLoss]) -> None:
         """Wake the listeners of lanes whose displaced messages a peer has dropped; any thread."""
@@ -182,12 +203,12 @@ class CommitFeed:
         *,
         blob: bool = False,
         ahead: Sequence[CommitNotice] = (),
-        rejoining: bool = False,
+        overtaking: Overtaking = Overtaking.NO,
     ) -> None:
         self._credit(len(batch.headers), sum(map(len, filter(None, batch.blobs))))
         # Whoever begins to follow after this look reads the store, which has the messages.
         if self._listeners:
-            self._enqueue([*ahead, *_notices(batch, blob=blob, rejoining=rejoining)])
+            self._enqueue([*ahead, *_notices(batch, blob=blob, overtaking=overtaking)])
 
     def lacking(self, ends: Sequence[ClaimedTail]) -> None:
         """Report the ends of lanes that catch-up could not fetch, each once; any thread.
@@ -231,7 +252,8 @@ class CommitFeed:
         with self._lock:
             if not self._listeners or not (notes or everywhere):
                 return
-            self._has_rejoining |= bool(notes) and notes[0].rejoining  # all of a commit, or none
+            if notes:  # no later notice of a commit has a higher value
+                self._overtaking = max(self._overtaking, notes[0].overtaking)
             if everywhere or len(self._pending) + len(notes) > self._pending_max:
                 self._pending.clear()
                 self._overflow = True
@@ -289,8 +311,8 @@ class CommitFeed:
         with self._lock:
             pending, self._pending = self._pending, []
             overflow, self._overflow = self._overflow, False
-            self.has_dropped_rejoining = overflow and self._has_rejoining
-            self._has_rejoining = False
+            self.dropped_overtaking = self._overtaking if overflow else Overtaking.NO
+            self._overtaking = Overtaking.NO
             self._asked = False
             self.turns += 1
             named = {name for note in pending for name in (note.namespace_id, note.parent)}
@@ -330,7 +352,7 @@ def consecutive(notes: Sequence[CommitNotice]) -> list[list[CommitNotice]]:
     return runs
 
 
-def _notices(batch: Batch, *, blob: bool, rejoining: bool) -> list[CommitNotice]:
+def _notices(batch: Batch, *, blob: bool, overtaking: Overtaking) -> list[CommitNotice]:
     return [
         CommitNotice(
             namespace_id=header.namespace_id,
@@ -343,7 +365,7 @@ def _notices(batch: Batch, *, blob: bool, rejoining: bool) -> list[CommitNotice]
             records=stated_count(payload, header.blob_len)
             if payload and payload.startswith(MARKER)
             else 1,
-            rejoining=rejoining,
+            overtaking=overtaking,
         )
         for header, parent, payload in zip(batch.headers, batch.parents, batch.blobs, strict=True)
     ]

@@ -174,6 +174,7 @@ class LinkReader:
         self, stream: FrameStream, receiver: Receiver, called: trio.MemoryReceiveChannel[Frame]
     ) -> None:
         link, last, prompt = self._link, None, False
+        opened_ms = self._parts.clock_ms()
         marks = MarkReceiver(self._parts, self._peer, lambda: self._reopened)
         async for sent, fields in called:
             if sent in MARKS and link.linked:
@@ -198,6 +199,9 @@ class LinkReader:
             wanted = kind is Kind.OFFER and link.state is State.COMPARING and 1 in answer
             if wanted or (receiver.stored > stored and late):
                 link.note_brought(receiver.stored - stored)
+            is_earlier = receiver.stored > stored and (receiver.oldest_ms or math.inf) < opened_ms
+            if is_earlier or kind is Kind.HISTORY:
+                link.missed_at = time.monotonic()
             self.has_policies |= kind not in {Kind.CURSOR, Kind.POLICY}  # it sends them first
             if kind is Kind.CURSOR:
                 self._cursor, link.linked, link.epoch = fields[0], True, link.epoch + 1

@@ -107,7 +107,8 @@ class LinkServer:
                 self._table.backlogs = {**self._table.backlogs, peer: backlog}
                 self._replace_gossip(other, linked=True)
                 try:
-                    await LinkSender(self._parts, stream, backlog, self._due[peer]).run()
+                    gained = self._table.note_linked_elsewhere
+                    await LinkSender(self._parts, stream, backlog, self._due[peer], gained).run()
                 finally:
                     self._replace_gossip(other, linked=False)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -43,7 +43,10 @@ _FRAMES_AT_ONCE: Final = 64
 
 
 class LinkSender:
-    """On the loop; ``due`` is signalled by the backlog."""
+    """On the loop; ``due`` is signalled by the backlog.
+
+    ``gained`` is called with the relays whose commits the peer has begun to get.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,9 @@ class LinkSender:
         stream: FrameStream,
         backlog: PeerBacklog,
         due: Mapping[WorkKind, LoopWakeup],
+        gained: Callable[[Iterable[bytes]], None],
     ) -> None:
+        self._gained = gained
         self._parts, self._stream, self._backlog, self._due = parts, stream, backlog, due
         self._calls = PeerCalls(parts, stream, backlog)
         self._commits = CommitSender(parts, stream, backlog, due[WorkKind.PUSH])
@@ -94,6 +99,8 @@ class LinkSender:
                 elif kind is Kind.ANSWER:
                     self._calls.answered(fields)
                 elif kind is Kind.PEERS:
+                    if not self._backlog.is_partner:  # it could stall ordered groups
+                        self._gained(set(fields) - self._backlog.sources)
                     self._backlog.sources = frozenset(fields)
                 elif kind is Kind.SUBSCRIBE:
                     selection = self._parts.selection_of(self._stream.peer, fields[1:])

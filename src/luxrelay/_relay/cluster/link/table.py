@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 from luxrelay._relay.cluster.link.backlog import PeerBacklog
 from luxrelay._relay.cluster.link.selection import Share
+from luxrelay._relay.core.commit.batch import Commit, Origin
 from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import PeerId
@@ -23,6 +24,10 @@ _PART_S: Final = 60.0
 can be read before its last byte, and its 64 KiB take this long at about 1 kB/s."""
 BRINGING_S: Final = 10.0
 """A link that has stored no missed message for this long is not bringing any."""
+RETURN_S: Final = 15.0
+"""How long the link of a peer may take to open, once that has shown itself by another route."""
+_SIGNS_APART_S: Final = 120.0
+"""Messages that come closer together than this show one return, or no link would ever be late."""
 
 
 class State(StrEnum):
@@ -60,6 +65,20 @@ class InboundLink:
     """Messages that were stored long after their commit."""
     bringing_since: float = -math.inf
     brought_at: float = -math.inf
+    missed_at: float = -math.inf
+    """When a message from before the stream's opening last came."""
+    returned_at: float = -math.inf
+    """When the peer began to show itself by another route."""
+    sign_at: float = -math.inf
+    """When its messages last came by another route."""
+
+    def is_returning(self, now: float) -> bool:
+        """Return whether the peer is reachable, and has yet to send what this relay has missed."""
+        if self.state is State.COMPARING and self.linked:
+            return True
+        # A link that has broken unnoticed still looks live.
+        is_silent = self.heard_at < self.returned_at and now - self.returned_at < RETURN_S
+        return is_silent and self.state not in {State.REFUSED, State.UNSUPPORTED}
 
     def is_advancing(self) -> bool:
         """Return whether the first comparison is under way, however slow the link is."""
@@ -78,7 +97,7 @@ class InboundLink:
 
 
 class LinkTable:
-    """Only the links write it."""
+    """Only the links write it, apart from the signs that a peer has returned."""
 
     def __init__(self, listed: Collection[bytes], own: PeerId) -> None:
         self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}
@@ -115,13 +134,40 @@ class LinkTable:
     def awaited_peers(self) -> AwaitedPeers:
         """Return the peers that may yet bring what this relay has missed.
 
-        A live peer may have been on this side of a partition, so those that compare still count.
-        Those that are away do not, or a dead relay would delay a healthy cluster.
+        A live peer may have been on this side of a partition, so those that return still count.
+        Those that stay away do not, or a dead relay would delay a healthy cluster.
         """
-        has_live_link = any(each.state is State.LIVE for each in self.inbound.values())
+        now, links = time.monotonic(), self.inbound
+        returning = {peer for peer, link in links.items() if link.is_returning(now)}
+        has_live_link = any(x.state is State.LIVE for x in links.values())
         awaited = (State.COMPARING,) if has_live_link else (State.COMPARING, State.AWAY)
-        peers = frozenset(peer for peer, link in self.inbound.items() if link.state in awaited)
-        return AwaitedPeers(peers, has_live_link)
+        opened = [links[peer] for peer in returning if links[peer].state is State.COMPARING]
+        return AwaitedPeers(
+            frozenset(returning | {peer for peer, x in links.items() if x.state in awaited}),
+            has_live_link,
+            is_returning=bool(returning),
+            is_comparing=any(now - max(x.heard_at, x.part_at) < BRINGING_S for x in opened),
+            is_bringing=any(now - x.missed_at < BRINGING_S for x in opened),
+        )
+
+    def note_linked_elsewhere(self, peers: Iterable[bytes]) -> None:
+        """Learn that a peer has begun to get the commits of some relays, and to pass them on."""
+        for link in filter(None, (self.inbound.get(PeerId(each)) for each in peers)):
+            link.returned_at = time.monotonic()
+
+    def note_messages_of(self, peers: Iterable[bytes]) -> None:
+        """Learn that messages of some relays come by gossip or a catch-up; any thread."""
+        now = time.monotonic()
+        for link in filter(None, (self.inbound.get(PeerId(each)) for each in peers)):
+            if link.state is State.AWAY:
+                if link.sign_at < max(link.heard_at, now - _SIGNS_APART_S):
+                    link.returned_at = now
+                link.sign_at = now
+
+    def committed(self, commit: Commit) -> None:
+        """Call `note_messages_of` for gossip; it must precede the feed's notices."""
+        if commit.origin is Origin.GOSSIP:
+            self.note_messages_of(set(commit.batch.sources))
 
     def is_bringing(self) -> bool:
         """Return whether any link brings missed messages, which nothing else should fetch too."""

@@ -71,6 +71,7 @@ class LaneOffer(NamedTuple):
     ranges: SeqRanges
     """Finished by the sender; in an answer, those that the receiver wants contents of."""
     contents: Sequence[FinishedMessage] = ()
+    """In an answer, those of its ``deleted_jobs`` that a member runs."""
     newest_ms: int = 0
     """None of the messages that it speaks of is dated later; 0 if the sender does not say."""
     deleted: Deleted | None = None

@@ -39,6 +39,7 @@ from luxrelay._relay.core.groups.values import (
     PackSum,
     RetriedRun,
     SavedLane,
+    Slot,
     TableVersion,
     Totals,
 )
@@ -85,6 +86,8 @@ class SavedGroup:
     """How many of the latest losses include all that no member has confirmed."""
     told: Sequence[LostJobs] | None = None
     """The losses that members have confirmed; None if they are as in the line before."""
+    running: Mapping[ContentId, Slot] | None = None
+    """See `ReturningMembers.slots`; None if they are as in the line before."""
     pack_sizes: Mapping[NamespaceId, Mapping[int, int]] = field(default_factory=dict)
     """The records of unfinished packs, by sequence; in a line, only the new ones."""
     pack_sums: Mapping[NamespaceId, Sequence[PackSum]] = field(default_factory=dict)
@@ -181,6 +184,7 @@ def read_group(path: Path) -> SavedGroup:
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
             told=_told(states),
+            running=_running(states),
             told_periods=_told_periods(states) or (),
             pack_sizes=_pack_sizes(states),
             pack_sums=_pack_sums(states),
@@ -192,6 +196,11 @@ def read_group(path: Path) -> SavedGroup:
 def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
     rows = next((each["told"] for each in reversed(states) if "told" in each), None)
     return None if rows is None else [_loss(_name(lane), *rest) for lane, *rest in rows]
+
+
+def _running(states: Sequence[dict[str, Any]]) -> dict[ContentId, Slot] | None:
+    rows = next((each["running"] for each in reversed(states) if "running" in each), ())
+    return {ContentId(from_hex(x)): (_name(lane), int(seq)) for x, lane, seq in rows} or None
 
 
 def _told_periods(states: Sequence[dict[str, Any]]) -> list[LostPeriod]:
@@ -303,6 +312,8 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
     }
     if saved.told is not None:
         value["told"] = [[lane.hex(), *rest] for lane, *rest in saved.told]
+    if saved.running is not None:
+        value["running"] = [[x.hex(), lane.hex(), seq] for x, (lane, seq) in saved.running.items()]
     return value | {key: each for key, each in given.items() if each}
 
 

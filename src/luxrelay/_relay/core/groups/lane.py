@@ -212,13 +212,25 @@ class GroupLaneState:
         both = {**self.contested, **dict.fromkeys(content_ids, now)}
         self.contested = dict(list(both.items())[-CONTESTED_MAX:])
 
+    def is_unreported(self, seq: int) -> bool:
+        """Return whether the loss of a sequence waits."""
+        return any(each.first <= seq <= each.last for each in self.unreported)
+
+    def forget_packs(self) -> None:
+        """Keep only the `packs` that are to be read, or whose records a member may yet finish."""
+        if self.packs:
+            self.packs = {
+                x: pack
+                for x, pack in self.packs.items()
+                if inside(self.progress.unread, pack.seq) or self.is_unreported(pack.seq)
+            }
+
     def forget_read(self) -> None:
         """Drop what was kept for sequences that are no longer to be read."""
         unread = self.progress.unread
         if self.only:
             self.only = {seq: ids for seq, ids in self.only.items() if inside(unread, seq)}
-        if self.packs:
-            self.packs = {x: pack for x, pack in self.packs.items() if inside(unread, pack.seq)}
+        self.forget_packs()
         if self.attempts or self.saved_jobs:
             self.attempts = {x: n for x, n in self.attempts.items() if inside(unread, x)}
             self.saved_jobs = {x: job for x, job in self.saved_jobs.items() if inside(unread, x)}

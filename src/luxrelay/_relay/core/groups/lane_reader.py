@@ -169,6 +169,8 @@ class GroupReader:
 
         messages, gaps = progress.advance(read, page, waits)
         self._jobs.make(page, messages, was_missing, now, now_ms)
+        if gaps and lane.packs:
+            self._reports.note_packs(name, lane.packs.values())
         lane.forget_read()
         if moved := before != (progress.position, progress.unread):
             self._lanes.changed.add(name)

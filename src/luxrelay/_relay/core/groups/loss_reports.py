@@ -1,7 +1,7 @@
 """`LossReports`: ends the jobs that have expired or were deleted, and reports them; no I/O.
 
-`losses` holds a report back while a peer may have the jobs, and `told` leaves out what a member
-has confirmed.
+`losses` holds a report back while a peer may have the jobs, or one of the `returning` members may
+run them. `told` leaves out what a member has confirmed.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ from typing import Final
 from luxrelay._relay.core.groups.losses import GroupLosses
 from luxrelay._relay.core.groups.open_jobs import OpenJobs
 from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.returning import ReturningMembers
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.told import ToldLosses
 from luxrelay._relay.core.groups.values import (
     Counts,
+    FinishedMessage,
+    JobFailure,
     LostJobs,
     SavedPack,
+    Slot,
     WaitingRow,
 )
 from luxrelay._relay.core.groups.waiting.jobs import by_lane
@@ -26,11 +30,13 @@ from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus._model.events import Missed
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import minus, of_seqs, union, within
+from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.store import NamespaceHead
 
 HOLD_S: Final = 60.0
 """How long ordered lanes wait for a peer that has their deleted jobs, and does not take over."""
+RUNS_LONG_S: Final = 0.5
+"""The id of a job is saved if a check finds that it has run so long."""
 
 
 class LossReports:
@@ -42,6 +48,7 @@ class LossReports:
         jobs: OpenJobs,
         schedule: ReadSchedule,
         told: ToldLosses,
+        returning: ReturningMembers,
         *,
         counts: Counts,
         has_peers: Callable[[], bool],
@@ -50,22 +57,33 @@ class LossReports:
         self._jobs, self._lanes, self._dispatcher = jobs, jobs.lanes, jobs.dispatcher
         self._schedule = schedule
         self._told = told
+        self._returning = returning
+        self._packs: dict[NamespaceId, list[SavedPack]] = {}
+        """The begun ones that may be among the next gaps."""
         self._counts = counts
         self._has_peers = has_peers
         self._holds_since: float | None = None
         self.losses = GroupLosses(jobs.lanes)
 
-    def _note_sizes(self, name: NamespaceId, packs: Iterable[SavedPack]) -> None:
-        sizes = {each.seq: each.unfinished.bit_count() for each in packs}
-        self.losses.sizes.note_lost(name, sizes)
+    def note_packs(self, name: NamespaceId, packs: Iterable[SavedPack]) -> None:
+        """Learn what is left of the begun packs of a lane, before `tell` gets its gaps."""
+        for each in packs:
+            self.losses.sizes.note_lost(name, {each.seq: each.unfinished.bit_count()})
+            self._packs.setdefault(name, []).append(each)
 
     def tell(self, gaps: list[Gap]) -> list[Gap]:
         """Report gaps to the members and return them, except losses that wait for the peers."""
+        packs, self._packs = self._packs, {}
         if not gaps:
             return gaps
         losses = [self.losses.of(gap) for gap in gaps if gap.expired]
-        if losses and self._has_peers():
+        returning = self._returning
+        if losses and (returning.are_awaited or returning.has_ids or self._has_peers()):
             losses = [excess for each in losses for excess in self.losses.defer(each)]
+            returning.has_news = returning.has_ids
+            for name, own in packs.items():
+                lane = self._lanes[name]
+                lane.merge_packs(each for each in own if lane.is_unreported(each.seq))
         others = [replace(gap, topic=self._topic) for gap in gaps if not gap.expired]
         reported = self.report_losses(losses)
         self._dispatcher.tell(others)
@@ -118,6 +136,74 @@ class LossReports:
         self._dispatcher.tell(self._told.news_in(gaps) if gaps else gaps)
         return gaps
 
+    def finish_returned(
+        self, stored: Mapping[ContentId, Slot], now: float
+    ) -> list[FinishedMessage]:
+        """Take back the waiting losses that members have acknowledged; return their messages.
+
+        ``stored`` are the messages of those losses that the store has not deleted yet.
+        """
+        returning, finished = self._returning, list[FinishedMessage]()
+        returning.learn(returning.named(stored))
+        for (name, seq), content_id, record in returning.take_finished(self.losses.is_unreported):
+            if record is None or self._finish_record((name, seq), content_id, record):
+                progress = self._lanes[name].progress
+                progress.lost = minus(progress.lost, [(seq, seq)])
+                self.losses.finished(name, [(seq, seq)])
+                finished.append(FinishedMessage(name, seq, content_id))
+        if finished:
+            self._jobs.resume_held(now)
+        return finished
+
+    def _finish_record(self, slot: Slot, pack_id: ContentId, record: int) -> bool:
+        """Take a record out of a lost pack; return whether it was the last."""
+        name, seq = slot
+        begun = self._lanes[name].packs.get(pack_id)
+        unfinished = begun.unfinished if begun else (1 << self.losses.sizes.of(name, seq)) - 1
+        if not unfinished:  # its size is not known
+            return False
+        self._narrow(name, SavedPack(seq, pack_id, unfinished & ~(1 << record)))
+        return unfinished == 1 << record
+
+    def _narrow(self, name: NamespaceId, pack: SavedPack) -> None:
+        lane = self._lanes[name]
+        lane.merge_packs([pack])
+        size = lane.packs[pack.content_id].unfinished.bit_count()
+        self.losses.sizes.note_lost(name, {pack.seq: size})
+        self._lanes.changed.add(name)
+
+    def lost_packs(self) -> list[JobFailure]:
+        """Return what is left of the begun packs whose loss waits, for the peers."""
+        packs = ((name, x) for name in self.losses.lanes for x in self._lanes[name].packs.values())
+        return [
+            JobFailure((name, pack.seq), pack.content_id, 0, unfinished=pack.unfinished)
+            for name, pack in packs
+            if self.losses.is_unreported((name, pack.seq))
+        ]
+
+    def hear_packs(self, failures: Iterable[JobFailure]) -> None:
+        """Take the records that a peer has finished out of the packs whose loss waits."""
+        for each in failures:
+            if each.unfinished and self.losses.is_unreported(each.slot):
+                name, seq = each.slot
+                known = self._lanes[name].packs.get(each.content_id)
+                # With nothing left, the peer that finishes the last record ends the whole loss.
+                if known is None or known.unfinished & each.unfinished:
+                    self._narrow(name, SavedPack(seq, each.content_id, each.unfinished))
+
+    def check_losses(self, now: float) -> list[Gap]:
+        """Report and return the waiting losses that no peer has, and that no member may run."""
+        returning, losses = self._returning, self.losses
+        held = [each for each in self._jobs.with_records() if each.holder]
+        returning.check(now, {each.content_id for each in held}, losses.is_unreported)
+        # The store may delete their messages; most jobs end too soon for that to matter.
+        long = (x for x in held if now - x.held_since >= RUNS_LONG_S)
+        messages = (each.pack.job if each.pack else each for each in long)
+        returning.learn({each.content_id: (each.order[1], each.seq) for each in messages})
+        everything: dict[NamespaceId, SeqRanges] = {x: [(1, MAX_U64)] for x in losses.lanes}
+        running = everything if returning.are_awaited else returning.running()
+        return self.report_losses(losses.check(running))
+
     def check_held(self, now: float, *, delivers: bool) -> None:
         """Resume the ordered lanes whose losses are settled, or after `HOLD_S` all, with a gap."""
         if not (delivers and self.losses.lanes):
@@ -126,7 +212,9 @@ class LossReports:
             self._holds_since = now if self._jobs.held else None
         elif now - self._holds_since >= HOLD_S:
             parent = topic_namespace(self._topic)
-            for name in self._jobs.held.keys() & self.losses.lanes:
+            for name in (
+                self._jobs.held.keys() & self.losses.lanes
+            ) - self._returning.running().keys():
                 ranges = union((lane := self._lanes[name]).awaited(MAX_U64))
                 self._dispatcher.tell(
                     [Gap(name, *x, "missing", self._topic, parent) for x in ranges]
@@ -157,7 +245,7 @@ class LossReports:
         """Report and return what has left the store unread, up to the floors of some lanes."""
         gaps = []
         for head in heads:
-            self._note_sizes(head.namespace_id, self._lanes.adopt(head).packs.values())
+            self.note_packs(head.namespace_id, self._lanes.adopt(head).packs.values())
             gaps += self._lanes.expire(head)
         for gap in gaps:
             self._schedule.end_sleep(gap.namespace_id)
@@ -171,7 +259,8 @@ class LossReports:
                 gaps += self._lanes[head.namespace_id].progress.lose([(job.seq, job.seq)], head)
                 lost.append(job.content_id)
                 if job.pack is not None:
-                    self.losses.sizes.note_lost(head.namespace_id, {job.seq: job.size})
+                    pack = SavedPack(job.seq, job.content_id, job.pack.unfinished)
+                    self.note_packs(head.namespace_id, [pack])
         told = self.tell(gaps)  # first, since a loss may hold its lane
         for content_id in lost:
             self._jobs.close(content_id, now)
@@ -185,7 +274,7 @@ class LossReports:
         gaps = []
         for name, own in by_lane(rows).items():
             progress = self._lanes[name].progress
-            self._note_sizes(name, (row.pack for row in own if row.pack))
+            self.note_packs(name, (row.pack for row in own if row.pack))
             gone = within(of_seqs(row.slot[1] for row in own), 1, progress.position)
             gaps += progress.lose(minus(gone, progress.unread), heads[name])
         return self.tell(gaps)

@@ -11,12 +11,12 @@ a moment apart. An ordered group gives out none of a lane's later jobs meanwhile
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from luxrelay._relay.core.groups.lane_table import GroupLaneTable
 from luxrelay._relay.core.groups.pack_sizes import PackSizes
-from luxrelay._relay.core.groups.values import LostJobs
+from luxrelay._relay.core.groups.values import LostJobs, Slot
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union
@@ -51,6 +51,10 @@ class GroupLosses:
         """Return the sequences of a lane about which the peers are asked."""
         return _ranges(self._lanes[name].unreported) if name in self._waiting else ()
 
+    def is_unreported(self, slot: Slot) -> bool:
+        """Return whether the loss of a slot waits."""
+        return slot[0] in self._waiting and self._lanes[slot[0]].is_unreported(slot[1])
+
     def of(self, gap: Gap) -> LostJobs:
         """Return a gap of deleted jobs as a loss."""
         lane = self._lanes.get(gap.namespace_id)
@@ -72,6 +76,7 @@ class GroupLosses:
     def _set(self, name: NamespaceId, losses: Sequence[LostJobs]) -> None:
         if list(losses) != list(self._lanes[name].unreported):
             self._lanes[name].unreported = losses or ()
+            self._lanes[name].forget_packs()
             self._lanes.changed.add(name)
             (self._waiting.add if losses else self._waiting.discard)(name)
 
@@ -85,14 +90,14 @@ class GroupLosses:
         if name in self._waiting:
             self._kept[name] = union(self._kept.get(name, ()), ranges)[:UNREPORTED_MAX]
 
-    def check(self) -> list[LostJobs]:
-        """Remove and return what no peer has; `lanes` have to be offered again."""
+    def check(self, running: Mapping[NamespaceId, SeqRanges]) -> list[LostJobs]:
+        """Remove and return what no peer has and no member runs; `lanes` must be offered again."""
         self.sizes.forget_settled()
         lost, offered, self.lacks_jobs = list[LostJobs](), dict[NamespaceId, SeqRanges](), False
         for name in list(self._waiting):
             losses = self._lanes[name].unreported
             now, before = self._kept.get(name, ()), self._kept_before.get(name, ())
-            gone = minus(self._offered.get(name, ()), union(now, before))
+            gone = minus(self._offered.get(name, ()), union(now, before, running.get(name, ())))
             lost += _without(losses, minus(_ranges(losses), gone))
             self._set(name, rest := _without(losses, gone))
             offered[name] = _ranges(rest)

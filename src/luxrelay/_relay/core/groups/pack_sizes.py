@@ -84,6 +84,10 @@ class PackSizes:
                 return unsaved
             return {x: y.copy() for x, y in self._sizes.items() if y}, self._sums.copy()
 
+    def of(self, name: NamespaceId, seq: int) -> int:
+        """Return the unfinished records of a pack; 0 if their number is not known exactly."""
+        return self._sizes.get(name, {}).get(seq, 0)
+
     def take(self, loss: LostJobs) -> int:
         """Return the number of jobs in a loss; a pack that was never noted counts as one."""
         sizes, lost = self._sizes.get(loss.lane, {}), range(loss.first, loss.last + 1)

@@ -44,7 +44,8 @@ class PeerFailures:
         """Return those whose job may still run."""
         lanes = by_lane(failures)
         wanted = {x: self._state.merging.wanted(x, _seqs(own)) for x, own in lanes.items()}
-        return [each for each in failures if inside(wanted[each.slot[0]], each.slot[1])]
+        may_run = self._state.losses.is_unreported
+        return [x for x in failures if inside(wanted[x.slot[0]], x.slot[1]) or may_run(x.slot)]
 
     async def page(self, after: Slot, limit: int) -> tuple[list[JobFailure], Slot | None]:
         """Return the lowest failures above a slot, and where more may follow."""
@@ -76,6 +77,7 @@ class PeerFailures:
             return news, early
         async with self._compared():
             stored = await self._stored(failures)
+            self._state.reports.hear_packs(failures)
             for each in failures:
                 (name, seq), slots = each.slot, stored[each.slot[0]]
                 if each.content_id in slots.contents.get(seq, ()):

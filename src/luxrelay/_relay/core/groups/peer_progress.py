@@ -153,6 +153,7 @@ class PeerProgress:
             held = await self._work.wait_and_run(partial(self._stored, asking)) if asking else {}
             named = [(x.namespace_id, of_seqs(each.seq for each in x.contents)) for x in offers]
             reopened = await self._waiting.reopen([*named, *(x[:2] for x in offers)])
+            claimed = state.returning.running() if asking else {}
             for offer, (stored, is_current, runs, named_from) in zip(offers, found, strict=True):
                 before = state.merging.finished(name := offer.namespace_id)
                 deleted = self._deleted(offer, stored, named_from)
@@ -170,27 +171,36 @@ class PeerProgress:
                 absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
                 unknown = state.merging.wanted(name, union(offer.ranges, absent), span=not reopened)
                 lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
-                kept = state.merging.wanted(name, union(held.get(name, ()), self._running(offer)))
+                running = self._running(offer, claimed.get(name, ()))
+                kept = union(
+                    state.merging.wanted(name, held.get(name, ())), of_seqs(x.seq for x in running)
+                )
                 self.kept_at = trio.current_time() if kept else self.kept_at
                 if lacking or deleted or kept:
                     # The ids of messages that are far from arriving would be forgotten by then.
                     wanted = within(lacking, 1, head.latest_seq + _AHEAD)
-                    answers.append(LaneOffer(name, wanted, (), head.newest_ms, deleted, kept))
+                    answers.append(LaneOffer(name, wanted, running, head.newest_ms, deleted, kept))
         if moved:  # their relay may be lost before it has told every other
             self._moved(moved)
         return answers
 
-    def _running(self, offer: LaneOffer) -> SeqRanges:
+    def _running(self, offer: LaneOffer, claimed: SeqRanges) -> Sequence[FinishedMessage]:
         """Return which of the jobs that a peer has deleted a member has, and may yet finish."""
         if not offer.deleted_jobs or (lane := self._state.lanes.get(offer.namespace_id)) is None:
             return ()
-        return of_seqs(
-            job.seq
+        name, slots = offer.namespace_id, self._state.returning.slots
+        found = {
+            job.content_id: job.seq
             for job in lane.jobs.values()
-            if job.is_held
-            and inside(offer.deleted_jobs, job.seq)
-            and job.message.timestamp <= offer.newest_ms  # or the lane has begun again
-        )
+            # A later one is of a lane that has begun again.
+            if job.is_held and job.message.timestamp <= offer.newest_ms
+        }
+        if claimed:
+            found |= {
+                x: seq for x, (own, seq) in slots.items() if own == name and inside(claimed, seq)
+            }
+        asked = ((seq, x) for x, seq in found.items() if inside(offer.deleted_jobs, seq))
+        return [FinishedMessage(name, *each) for each in sorted(asked)] or ()
 
     def _stored(self, offers: Sequence[LaneOffer]) -> dict[NamespaceId, SeqRanges]:
         """Return which of the jobs that a peer has deleted are here, and not expired; blocks."""
@@ -257,6 +267,7 @@ class PeerProgress:
         store, now_ms = self._parts.store, self._parts.clock_ms()
         for each in answers:
             self._state.losses.kept(each.namespace_id, each.deleted_jobs)
+            self._state.returning.learn({x.content_id: x[:2] for x in each.contents})
             self._state.losses.finished(
                 each.namespace_id, each.deleted.ranges if each.deleted else ()
             )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from hashlib import sha3_256
 from typing import Final
@@ -17,6 +17,7 @@ from luxrelay._relay.core.groups.values import (
     GroupTurn,
     LaneExtent,
     SavedLane,
+    Slot,
     StoredSlots,
 )
 from luxrelay._relay.core.subscriptions.reading import READ_BYTES, all_heads, released_in
@@ -82,6 +83,17 @@ def contents(
             ids = found.setdefault(entry.seq, [])
             ids += [entry.content_id] * (entry.content_id not in ids)
     return dict(sorted(found.items()))
+
+
+def slots_in(
+    store: RelayStore, lanes: Mapping[NamespaceId, SeqRanges], limit: int, now_ms: int
+) -> dict[ContentId, Slot]:
+    """Return the lowest ``limit`` messages in ranges of each lane, expired ones too.
+
+    Those that share a slot are left out, since the end of one would hide the loss of another.
+    """
+    found = ((name, contents(store, name, ranges, limit, now_ms)) for name, ranges in lanes.items())
+    return {ids[0]: (x, seq) for x, own in found for seq, ids in own.items() if len(ids) == 1}
 
 
 def messages_in(

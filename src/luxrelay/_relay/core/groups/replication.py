@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -288,8 +288,14 @@ class Replication:
             for link in self._links.values():
                 if link.absence.look(peers.host.silent_s(link.peer), trio.current_time()):
                     link.due.set()
+                if trio.current_time() - link.heard_at >= SILENT_S - AGAIN_S:  # before it is over
+                    self._expect_return(link.members, link.heard_at)
                 await link.absence.save(trio.current_time())
             await trio.sleep(AGAIN_S if self._links else math.inf)
+
+    def _expect_return(self, keys: Iterable[GroupKey], since: float) -> None:
+        for runner in filter(None, map(self._groups.runners.get, keys)):
+            runner.expect_return(since)
 
     # Sending.
 
@@ -532,6 +538,7 @@ class Replication:
         if frame.asks != (asked := link.asks):
             link.asks, link.everything, link.declines = frame.asks, True, False
             if frame.asks > asked + 1:  # it has restarted
+                self._expect_return(link.members, link.heard_at)
                 link.members.clear()
             link.due.set()
         for offer in frame.groups:
@@ -542,8 +549,9 @@ class Replication:
             if frame.last and answer is not None and offer.members:
                 link.members[key] = offer.members, offer.running
                 self._groups.runners[key].expect(offer.members)
-            elif frame.last:
-                link.members.pop(key, None)
+            elif frame.last and key in link.members:
+                del link.members[key]
+                self._expect_return([key], link.heard_at)
         with suppress(GatewayError):  # a full disk must not hold up the progress that frees it
             await self.add_retried(frame.retried)
         link.answers = frame.answers or link.answers

@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from luxrelay._relay.core.feed import PENDING_MAX, CommitNotice
+from luxrelay._relay.core.feed import PENDING_MAX, CommitNotice, Overtaking
 from luxrelay._relay.core.groups import comparison, reading
 from luxrelay._relay.core.groups.dead_letters import DeadLetters
 from luxrelay._relay.core.groups.dispatch import MemberRecord
@@ -28,6 +28,7 @@ from luxrelay._relay.core.groups.peer_progress import PeerProgress
 from luxrelay._relay.core.groups.ports import GroupRole, Peers
 from luxrelay._relay.core.groups.queue_release import QueueRelease
 from luxrelay._relay.core.groups.records import GroupJob
+from luxrelay._relay.core.groups.returning import IDS_MAX
 from luxrelay._relay.core.groups.saver import Saver
 from luxrelay._relay.core.groups.state import GroupMachine
 from luxrelay._relay.core.groups.values import (
@@ -88,6 +89,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         epoch_ms=epoch_ms,
         has_peers=lambda: peers.connected()[0] > 0,
     )
+    machine.returning.restore(saved.lanes, saved.running or {}, now)
     machine.told.add(saved.told or ())
     machine.losses.sizes.restore(saved.pack_sizes, saved.pack_sums)
     machine.reports.restore_losses(saved.reported, saved.unsent_losses)
@@ -286,6 +288,10 @@ class GroupRunner:
         if not self._members:
             self._state.expected = members
 
+    def expect_return(self, since: float) -> None:
+        """Learn that a peer has not served its members since a time; they may still run jobs."""
+        self._state.returning.expect(since, trio.current_time())
+
     def report(self, member: MemberRecord, report: MemberReport) -> None:
         """Apply a member's report."""
         self._state.report(member, report, trio.current_time())
@@ -379,8 +385,7 @@ class GroupRunner:
             self._payloads.wake(arrived=True)
         if notes[0].lacking or (notes[0].blob and not (notes[0].displaced and notes[0].seq)):
             return
-        if any(each.rejoining for each in notes):
-            self._hold(notes[0].namespace_id)
+        self._hold(notes[0].namespace_id, max(each.overtaking for each in notes))
         if not self._store_lock.locked():
             self._apply(notes)
             self.step()
@@ -398,15 +403,15 @@ class GroupRunner:
 
     def look_everywhere(self) -> None:
         """Compare with the store, because notices were dropped."""
-        if self._parts.feed.has_dropped_rejoining:
-            self._hold(None)
+        self._hold(None, self._parts.feed.dropped_overtaking)
         if self._unchecked_since is None:
             self._unchecked_since = self._parts.clock_ms()
         self._work_due.set()
 
-    def _hold(self, name: NamespaceId | None) -> None:
-        if self.record.settings.ordered:
-            self._state.rejoining.add(name, trio.current_time(), self._parts.feed.awaited_peers())
+    def _hold(self, name: NamespaceId | None, overtaking: Overtaking) -> None:
+        if overtaking and self.record.settings.ordered:
+            awaited, is_likely = self._parts.feed.awaited_peers(), overtaking is Overtaking.LIKELY
+            self._state.rejoining.add(name, trio.current_time(), awaited, of_other_side=is_likely)
 
     # The store.
 
@@ -436,7 +441,11 @@ class GroupRunner:
             return self._end_withheld
         if self._waiting.next_step() is not None:
             return self._use_table
-        return self._read if self._state.reader.wants_read else None
+        if self._state.reader.wants_read:
+            return self._read
+        # Last, since a member can always name more ids; each check for expiry does it too.
+        is_due = self._state.returning.has_news and self._state.losses.lanes
+        return self._finish_returned if is_due else None
 
     async def _use_table(self) -> None:
         if (step := self._waiting.next_step()) is not None:
@@ -551,6 +560,7 @@ class GroupRunner:
             self.saver.request()
         await self._in_slices(survey.news, self._expiry.account)
         self.warnings.gaps(state.reports.expire_jobs(gone, trio.current_time()))
+        await self._finish_returned()
         self._check_losses()
         self._check_rejoining()
         self._tell_partners_losses()
@@ -570,9 +580,22 @@ class GroupRunner:
         gone = await self._work.wait_and_run(partial(self._expiry.with_heads, reports.withheld()))
         self.warnings.gaps(reports.expire_jobs(gone, trio.current_time()))
 
+    async def _finish_returned(self) -> None:
+        """Look among the waiting losses for the unknown jobs that members have named."""
+        state, parts = self._state, self._parts
+        if not (state.returning.begin_search() and state.losses.lanes):
+            return
+        lanes = {name: state.losses.unreported(name) for name in state.losses.lanes}
+        read = partial(reading.slots_in, parts.store, lanes, IDS_MAX, parts.clock_ms())
+        state.finish_returned(await self._work.wait_and_run(read), trio.current_time())
+        if packs := state.reports.lost_packs():
+            self._peers.failed(self.record, packs)
+
     def _check_losses(self) -> None:
-        losses = self._state.losses
-        self.warnings.gaps(self._state.reports.report_losses(losses.check()))
+        losses, returning = self._state.losses, self._state.returning
+        self.warnings.gaps(self._state.reports.check_losses(trio.current_time()))
+        if returning.is_unsaved:
+            self.saver.request()
         delivers = bool(self._members) and self._may_deliver()
         self._state.reports.check_held(trio.current_time(), delivers=delivers)
         if losses.lanes:
@@ -725,6 +748,7 @@ class GroupRunner:
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
             unsent_losses=state.reports.unsent_losses(),
             told=state.told.to_save(whole=whole),
+            running=state.returning.to_save(whole=whole),
             pack_sizes=pack_sizes,
             pack_sums=pack_sums,
         )

@@ -32,6 +32,7 @@ from luxrelay._relay.core.groups.merging import PeerMerge
 from luxrelay._relay.core.groups.open_jobs import OpenJobs
 from luxrelay._relay.core.groups.records import GroupJob
 from luxrelay._relay.core.groups.rejoining import RejoiningLanes
+from luxrelay._relay.core.groups.returning import ReturningMembers
 from luxrelay._relay.core.groups.schedule import ReadSchedule
 from luxrelay._relay.core.groups.told import ToldLosses
 from luxrelay._relay.core.groups.values import (
@@ -41,6 +42,7 @@ from luxrelay._relay.core.groups.values import (
     GroupLimits,
     GroupSettings,
     SavedLane,
+    Slot,
 )
 from luxrelay._relay.core.groups.waiting.ids import JobIds
 from luxrelay._relay.core.groups.waiting.jobs import WaitingJobs
@@ -88,6 +90,7 @@ class GroupMachine:
         self._rejoin_by: float | None = None
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
+        self.returning = ReturningMembers()
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -100,7 +103,13 @@ class GroupMachine:
         jobs, schedule = self.jobs, self._schedule
         self.waiting = WaitingJobs(jobs)
         self.reports = LossReports(
-            self.topic, jobs, schedule, self.told, counts=self.counts, has_peers=self._has_peers
+            self.topic,
+            jobs,
+            schedule,
+            self.told,
+            self.returning,
+            counts=self.counts,
+            has_peers=self._has_peers,
         )
         self.losses = self.reports.losses
         self.reader = GroupReader(jobs, self.waiting, schedule, self.reports, self._limits)
@@ -116,6 +125,10 @@ class GroupMachine:
         """Add a member whose window is 0, with the messages that it still works on."""
         jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
         self.dispatcher.join(member, jobs, now)
+        self.returning.claim(member.name, member.claims, self._timeout(now))
+
+    def _timeout(self, now: float) -> float:
+        return now + self.dispatcher.settings.ack_wait_ms / 1000
 
     def _offered(self, content_id: ContentId, now: float) -> GroupJob | None:
         """Return a job unless it is unknown or waits for an earlier one of its lane."""
@@ -137,7 +150,11 @@ class GroupMachine:
                 due = None if delay_ms is None else now + delay_ms / 1000
                 dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
             dispatcher.unclaim(member, (*report.ack, *report.nak, *report.reject, *report.release))
+        one_timer = not member.job_timers
+        self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
         for content_id in report.ack:
+            if content_id not in member.jobs and self.jobs.is_new(content_id):
+                self.returning.acknowledge(content_id, now)
             self.jobs.finish(content_id, now)
         if report.ack:
             self.counts.members = len(dispatcher.members)
@@ -195,6 +212,10 @@ class GroupMachine:
             detail = f"its dead letter cannot be stored in {topic}: {fault}"
             self.dispatcher.block(job, "dead_letter", detail)
             self.dispatcher.release(job, DEAD_LETTER_RETRY_S, now)
+
+    def finish_returned(self, stored: Mapping[ContentId, Slot], now: float) -> None:
+        """Do as `LossReports.finish_returned` does, and have the peers told."""
+        self.handled += self.reports.finish_returned(stored, now)
 
     def drop(self, heads: Iterable[NamespaceHead]) -> list[NamespaceId]:
         """Forget idle lanes; return their names."""

@@ -44,10 +44,17 @@ class LinkedPeers:
 
     def has_compared(self, address: str) -> bool:
         """Return whether the link of a sync or gossip peer has compared all since our start."""
-        by_id = address.startswith(PREFIX)
-        peer = peer_id_from_text(address.removeprefix(PREFIX)) if by_id else self._ids.get(address)
-        link = self.links.inbound.get(PeerId(peer or b""))
+        link = self.links.inbound.get(PeerId(self._id_of(address) or b""))
         return link is not None and link.linked and link.compared
+
+    def note_messages_of(self, address: str) -> None:
+        """Tell the links that a sync peer serves messages; one that is unknown may be any peer."""
+        peer = self._id_of(address)
+        self.links.note_messages_of(self.links.inbound if peer is None else [peer])
+
+    def _id_of(self, address: str) -> bytes | None:
+        by_id = address.startswith(PREFIX)
+        return peer_id_from_text(address.removeprefix(PREFIX)) if by_id else self._ids.get(address)
 
     def _epoch(self, address: str) -> int:
         return self.links.epoch(self._ids.get(address, b""))
