@@ -77,6 +77,7 @@ class RunPager:
     def page(self) -> RunPage:
         """Return the runs that reach into the period, and the rivals of its day."""
         query, table, page = self._query, self._ledger.runs, RunPage()
+        listed_at = b""
         for position, kind, run in table.runs(query.topic, query.period.day, query.start):
             if RunKind.DOUBT in kind:
                 page.doubted.append(SealPeriod(run.oldest_ms, run.newest_ms + 1))
@@ -93,10 +94,12 @@ class RunPager:
                 page.hidden.append(SealPeriod(run.oldest_ms, run.newest_ms + 1))
             elif parts:
                 # Only here, or the position would name a lane that the reader may not know of.
-                if len(page.runs) >= _PAGE_RUNS or (page.runs and self._rows > _PAGE_ROWS):
+                is_full = len(page.runs) >= _PAGE_RUNS or (page.runs and self._rows > _PAGE_ROWS)
+                if is_full and position != listed_at:
                     page.stop = position
                     break
                 page.runs += parts
+                listed_at = position
         return page
 
     def _parts(self, run: SealedRun) -> list[SealedRun] | None:

@@ -60,6 +60,8 @@ RunDay = tuple[int, int]
 """An account, and the UTC day of the messages."""
 RunSeries = tuple[RunDay, bytes, bytes, int]
 """With topic, lane and `RunKind`; only the latest run of a series can grow."""
+RunFields = tuple[bytes, int, int, int, int, bytes]
+"""Sender, first and last sequence, oldest and newest timestamp, and digest of a row."""
 Tail = tuple[bytes, bytes, int, int, int, int, bytes, "RunPause | None"]
 """The key of that run, and the fields of its value."""
 
@@ -73,6 +75,14 @@ class RunPause(NamedTuple):
     """These three are of the messages before the pause, and the others of those after it."""
     resumed_ms: int
     later_digest: bytes
+
+    def split(self, fields: RunFields) -> tuple[RunFields, RunFields]:
+        """Return the parts of a run before and after the pause."""
+        sender, first, last, oldest_ms, newest_ms, _ = fields
+        return (
+            (sender, first, self.last, oldest_ms, self.newest_ms, self.digest),
+            (sender, self.last + 1, last, self.resumed_ms, newest_ms, self.later_digest),
+        )
 
 
 class RunKind(IntFlag):
@@ -247,8 +257,7 @@ class RunTable:
         if (key := table.last_key(prefix, layout.after(prefix), _RUNS)) is None:
             return None
         value = table.get(_RUNS + key) or b""
-        fields, rest = _fields(value), value[_VALUE.size :]
-        return _RUNS + key, *fields, RunPause(*_PAUSE.unpack(rest)) if rest else None
+        return _RUNS + key, *_fields(value), _pause(value)
 
     def runs(
         self, topic: bytes, day: int, start: bytes
@@ -256,6 +265,9 @@ class RunTable:
         """Yield a topic's runs of a day from a position on, each with its position and kind.
 
         A run keeps its position while it grows. Read `floors_ms` and `overflown` afterwards.
+
+        A row with a `RunPause` comes as two runs with one position, since it may yet be split. An
+        export has only the messages of its own seals' runs, so no run may shrink once it is sealed.
         """
         for account in ACCOUNTS if layout.RUNS in self._database.names else ():
             first, prefix = bytes([account]), _DAY.pack(account, day) + topic
@@ -267,11 +279,9 @@ class RunTable:
             )
             for key, value in table.scan(begin, layout.after(prefix), _RUNS):
                 lane, kind = key[len(prefix) : -1 - _COUNT_BYTES], RunKind(key[-1 - _COUNT_BYTES])
-                yield (
-                    first + key[len(prefix) :],
-                    kind,
-                    SealedRun(lane, *_fields(value), RunKind.RIVAL in kind),
-                )
+                position, fields = first + key[len(prefix) :], _fields(value)
+                for each in pause.split(fields) if (pause := _pause(value)) else [fields]:
+                    yield position, kind, SealedRun(lane, *each, RunKind.RIVAL in kind)
 
     def of_lane(self, topic: bytes, day: int, lane: bytes) -> Iterator[SealedRun]:
         """Yield the runs and the rivals that seals list of a lane on a day."""
@@ -373,7 +383,12 @@ def _prefix(series: RunSeries) -> bytes:
     return _DAY.pack(*day) + topic + lane + bytes([kind])
 
 
-def _fields(value: bytes) -> tuple[bytes, int, int, int, int, bytes]:
+def _pause(value: bytes) -> RunPause | None:
+    rest = value[_VALUE.size :]
+    return RunPause(*_PAUSE.unpack(rest)) if rest else None
+
+
+def _fields(value: bytes) -> RunFields:
     if len(value) - _VALUE.size not in {0, _PAUSE.size}:
         raise StoreError("the row of a run cannot be read", code="store.corrupt")
     return _VALUE.unpack_from(value)

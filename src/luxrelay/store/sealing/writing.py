@@ -36,6 +36,7 @@ from luxrelay.store.sealing.table import (
     LISTED_KINDS,
     OWN,
     RunDay,
+    RunFields,
     RunKind,
     RunPause,
     RunSeries,
@@ -54,8 +55,6 @@ _TAILS_MAX: Final = 32_768
 _BURST_MS: Final = 1000
 _RETRY, _RIVAL, _DOUBT = int(RunKind.RETRY), int(RunKind.RIVAL), int(RunKind.DOUBT)
 _ERASED: Final = int(RunKind.ERASED)
-_Fields = tuple[bytes, int, int, int, int, bytes]
-"""Sender, first and last sequence, oldest and newest timestamp, and digest of a row."""
 
 
 class SealedWrite:
@@ -248,14 +247,13 @@ class SealedWrite:
     def _split_lane(self, series: RunSeries, timestamp: int) -> None:
         """Split the runs of a lane that have resumed at about the time of a new row, or later."""
         for other, tail in self._lane_tails(series, (0, _RETRY)):
-            key, sender, first, last, oldest_ms, newest_ms, _, pause = tail
+            key, pause = tail[0], tail[-1]
             if pause and timestamp <= pause.resumed_ms + self._ttl_ms(series):
-                earlier = sender, first, pause.last, oldest_ms, pause.newest_ms, pause.digest
-                later = sender, pause.last + 1, last, pause.resumed_ms, newest_ms
+                earlier, later = pause.split(tail[1:-1])
                 self._tails[other] = key, *earlier, None
-                self._begin(other, None, (*later, pause.later_digest))
+                self._begin(other, None, later)
 
-    def _begin(self, series: RunSeries, stored: Tail | None, fields: _Fields) -> None:
+    def _begin(self, series: RunSeries, stored: Tail | None, fields: RunFields) -> None:
         """Add a row after the latest of its series: that of this write, or else ``stored``."""
         account = series[:2]
         begun, room = self._begun.get(account) or (0, self._table.room(*account))

@@ -4,7 +4,7 @@ import pytest
 from tests.unit.relay.core.seals.histories import check, failure
 
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 18, 87, 107, 165, 222, 317, 337, 423, 729, 769])
+@pytest.mark.parametrize("seed", [0, 1, 3, 18, 48, 87, 107, 165, 222, 317, 337, 423, 729, 769])
 def test_a_history_has_the_properties(seed):
     check(seed)
 

@@ -414,7 +414,8 @@ def test_a_sender_that_pauses_for_longer_than_messages_live_has_a_run_an_hour(
         relay.store.expire(clock.now_ms)
     clock.now_ms += DAY_MS
 
-    assert runs_of(relay) == [run(*held[at : at + 4]) for at in (0, 4, 8)]
+    # The latest is listed in the parts into which a new start of its lane would split it.
+    assert runs_of(relay) == [run(*held[:4]), run(*held[4:8]), run(*held[8:11]), run(held[11])]
     assert state_of(relay, held) == "verified"
 
 
