@@ -61,6 +61,19 @@ def test_waiting_for_room_on_a_full_disk_is_logged(count, caplog):
     in_virtual_time(test)
 
 
+def test_a_relay_that_returns_with_a_full_disk_is_logged_again(caplog):
+    async def test():
+        _, lanes = await opened(relay := FullRelay())
+        relay.up, relay.full = False, True
+        await lanes.lane(TOPIC).send(b"waits")
+        await trio.sleep(10)
+        relay.up = True
+        await trio.sleep(20)
+        assert [caplog.text.count(each) for each in ("it is down", "it is full")] == [1, 1]
+
+    in_virtual_time(test)
+
+
 @pytest.mark.parametrize(("fault", "value"), [("up", False), ("full", True)])
 def test_a_message_that_no_relay_has_is_withdrawn_from_among_others(fault, value):
     async def test():

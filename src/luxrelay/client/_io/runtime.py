@@ -20,16 +20,18 @@ import anyio.to_thread
 from luxrelay.client._core.ports import Flag, Job
 from luxrelay.client._io.flags import AsyncioFlag, new_flag, share_loop
 from luxrelay.client._io.tasks import LIBRARY, patching_gevent, running_trio, spawn
+from luxrelay.client._io.transport import in_background
 
 
 async def in_worker[Result](call: Callable[[], Result]) -> Result:
     """Return what a call returns that waits for the disk or computes; it is not cut short."""
     if patching_gevent() is None:
         return await anyio.to_thread.run_sync(call)
-    # A worker would be a greenlet of this thread, so the call would hold up the loop all the same.
-    # And anyio would lend it to other loops, for which it never runs once this one has ended.
+    # A worker is then a greenlet of this thread. anyio would lend it to other loops, for which it
+    # never runs once this one has ended.
     await anyio.lowlevel.checkpoint()
-    return call()
+    with anyio.CancelScope(shield=True):
+        return await in_background(call)
 
 
 class _Task:

@@ -103,8 +103,8 @@ class Courier:
         self._visiting = self._has_stored = False
         self._has_lost = False
         """Another process has taken a slot, and nothing was stored since."""
-        self._has_reported = False
-        """An outage was logged, and nothing was stored since."""
+        self._reported: set[Code | None] = set()
+        """The outages that were logged since a message was last stored, by the code of refusal."""
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
@@ -273,9 +273,9 @@ class Courier:
         self.trouble, self.fault = error.what, error
         return retry_after_s
 
-    def _report_outage(self, error: Fault) -> None:
-        if self._is_retried and not self._has_reported:
-            self._has_reported = True
+    def _report_outage(self, error: Fault, code: Code | None = None) -> None:
+        if self._is_retried and code not in self._reported:
+            self._reported.add(code)
             self._core.report_outage(error)
 
     def _stays(self, since: float, *, progress_at: float = -math.inf) -> bool:
@@ -443,7 +443,7 @@ class Courier:
             self.state.confirmed(self._relay)
             self._has_stored, self._has_lost = True, False
             # `Submitter` itself reports that replicas are lacking.
-            self._has_reported = self.submitter.shortfall is not None
+            self._reported = set() if self.submitter.shortfall is None else {None}
             self.end.forget_claims()
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
@@ -480,7 +480,7 @@ class Courier:
             if self.relays.several:  # there is a pause once all have been tried
                 return self._failed(error)
             if answer.code == Code.STORE_FULL:  # other refusals pass without an operator
-                self._report_outage(error)
+                self._report_outage(error, Code.STORE_FULL)
         pause_s = refused[0].retry_after_ms / 1000 if refused else 0.0
         return pause_s and self._limited(pause_s)
 
