@@ -362,6 +362,7 @@ def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
 def _subscribe(parts: Parts) -> None:
     """Subscribe the observers of commits, in the order in which they are called."""
     parts.ingest.commits.subscribe(parts.links.table.committed)
+    parts.ingest.commits.subscribe(parts.catch_up.context.linked.committed)
     parts.ingest.commits.subscribe(parts.feed.committed)
     parts.ingest.commits.subscribe(parts.replicas.committed)
     parts.replicas.commits.subscribe(parts.links.server.committed)

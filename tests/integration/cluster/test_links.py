@@ -4,6 +4,7 @@ import asyncio
 import math
 import re
 import threading
+import time
 from collections import Counter
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
@@ -16,18 +17,22 @@ from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
 from luxrelay._relay.cluster.link import calls, inbound, pieces, wire
+from luxrelay._relay.cluster.link.table import InboundLink, State
 from luxrelay._relay.cluster.replicas import replicas
 from luxrelay._relay.core.commit import queue as commit_queue
+from luxrelay._relay.core.feed import AwaitedPeers
 from luxrelay._relay.core.resolved import codec, keeper
 from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay.bus import topic_namespace
+from luxrelay._relay.mesh.catch_up.linked_peers import LinkedPeers
+from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
-from luxrelay.client import PublisherConfig
+from luxrelay.client import LaneSigner, PublisherConfig
 from luxrelay.errors import ClientRefusedError, StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
 from luxrelay.node.config import load_config
+from luxrelay.sync.messages import WireMessage
 
 pytestmark = pytest.mark.slow
 WAIT_S = 120
@@ -238,6 +243,38 @@ def test_a_relay_awaits_an_absent_peer_once_that_is_back_at_another(cluster, eve
     eventually(lambda: links.awaited_peers().peers == {peer}, WAIT_S)
     first.parts.host.bans.lift(peer)
     eventually(lambda: first.is_level(2) and not links.awaited_peers().peers, WAIT_S)
+
+
+def served(blob):
+    signed = LaneSigner(SigningKey.generate(), topic_namespace(ROOM)).sign(
+        blob, time.time_ns() // 10**6
+    )
+    return WireMessage(header=signed.header, blob=signed.blob)
+
+
+def test_only_new_messages_of_a_catch_up_show_that_a_peer_has_returned(cluster, monkeypatch):
+    cluster.init(3)
+    relay = cluster.start(1)
+    assert relay._started.wait(WAIT_S)
+    links, sink = relay.parts.links.table, relay.parts.catch_up.context.sink
+    (live, _), address = links.inbound, relay.config.sync_peers[0]
+    monkeypatch.setattr(LinkedPeers, "_id_of", lambda *_: None)
+    noted, seen_by_feed, page = [], [], [served(b"old")]
+    monkeypatch.setattr(links, "note_messages_of", noted.extend)
+    monkeypatch.setattr(
+        relay.parts.feed, "awaited_peers", lambda: seen_by_feed.append(len(noted)) or AwaitedPeers()
+    )
+
+    sink.accept(address, topic_namespace(ROOM), page)
+    assert (noted, seen_by_feed[-1]) == (list(links.inbound), 2)
+    noted.clear()
+    sink.accept(address, topic_namespace(ROOM), page)
+    assert not noted
+
+    # Under another key, since the relay keeps setting the state of its own.
+    monkeypatch.setattr(links, "inbound", {**links.inbound, live[::-1]: InboundLink(State.LIVE)})
+    sink.accept(address, topic_namespace(ROOM), [served(b"new")])
+    assert (noted, relay.holds) == ([], 2)
 
 
 def test_what_a_peer_refuses_for_the_moment_comes_again(cluster, monkeypatch, eventually):

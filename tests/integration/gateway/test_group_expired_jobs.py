@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from luxrelay._relay.core.groups import loss_reports, returning, runner
+from luxrelay._relay.core.groups import loss_reports, reading, returning, runner
+from luxrelay._relay.core.groups.exchange import LaneOffer
 from luxrelay.bus import MsgHeader
 from luxrelay.bus._model.groups import id_of_job
-from luxrelay.bus._pack import pack
+from luxrelay.bus._pack import INDEX_BYTES, pack
 from luxrelay.client import Gap, Group
 
 from .conftest import TOPIC, TTL_MS, now_ms
@@ -16,6 +17,8 @@ from .end_users import BrowserSocket
 from .test_consumer_groups import one, payloads_of
 from .test_group_lanes import copy, sender, works
 from .test_group_losses import ask
+from .test_group_order import copy as copy_rivals
+from .test_group_order import two_processes
 
 __all__ = ["works"]
 
@@ -289,3 +292,84 @@ def test_a_peer_that_takes_over_counts_only_the_job_that_fails(
     ask(peer)
 
     assert peer.status().expired == (not acknowledged)
+
+
+def test_the_search_among_the_losses_returns_only_the_named_jobs(relay, monkeypatch):
+    found, slots_in = [], reading.slots_in
+    monkeypatch.setattr(reading, "slots_in", lambda *x: found.append(slots_in(*x)) or found[-1])
+    for _ in range(3):
+        relay.send(sender(), b"one", b"two")
+    job = relay.socket(1, member="one").until("message")[-1]["contentId"]
+    relay.stand.stop()
+    relay.clock[0] += TTL_MS + 1000
+    relay.start()
+    relay.checked()
+
+    settle(relay, rejoin(relay, [job]))
+
+    assert {f"0x{each.hex()}" for slots in found for each in slots} == {job}
+
+
+def run_one_of_two_rivals(relay, *, ordered=False, late=False):
+    """Return the id of a running job; another with its sequence waits."""
+    earlier, later = two_processes(1, 1)
+    copy_rivals(relay, earlier)
+    if not late:
+        copy_rivals(relay, later)
+    job = relay.socket(1, ordered=ordered, member="one").until("message")[-1]["contentId"]
+    relay.checked()
+    copy_rivals(relay, later)
+    relay.checked()
+    return job
+
+
+@ordered_or_not
+@pytest.mark.parametrize("late", [False, True], ids=["together", "late"])
+def test_a_returned_job_does_not_hide_the_loss_of_another_with_its_sequence(relay, ordered, late):
+    job = run_one_of_two_rivals(relay, ordered=ordered, late=late)
+    relay.stand.stop()
+    relay.clock[0] += TTL_MS + 1000
+    relay.start()
+    relay.checked()
+
+    settle(relay, rejoin(relay, [job]), ack=[job])
+
+    relay.eventually(lambda: on_state(relay, lambda state: not state.losses.lanes))
+    assert relay.status().expired == 1
+
+
+def test_nor_does_it_if_the_store_has_deleted_only_the_other(relay, monkeypatch):
+    job = run_one_of_two_rivals(relay)
+    relay.stand.stop()
+    relay.clock[0] += TTL_MS + 1000
+    relay.start()
+    relay.checked()
+    monkeypatch.setattr(reading, "contents", lambda *_: {1: [bytes.fromhex(job[2:])]})
+
+    settle(relay, rejoin(relay, [job]), ack=[job])
+
+    relay.eventually(lambda: on_state(relay, lambda state: not state.losses.lanes))
+    assert relay.status().expired == 1
+
+
+def test_the_search_leaves_out_a_job_whose_rival_has_expired(relay):
+    earlier, later = two_processes(1, 1)
+    copy_rivals(relay, earlier)
+    copy_rivals(relay, later)
+    headers = [MsgHeader.decode(each.header) for each in earlier + later]
+    endings = {each.content_id[INDEX_BYTES:] for each in headers}
+    relay.clock[0] += TTL_MS + 1000
+
+    lanes = {headers[0].namespace_id: [(1, 1)]}
+    assert not reading.slots_in(relay.stand.store, lanes, endings, returning.IDS_MAX)
+
+
+def test_a_peer_learns_that_a_job_with_a_rival_runs_but_not_its_id(relay):
+    run_one_of_two_rivals(relay)
+    (name,) = (x for x, lane in on_state(relay, lambda x: list(x.lanes.items())) if lane.jobs)
+    offer = LaneOffer(name, (), (), now_ms(), None, [(1, 1)])
+    relay.clock[0] += TTL_MS + 1000
+
+    (answer,) = relay.on_loop(relay.group.progress.merge, [offer])
+
+    assert (list(answer.deleted_jobs), list(answer.contents)) == ([(1, 1)], [])

@@ -182,6 +182,22 @@ def test_dropped_notices_of_clients_hold_nothing(
     assert payloads_of(work(relay, 1)) == [b"of a client"]
 
 
+def test_a_hold_is_logged_once(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "luxrelay.node.gateway")
+    relay, (jobs, _) = relays(), two_processes(2, 0)
+    work(relay, 0)
+    rejoin(relay, monkeypatch)
+
+    for each in jobs:
+        copy(relay, [each])
+    relay.publish(b"of a client")
+    work(relay, 1)
+
+    assert caplog.messages.count("an ordered group holds jobs for returning peers") == 1
+
+
 def test_that_wait_ends_without_a_peer(
     relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,7 +228,8 @@ def test_a_live_link_ends_the_wait_only_for_absent_peers(
     for link, state in zip(links.inbound.values(), states, strict=True):
         link.state = state
 
-    assert links.awaited_peers() == AwaitedPeers(frozenset(awaited), State.LIVE in states)
+    live = frozenset([b"b"] if State.LIVE in states else [])
+    assert links.awaited_peers() == AwaitedPeers(frozenset(awaited), bool(live), live=live)
 
 
 NEAR, FAR, DEAD = PeerId(b"near"), PeerId(b"far"), PeerId(b"dead")

@@ -81,6 +81,8 @@ class AwaitedPeers(NamedTuple):
     """Whether the link of one is open, and has lately carried a frame."""
     is_bringing: bool = False
     """Whether such a link has lately brought messages from before its opening."""
+    live: frozenset[bytes] = frozenset()
+    """The other peers whose links have brought all that they had."""
 
 
 class Preview(NamedTuple):

@@ -83,15 +83,12 @@ def catch_up_context_of(
         steady_ms=steady_ms,
     )
     postponed = PostponedMessages(limits.postponed_max)
-    sink = StoreSink(base.store, ingest, postponed, limits.declined_ms, state.received)
-    linked = LinkedPeers(base.links, steady_ms)
-    sink.serving.subscribe(linked.note_messages_of)
     return CatchUpContext(
         store=base.store,
-        sink=sink,
+        sink=StoreSink(base.store, ingest, postponed, limits.declined_ms, state.received),
         peers=peers,
         state=state,
-        linked=linked,
+        linked=LinkedPeers(base.links, steady_ms),
         parents=base.hosted.caught_up,
         stopping=stopping,
         clock_ms=base.clock.now_ms,

@@ -199,8 +199,8 @@ class LinkReader:
             wanted = kind is Kind.OFFER and link.state is State.COMPARING and 1 in answer
             if wanted or (receiver.stored > stored and late):
                 link.note_brought(receiver.stored - stored)
-            is_earlier = receiver.stored > stored and (receiver.oldest_ms or math.inf) < opened_ms
-            if is_earlier or kind is Kind.HISTORY:
+            is_earlier = kind is Kind.HISTORY or (receiver.oldest_ms or math.inf) < opened_ms
+            if is_earlier and receiver.stored > stored:
                 link.missed_at = time.monotonic()
             self.has_policies |= kind not in {Kind.CURSOR, Kind.POLICY}  # it sends them first
             if kind is Kind.CURSOR:

@@ -139,15 +139,16 @@ class LinkTable:
         """
         now, links = time.monotonic(), self.inbound
         returning = {peer for peer, link in links.items() if link.is_returning(now)}
-        has_live_link = any(x.state is State.LIVE for x in links.values())
-        awaited = (State.COMPARING,) if has_live_link else (State.COMPARING, State.AWAY)
+        live = frozenset(peer for peer, link in links.items() if link.state is State.LIVE)
+        awaited = (State.COMPARING,) if live else (State.COMPARING, State.AWAY)
         opened = [links[peer] for peer in returning if links[peer].state is State.COMPARING]
         return AwaitedPeers(
             frozenset(returning | {peer for peer, x in links.items() if x.state in awaited}),
-            has_live_link,
+            has_live_link=bool(live),
             is_returning=bool(returning),
             is_comparing=any(now - max(x.heard_at, x.part_at) < BRINGING_S for x in opened),
             is_bringing=any(now - x.missed_at < BRINGING_S for x in opened),
+            live=live - returning,
         )
 
     def note_linked_elsewhere(self, peers: Iterable[bytes]) -> None:

@@ -82,6 +82,8 @@ class Batch:
     """A client's header may come without its sidecar if that is stored with another message."""
     unlisted: bool = False
     """History from a peer that the configuration does not list; it must be admitted too."""
+    served_by: str = ""
+    """The address of the relay whose history it is, if a catch-up has fetched it."""
     provenance: Provenance | None = None
     """Who has brought it, in a consortium."""
     own: bool = False
@@ -225,6 +227,7 @@ class Batch:
             proofs_checked=self.proofs_checked,
             borrows_sidecars=self.borrows_sidecars,
             unlisted=self.unlisted,
+            served_by=self.served_by,
             provenance=self.provenance,
             own=self.own,
             fresh=self.fresh,

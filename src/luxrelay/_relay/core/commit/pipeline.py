@@ -216,6 +216,7 @@ class Ingest:
     def history_batch(self, batch: Batch, peer: str = "") -> list[Verdict]:
         """Do as `history` does, for messages of any namespaces."""
         batch.unlisted = bool(peer) and self._is_unlisted(peer)
+        batch.served_by = peer
         commit = self.served(batch)
         return commit.batch.in_input_order(commit.verdicts)
 

@@ -141,10 +141,10 @@ class LossReports:
     ) -> list[FinishedMessage]:
         """Take back the waiting losses that members have acknowledged; return their messages.
 
-        ``stored`` are the messages of those losses that the store has not deleted yet.
+        ``stored`` are the messages of those losses that members have named, and the store has.
         """
         returning, finished = self._returning, list[FinishedMessage]()
-        returning.learn(returning.named(stored))
+        returning.learn(stored)
         for (name, seq), content_id, record in returning.take_finished(self.losses.is_unreported):
             if record is None or self._finish_record((name, seq), content_id, record):
                 progress = self._lanes[name].progress
@@ -198,8 +198,10 @@ class LossReports:
         returning.check(now, {each.content_id for each in held}, losses.is_unreported)
         # The store may delete their messages; most jobs end too soon for that to matter.
         long = (x for x in held if now - x.held_since >= RUNS_LONG_S)
-        messages = (each.pack.job if each.pack else each for each in long)
-        returning.learn({each.content_id: (each.order[1], each.seq) for each in messages})
+        messages = [each.pack.job if each.pack else each for each in long]
+        # The end of a contested job would hide the loss of the other one in its slot.
+        returning.forget(x.content_id for x in messages if x.contested)
+        returning.learn({x.content_id: (x.order[1], x.seq) for x in messages if not x.contested})
         everything: dict[NamespaceId, SeqRanges] = {x: [(1, MAX_U64)] for x in losses.lanes}
         running = everything if returning.are_awaited else returning.running()
         return self.report_losses(losses.check(running))

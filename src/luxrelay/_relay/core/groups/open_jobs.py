@@ -137,6 +137,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
                 if contested:
                     lane.remember_contested([content_id], now)
                 self._finish_unread(FinishedMessage(name, seq, content_id), marks, now)
+            elif seq in shared:  # its rival has come later
+                self[content_id].contested = True
         if ordered:
             lane.erased = page.head.erased
             self._read.append(lane)

@@ -171,10 +171,8 @@ class PeerProgress:
                 absent = of_seqs(x.seq for x in offer.contents if x.seq not in stored.contents)
                 unknown = state.merging.wanted(name, union(offer.ranges, absent), span=not reopened)
                 lacking = within(unknown, gone_up_to(head) + 1, MAX_U64)
-                running = self._running(offer, claimed.get(name, ()))
-                kept = union(
-                    state.merging.wanted(name, held.get(name, ())), of_seqs(x.seq for x in running)
-                )
+                seqs, running = self._running(offer, claimed.get(name, ()))
+                kept = union(state.merging.wanted(name, held.get(name, ())), seqs)
                 self.kept_at = trio.current_time() if kept else self.kept_at
                 if lacking or deleted or kept:
                     # The ids of messages that are far from arriving would be forgotten by then.
@@ -184,10 +182,15 @@ class PeerProgress:
             self._moved(moved)
         return answers
 
-    def _running(self, offer: LaneOffer, claimed: SeqRanges) -> Sequence[FinishedMessage]:
-        """Return which of the jobs that a peer has deleted a member has, and may yet finish."""
+    def _running(
+        self, offer: LaneOffer, claimed: SeqRanges
+    ) -> tuple[SeqRanges, Sequence[FinishedMessage]]:
+        """Return which of the jobs that a peer has deleted a member has, and may yet finish.
+
+        A contested one has only its sequence there, or its end would hide the loss of the other.
+        """
         if not offer.deleted_jobs or (lane := self._state.lanes.get(offer.namespace_id)) is None:
-            return ()
+            return (), ()
         name, slots = offer.namespace_id, self._state.returning.slots
         found = {
             job.content_id: job.seq
@@ -199,8 +202,10 @@ class PeerProgress:
             found |= {
                 x: seq for x, (own, seq) in slots.items() if own == name and inside(claimed, seq)
             }
-        asked = ((seq, x) for x, seq in found.items() if inside(offer.deleted_jobs, seq))
-        return [FinishedMessage(name, *each) for each in sorted(asked)] or ()
+        asked = sorted((seq, x) for x, seq in found.items() if inside(offer.deleted_jobs, seq))
+        contested = {job.seq for job in lane.jobs.values() if job.contested}
+        alone = [FinishedMessage(name, seq, x) for seq, x in asked if seq not in contested]
+        return of_seqs(seq for seq, _ in asked), alone or ()
 
     def _stored(self, offers: Sequence[LaneOffer]) -> dict[NamespaceId, SeqRanges]:
         """Return which of the jobs that a peer has deleted are here, and not expired; blocks."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from hashlib import sha3_256
 from typing import Final
@@ -22,6 +22,7 @@ from luxrelay._relay.core.groups.values import (
 )
 from luxrelay._relay.core.subscriptions.reading import READ_BYTES, all_heads, released_in
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus._pack import INDEX_BYTES
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
@@ -86,14 +87,25 @@ def contents(
 
 
 def slots_in(
-    store: RelayStore, lanes: Mapping[NamespaceId, SeqRanges], limit: int, now_ms: int
+    store: RelayStore,
+    lanes: Mapping[NamespaceId, SeqRanges],
+    endings: Collection[bytes],
+    limit: int,
 ) -> dict[ContentId, Slot]:
-    """Return the lowest ``limit`` messages in ranges of each lane, expired ones too.
+    """Return the messages whose ids have some endings, among the lowest ``limit`` of each lane.
 
-    Those that share a slot are left out, since the end of one would hide the loss of another.
+    Expired ones count too. Those that share a slot are left out, since the end of one would hide
+    the loss of another.
     """
-    found = ((name, contents(store, name, ranges, limit, now_ms)) for name, ranges in lanes.items())
-    return {ids[0]: (x, seq) for x, own in found for seq, ids in own.items() if len(ids) == 1}
+    found: dict[ContentId, Slot] = {}
+    for name, ranges in lanes.items():
+        if len(found) == len(endings):
+            break
+        # At time 0 no displaced message has expired.
+        for seq, ids in contents(store, name, ranges, limit, now_ms=0).items():
+            if len(ids) == 1 and ids[0][INDEX_BYTES:] in endings:
+                found[ids[0]] = name, seq
+    return found
 
 
 def messages_in(

@@ -34,6 +34,8 @@ class ReturningMembers:
         self.slots: dict[ContentId, Slot] = {}
         """Of messages that a member may have, here or at a peer."""
         self._saved: Mapping[ContentId, Slot] = {}
+        self._contested: set[Slot] = set()
+        """Those that had several open jobs at the restart; the store may keep only one of them."""
         self._claims: dict[ContentId, tuple[str, float]] = {}
         """Unknown jobs that members run, each with its member's name and its timeout."""
         self._acknowledged: dict[ContentId, float] = {}
@@ -58,11 +60,13 @@ class ReturningMembers:
         self, lanes: Mapping[NamespaceId, SavedLane], slots: Mapping[ContentId, Slot], now: float
     ) -> None:
         """Take the state of an earlier run, and wait for the members that had jobs."""
-        self.slots, self._saved = dict(slots), slots
+        self._saved = slots
         self._restart_until = now + RETURN_WAIT_S
-        for lane in lanes.values():
+        for name, lane in lanes.items():
+            self._contested.update((name, seq) for seq, ids in lane.only.items() if len(ids) > 1)
             for states in (lane.jobs, *(pack.states for pack in lane.packs)):
                 self._absent.update(each.holder for each in states.values() if each.holder)
+        self.learn(slots)
         for name, seq in slots.values():
             if name in lanes and any(x.first <= seq <= x.last for x in lanes[name].unreported):
                 self._absent.add("")  # the member of such a job was not saved
@@ -86,7 +90,13 @@ class ReturningMembers:
 
     def learn(self, slots: Mapping[ContentId, Slot]) -> None:
         """Remember the slots of some messages."""
-        self.slots.update(islice(slots.items(), max(0, IDS_MAX - len(self.slots))))
+        alone = (each for each in slots.items() if each[1] not in self._contested)
+        self.slots.update(islice(alone, max(0, IDS_MAX - len(self.slots))))
+
+    def forget(self, ids: Iterable[ContentId]) -> None:
+        """Forget the slots of some messages."""
+        for each in ids:
+            self.slots.pop(each, None)
 
     def claim(self, name: str, ids: Iterable[ContentId], until: float) -> None:
         """Learn of the unknown jobs that a member has joined with."""
@@ -121,10 +131,13 @@ class ReturningMembers:
         self._absent -= self._reported
         return has_news
 
-    def named(self, slots: Mapping[ContentId, Slot]) -> dict[ContentId, Slot]:
-        """Return those of some messages that members have named, whole or by a record."""
-        ends = {each[INDEX_BYTES:] for each in (*self._claims, *self._acknowledged)}
-        return {each: slot for each, slot in slots.items() if each[INDEX_BYTES:] in ends}
+    def endings(self) -> set[bytes]:
+        """Return the part of each named id that a message and its records share."""
+        return {each[INDEX_BYTES:] for each in (*self._claims, *self._acknowledged)}
+
+    def _named(self) -> dict[ContentId, Slot]:
+        endings = self.endings()
+        return {each: slot for each, slot in self.slots.items() if each[INDEX_BYTES:] in endings}
 
     def take_finished(
         self, is_lost: Callable[[Slot], bool]
@@ -140,7 +153,7 @@ class ReturningMembers:
     def running(self) -> dict[NamespaceId, SeqRanges]:
         """Return the sequences of the unknown jobs that members run or have just finished."""
         found: dict[NamespaceId, list[int]] = {}
-        for name, seq in self.named(self.slots).values():
+        for name, seq in self._named().values():
             found.setdefault(name, []).append(seq)
         return {name: of_seqs(seqs) for name, seqs in found.items()}
 
@@ -154,6 +167,6 @@ class ReturningMembers:
             self._failover_until = 0.0
         self._claims = {x: y for x, y in self._claims.items() if now < y[1] and x not in held}
         self._acknowledged = {x: at for x, at in self._acknowledged.items() if now < at}
-        named = self.named(self.slots)
+        named = self._named()
         if not self.are_awaited:
             self.slots = {x: slot for x, slot in self.slots.items() if x in named or is_lost(slot)}

@@ -47,12 +47,14 @@ from luxrelay._relay.core.limits.threads import in_thread
 from luxrelay._relay.core.limits.work import WorkerPool
 from luxrelay._relay.core.parts import RelayParts
 from luxrelay._relay.core.subscriptions.gaps import CATCH_UP_WAIT_S
+from luxrelay._relay.net.addresses import peer_text
 from luxrelay._relay.net.guarded import Faults
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus._model.events import Missed
 from luxrelay.bus._model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay.bus.answers import DisplacedLoss, Gap
 from luxrelay.errors import GatewayError, StoreError
+from luxrelay.gossip import PeerId
 from luxrelay.store import NamespaceHead, StoredMessage
 from luxrelay.store._queues import Releasable
 
@@ -412,6 +414,9 @@ class GroupRunner:
         if overtaking and self.record.settings.ordered:
             awaited, is_likely = self._parts.feed.awaited_peers(), overtaking is Overtaking.LIKELY
             self._state.rejoining.add(name, trio.current_time(), awaited, of_other_side=is_likely)
+            if name in self._state.rejoining:
+                peers = ", ".join(sorted(peer_text(PeerId(each)) for each in awaited.peers))
+                self.warnings.inform("an ordered group holds jobs for returning peers", peers=peers)
 
     # The store.
 
@@ -586,7 +591,8 @@ class GroupRunner:
         if not (state.returning.begin_search() and state.losses.lanes):
             return
         lanes = {name: state.losses.unreported(name) for name in state.losses.lanes}
-        read = partial(reading.slots_in, parts.store, lanes, IDS_MAX, parts.clock_ms())
+        endings = state.returning.endings()
+        read = partial(reading.slots_in, parts.store, lanes, endings, IDS_MAX)
         state.finish_returned(await self._work.wait_and_run(read), trio.current_time())
         if packs := state.reports.lost_packs():
             self._peers.failed(self.record, packs)

@@ -32,10 +32,17 @@ class GroupWarnings:
 
     def warn(self, event: str, **fields: object) -> None:
         """Log an event, unless it was logged lately."""
+        self._log(logging.WARNING, event, fields)
+
+    def inform(self, event: str, **fields: object) -> None:
+        """Do as `warn` does, for an event that any restart of a relay may cause."""
+        self._log(logging.INFO, event, fields)
+
+    def _log(self, level: int, event: str, fields: dict[str, object]) -> None:
         if (now := trio.current_time()) >= self._logged_at.get(event, -math.inf) + _LOG_S:
             self._logged_at[event] = now
             record = self._record()
-            level = logging.DEBUG if is_visitor(record.owner) else logging.WARNING
+            level = logging.DEBUG if is_visitor(record.owner) else level
             log(level, event, topic=record.topic, group=record.name, **fields)
 
     def gaps(self, gaps: Sequence[Gap]) -> None:

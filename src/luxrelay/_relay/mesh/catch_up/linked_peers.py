@@ -20,6 +20,7 @@ from luxrelay.sync.rpc.stream_kinds import PREFIX
 
 if TYPE_CHECKING:
     from luxrelay._relay.cluster.link.table import LinkTable
+    from luxrelay._relay.core.commit.batch import Commit
 
 AGAIN_MS: Final = 60_000
 LATE_MS: Final = 10_000
@@ -47,10 +48,16 @@ class LinkedPeers:
         link = self.links.inbound.get(PeerId(self._id_of(address) or b""))
         return link is not None and link.linked and link.compared
 
-    def note_messages_of(self, address: str) -> None:
-        """Tell the links that a sync peer serves messages; one that is unknown may be any peer."""
-        peer = self._id_of(address)
-        self.links.note_messages_of(self.links.inbound if peer is None else [peer])
+    def committed(self, commit: Commit) -> None:
+        """Tell the links of a sync peer's new messages; it must precede the feed's notices."""
+        address = commit.batch.served_by
+        if not address or commit.batch.unlisted or not (commit.stored or commit.displaced):
+            return
+        if (peer := self._id_of(address)) is not None:
+            self.links.note_messages_of([peer])
+        # It may be any peer, or none: beside a live link, that must not make a dead one awaited.
+        elif not self.links.awaited_peers().has_live_link:
+            self.links.note_messages_of(self.links.inbound)
 
     def _id_of(self, address: str) -> bytes | None:
         by_id = address.startswith(PREFIX)

@@ -107,8 +107,6 @@ class StoreSink:
         self.losers = _Losers(store, postponed.entries_max)
         self.gaps = store.expected
         self.policy_terms = ingest.policy_terms
-        self.serving: Observers[str] = Observers()
-        """Notified of the peer before its page is stored."""
         self.stored: Observers[str, NamespaceId] = Observers()
         """Notified of the peer and the parent of each page with new messages."""
         self.declined: Observers[str, NamespaceId, WireMessage, Verdict] = Observers()
@@ -167,7 +165,6 @@ class StoreSink:
     ) -> AcceptResult:
         """Validate and store one page; return what became of each message."""
         hashes = self._ingest.policy_terms(parent)
-        self.serving.notify(peer)
         verdicts = self._ingest.history(parent, messages, peer)
         lacking: dict[NamespaceId, tuple[WireMessage, Verdict]] = {}
         for message, verdict in zip(messages, verdicts, strict=True):
