@@ -15,7 +15,9 @@ class LoserGroup(PendingWrite):
     def keep(self, message: IncomingMessage, now_ms: int) -> bool:
         """Keep a message whose slot has another content; False if nothing of it is new."""
         header = message.header
-        if (state := self._ledger.states.get(header.namespace_id)) is None:
+        # The winner may have begun the lane in this very batch.
+        name = header.namespace_id
+        if (state := self._states.get(name) or self._ledger.states.get(name)) is None:
             return False
         slot = self._touched.read(
             state, layout.slot_key(state.namespace_id, header.seq), header.seq
