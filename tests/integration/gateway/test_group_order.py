@@ -68,6 +68,16 @@ def test_the_jobs_of_the_earlier_process_run_first(
     assert payloads_of(work(relay, earlier + later)) == blobs(*both)
 
 
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_both_messages_of_a_slot_are_kept_if_one_batch_begins_their_lane(
+    relays: Callable[..., Relay], *, is_reversed: bool
+) -> None:
+    relay, both = relays(), two_processes(8, 8)
+    copy(relay, [each for messages in (both[::-1] if is_reversed else both) for each in messages])
+
+    assert payloads_of(work(relay, 16)) == blobs(*both)
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restart_keeps_that_order(relays: Callable[..., Relay], seed: int) -> None:
     rng, relay = random.Random(seed), relays()
@@ -164,6 +174,38 @@ def test_it_also_waits_if_its_notice_was_dropped(
     socket.close()
     monkeypatch.setattr(relay.stand.feed, "_pending_max", 99)
     copy(relay, later[:2])
+    peers.clear()
+
+    assert payloads_of(work(relay, 3)) == blobs(later)
+
+
+def test_it_waits_for_the_notices_of_messages_that_came_before_the_wait_ended(
+    relays: Callable[..., Relay], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lane_reader, "CATCH_UP_POLL_S", 0.01)
+    relay, (earlier, later) = relays(), two_processes(2, 3)
+    relay.stand.publish(earlier)
+    work(relay, 2)
+    peers, feed, delayed = rejoin(relay, monkeypatch), relay.stand.feed, []
+    copy(relay, later[2:])
+    relay.publish(b"of a client")
+    work(relay, 1)
+    monkeypatch.setattr(feed, "soon", delayed.append)
+    copy(relay, later[:2])
+    check, next_reads = rejoining.RejoiningLanes.check, lane_reader.GroupReader.next_reads
+    has_ended = []
+
+    def watch(lanes: rejoining.RejoiningLanes, now: float, awaited: AwaitedPeers) -> None:
+        has_ended.extend([True] * (not awaited.peers))
+        check(lanes, now, awaited)
+
+    def notify_during(reader: lane_reader.GroupReader) -> Any:
+        while has_ended and delayed:
+            delayed.pop()()
+        return next_reads(reader)
+
+    monkeypatch.setattr(rejoining.RejoiningLanes, "check", watch)
+    monkeypatch.setattr(lane_reader.GroupReader, "next_reads", notify_during)
     peers.clear()
 
     assert payloads_of(work(relay, 3)) == blobs(later)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -521,11 +521,11 @@ class GroupRunner:
 
     async def _read(self) -> None:
         state, parts = self._state, self._parts
-        if not state.reader.wants_read:  # it was due before this task had the lock
+        if not state.reader.wants_read or state.arrivals.doubted:  # while it waited for the lock
             return
         turn, pages = state.reader.next_reads(), dict[NamespaceId, GroupPage]()
         # A wait that ends now still holds for this read, since the notices of the last missed
-        # messages may be on their way, and only those show the ones in slots that were passed.
+        # messages may have been dropped.
         held = {x.namespace_id for x in turn.reads if x.namespace_id in state.rejoining}
         self._check_rejoining()
         try:
@@ -535,12 +535,27 @@ class GroupRunner:
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
             held |= {x.namespace_id for x in turn.reads if x.namespace_id in state.rejoining}
+            held |= self._overtaking(pages)
             state.reader.put_off([x for x in turn.reads if x.namespace_id in held], now)
             reads = [each for each in turn.reads if each.namespace_id not in held]
             gaps = state.reader.read(
                 reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
             self.warnings.gaps(gaps)
+
+    def _overtaking(self, read: Container[NamespaceId]) -> set[NamespaceId]:
+        """Return the ordered lanes whose pages would overtake missed messages in passed slots.
+
+        Only their notices show those, and the wait may have ended before these came.
+        """
+        deferred = self._deferred if self.record.settings.ordered else ()
+        return {
+            name
+            for notes in deferred
+            if (name := notes[0].namespace_id) in read
+            and any(each.overtaking for each in notes)
+            and notes[0].seq <= self._state.lanes[name].progress.position
+        }
 
     def _check_rejoining(self) -> None:
         self._state.rejoining.check(trio.current_time(), self._parts.feed.awaited_peers())
