@@ -6,6 +6,7 @@ import json
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from wsproto.connection import Connection, ConnectionType
@@ -13,6 +14,10 @@ from wsproto.events import Ping, TextMessage
 
 from luxrelay.client._io.transport import Line
 from luxrelay.client.exchange import Endpoint, Exchanges
+
+
+class NavigatedError(AssertionError):
+    """The page was loaded again while a command ran."""
 
 
 class Remote:
@@ -37,6 +42,8 @@ class Remote:
         while number not in self._answers:
             self._receive()
         answer = self._answers.pop(number)
+        if "navigated" in answer.get("error", {}).get("message", ""):
+            raise NavigatedError(answer)
         assert "error" not in answer, answer
         result: dict[str, Any] = answer["result"]
         return result
@@ -89,7 +96,9 @@ class Tab(ABC):
     def until(self, script: str, seconds: float = 20.0) -> Any:
         """Return the first true value of an expression; fail when none comes in time."""
         deadline = time.monotonic() + seconds
-        while not (found := self.evaluate(script)):
+        while True:
+            with suppress(NavigatedError):
+                if found := self.evaluate(script):
+                    return found
             assert time.monotonic() < deadline, f"not within {seconds} s: {script}"
             time.sleep(0.02)
-        return found
