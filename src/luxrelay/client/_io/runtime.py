@@ -31,7 +31,8 @@ async def in_worker[Result](call: Callable[[], Result]) -> Result:
     # never runs once this one has ended.
     await anyio.lowlevel.checkpoint()
     with anyio.CancelScope(shield=True):
-        return await in_background(call)
+        result = await in_background(call)
+    return result  # noqa: RET504  for mypy, a scope may swallow an exception
 
 
 class _Task:
