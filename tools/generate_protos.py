@@ -50,6 +50,12 @@ def without_version_checks(code: str) -> str:
     return code
 
 
+def without_experimental_classes(code: str) -> str:
+    """Return generated code without gRPC's experimental calls, which are half of it and unused."""
+    marked = r"^\n\n # This class is part of an EXPERIMENTAL API\.\nclass .*\n(?:\n*    .*\n)+"
+    return re.sub(marked, "", code, flags=re.MULTILINE)
+
+
 def compile_proto(src: Path, proto: str, out: Path) -> None:
     """Run protoc on one file."""
     from grpc_tools import protoc
@@ -79,7 +85,7 @@ def generate(src: Path, out: Path) -> list[str]:
         for path in sorted(Path(scratch).rglob("*.py*")):
             name = f"{PACKAGE}/{path.name}"
             code = without_version_checks(relocated(path.read_text(encoding="utf-8")))
-            (out / name).write_text(code, encoding="utf-8")
+            (out / name).write_text(without_experimental_classes(code), encoding="utf-8")
             written.append(name)
     return written
 
