@@ -61,9 +61,18 @@ def test_waiting_for_room_on_a_full_disk_is_logged(count, caplog):
     in_virtual_time(test)
 
 
-def test_a_relay_that_returns_with_a_full_disk_is_logged_again(caplog):
+class ImpairedRelay(FullRelay):
+    def _store(self, outgoing):
+        if self.full:
+            refusal = {"code": Code.CATCHING_UP, "reason": "it is full", "retry_after_ms": 1000}
+            return Receipt(verdict=VerdictKind.IGNORE, **refusal)
+        return super()._store(outgoing)
+
+
+@pytest.mark.parametrize("kind", [FullRelay, ImpairedRelay])
+def test_a_relay_that_returns_with_a_full_disk_is_logged_again(kind, caplog):
     async def test():
-        _, lanes = await opened(relay := FullRelay())
+        _, lanes = await opened(relay := kind())
         relay.up, relay.full = False, True
         await lanes.lane(TOPIC).send(b"waits")
         await trio.sleep(10)

@@ -93,6 +93,11 @@ def is_busy(error: Exception) -> bool:
     return isinstance(error, ClientRefusedError) and error.problem.get("code") == "gateway.busy"
 
 
+def is_impaired(error: Exception) -> bool:
+    """Return whether a relay has refused a request for a fault of its own, such as a full disk."""
+    return isinstance(error, ClientRefusedError) and error.problem.get("code") == "gateway.impaired"
+
+
 def may_have_stored(fault: Fault) -> bool:
     """Return whether a relay may have stored the messages of a publish that has failed."""
     if isinstance(fault, ClientRemoteError):

@@ -30,7 +30,7 @@ from luxrelay.client._core.ports import (
     ReplicaRequirement,
     Runtime,
 )
-from luxrelay.client._core.relay_choice import FAULTS
+from luxrelay.client._core.relay_choice import FAULTS, is_impaired
 from luxrelay.client._core.unnamed_topic import all_named
 from luxrelay.client._io.probe import HttpProbe
 from luxrelay.client._io.waiting import LateError
@@ -57,7 +57,7 @@ class _FurtherCalls:
 
 
 def _is_impaired(error: ClientRefusedError | ReplicationError) -> bool:
-    return isinstance(error, ReplicationError) or error.problem.get("code") == "gateway.impaired"
+    return isinstance(error, ReplicationError) or is_impaired(error)
 
 
 class HttpRelay(HttpProbe):

@@ -23,7 +23,7 @@ from luxrelay.client._core.firms import RelayMemory
 from luxrelay.client._core.groups.earlier_run import EarlierRun
 from luxrelay.client._core.groups.placement import Destination, Placement
 from luxrelay.client._core.ports import ReadRelay, Stream
-from luxrelay.client._core.relay_choice import FAULTS, Fault, may_retry
+from luxrelay.client._core.relay_choice import FAULTS, Fault, is_impaired, may_retry
 from luxrelay.client._core.status import impairment_at
 from luxrelay.client._core.topics import Topics
 from luxrelay.client._wire.events import StreamEvent
@@ -99,7 +99,7 @@ class GroupConnector:
                 except FAULTS as fault:
                     faults.append(fault)
                 why = faults[-1].what if relay is self._last else why
-                waits = self._runtime.now() < stay_until and not _is_impaired(faults[-1])
+                waits = self._runtime.now() < stay_until and not is_impaired(faults[-1])
                 stays = relay is self._last and waits
                 if not _is_local(faults[-1]) or (stays and self._may_pass(faults[-1])):
                     break
@@ -257,10 +257,6 @@ class GroupConnector:
         except BaseException:
             await stream.aclose()
             raise
-
-
-def _is_impaired(fault: Fault) -> bool:
-    return isinstance(fault, ClientRefusedError) and fault.problem.get("code") == "gateway.impaired"
 
 
 def _is_local(fault: Fault) -> bool:

@@ -52,7 +52,14 @@ from luxrelay.client._core.lanes.submitter import Submitter
 from luxrelay.client._core.lanes.timestamps import Timestamps
 from luxrelay.client._core.lanes.uplink import Uplink
 from luxrelay.client._core.ports import LaneRelay, LaneStatus, Limits
-from luxrelay.client._core.relay_choice import FAULTS, Fault, RelayChoice, Round, is_busy, may_retry
+from luxrelay.client._core.relay_choice import (
+    FAULTS,
+    Fault,
+    RelayChoice,
+    Round,
+    is_busy,
+    may_retry,
+)
 from luxrelay.client.lane import LaneSigner
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
@@ -103,8 +110,10 @@ class Courier:
         self._visiting = self._has_stored = False
         self._has_lost = False
         """Another process has taken a slot, and nothing was stored since."""
-        self._reported: set[Code | None] = set()
-        """The outages that were logged since a message was last stored, by the code of refusal."""
+        self._reported: set[bool] = set()
+        """The outages logged since a message was last stored, by whether a relay answered."""
+        self._refused_at = math.inf
+        """The first refusal since then that was waited out at the only relay."""
         self._failing: set[int] = set()
         """The relays, by index, whose last call has failed."""
         self._overloaded: tuple[LaneRelay, float] | None = None
@@ -269,13 +278,13 @@ class Courier:
                 raise error
             retry_after_s = error.retry_after or 0.0
         if not retry_after_s:
-            self._report_outage(error)
+            self._report_outage(error, is_answer=False)
         self.trouble, self.fault = error.what, error
         return retry_after_s
 
-    def _report_outage(self, error: Fault, code: Code | None = None) -> None:
-        if self._is_retried and code not in self._reported:
-            self._reported.add(code)
+    def _report_outage(self, error: Fault, *, is_answer: bool) -> None:
+        if self._is_retried and is_answer not in self._reported:
+            self._reported.add(is_answer)
             self._core.report_outage(error)
 
     def _stays(self, since: float, *, progress_at: float = -math.inf) -> bool:
@@ -443,7 +452,8 @@ class Courier:
             self.state.confirmed(self._relay)
             self._has_stored, self._has_lost = True, False
             # `Submitter` itself reports that replicas are lacking.
-            self._reported = set() if self.submitter.shortfall is None else {None}
+            self._reported = set() if self.submitter.shortfall is None else {False}
+            self._refused_at = math.inf
             self.end.forget_claims()
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
@@ -479,8 +489,10 @@ class Courier:
             error = ClientUnreachableError(reason, where=self.relays.places[self._index])
             if self.relays.several:  # there is a pause once all have been tried
                 return self._failed(error)
-            if answer.code == Code.STORE_FULL:  # other refusals pass without an operator
-                self._report_outage(error, Code.STORE_FULL)
+            # Most pass at once, as after a start; a full disk needs an operator.
+            self._refused_at = min(self._refused_at, now := self._runtime.now())
+            if not answer.stored and now - self._refused_at >= self.relays.failover_s:
+                self._report_outage(error, is_answer=True)
         pause_s = refused[0].retry_after_ms / 1000 if refused else 0.0
         return pause_s and self._limited(pause_s)
 
