@@ -1,7 +1,7 @@
 """Two gossip routers in one process, without a network: how to drive a core.
 
 A core is told what happens and answers with actions. This driver is a dozen lines; the one on
-libp2p (`luxrelay._relay.net.driver`) does the same with sockets.
+libp2p (`luxrelay.node.net.driver`) does the same with sockets.
 
     python examples/drive_the_router.py
 """

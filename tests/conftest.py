@@ -19,7 +19,7 @@ from forked import ForkedCommand, may_fork, run_command  # in tests/support
 from hypothesis import HealthCheck, settings
 from nacl import bindings
 
-import luxrelay._relay.net  # noqa: F401  libp2p loads only after this
+import luxrelay.node.net  # noqa: F401  libp2p loads only after this
 from luxrelay.node.folder import RuntimeInfo, read_runtime
 
 # Fixed examples by default, so that no run fails by chance; the nightly run draws new ones.
@@ -90,7 +90,7 @@ def caplog(caplog, monkeypatch):
     def log_now(_, record):
         logging.getLogger(record.name).callHandlers(record)
 
-    monkeypatch.setattr("luxrelay.client._blocking.loop_thread.LoopThread.log_later", log_now)
+    monkeypatch.setattr("luxrelay.client.blocking.loop_thread.LoopThread.log_later", log_now)
     return caplog
 
 
@@ -111,12 +111,12 @@ def wycheproof() -> Callable[[str], list[dict[str, Any]]]:
 @pytest.fixture
 def verified_batches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each batch of Ed25519 signatures that this process verifies from now on."""
-    from luxrelay.bus import _ed25519
+    from luxrelay.bus.crypto import ed25519
 
     sizes: list[int] = []
-    verify = _ed25519.verify_batch
+    verify = ed25519.verify_batch
     monkeypatch.setattr(
-        _ed25519, "verify_batch", lambda batch: sizes.append(len(batch)) or verify(batch)
+        ed25519, "verify_batch", lambda batch: sizes.append(len(batch)) or verify(batch)
     )
     return sizes
 

@@ -92,7 +92,7 @@ def wheel_faults(wheel: Path) -> list[str]:
     with ZipFile(wheel) as files:
         names = files.namelist()
     faults = [] if "py3-none-any" in wheel.name else [f"{wheel.name} is not pure"]
-    listed = ["git", "ls-files", "--", ":!luxrelay/_base/proto/*.pyi"]
+    listed = ["git", "ls-files", "--", ":!luxrelay/base/proto/*.pyi"]
     missing = set(output(listed, ROOT / "src").split()) - set(names)
     return faults + [f"{name} is not in the wheel" for name in sorted(missing)]
 

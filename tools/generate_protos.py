@@ -1,4 +1,4 @@
-"""Generate the Python modules of every ``.proto`` file into ``luxrelay/_base/proto``.
+"""Generate the Python modules of every ``.proto`` file into ``luxrelay/base/proto``.
 
     python tools/generate_protos.py                 # into src
     python tools/generate_protos.py --out DIRECTORY # elsewhere, to compare
@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 SRC: Final = Path(__file__).resolve().parents[1] / "src"
-PACKAGE: Final = "luxrelay/_base/proto"
+PACKAGE: Final = "luxrelay/base/proto"
 WITH_SERVICES: Final = (
     "luxrelay/sync/rpc/relay_sync.proto",
     "luxrelay/sync/rpc/relay_node.proto",
@@ -35,7 +35,7 @@ _VERSION_CHECKS: Final = (
 
 def relocated(code: str) -> str:
     """Return generated code with the names of generated modules pointing into ``_proto``."""
-    code = re.sub(r"luxrelay[\w.]*( import |\.)(\w+_pb2)\b", r"luxrelay._base.proto\1\2", code)
+    code = re.sub(r"luxrelay[\w.]*( import |\.)(\w+_pb2)\b", r"luxrelay.base.proto\1\2", code)
     return re.sub(r"luxrelay/[\w/]*/(\w+_pb2)", rf"{PACKAGE}/\1", code)
 
 

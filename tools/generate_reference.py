@@ -16,23 +16,12 @@ from typing import Any
 import python_reference
 from prometheus_client import Metric
 
-from luxrelay._base.settings.field import Setting, settings_of
-from luxrelay._base.settings.load import REPEATED
-from luxrelay._base.settings.template import describe, toml_value
-from luxrelay._relay.api.service import GatewayStats
-from luxrelay._relay.core.commit.rates import LAYERS
-from luxrelay._relay.core.commit.verdict_counts import VerdictCounts
-from luxrelay._relay.core.latency import LatencyHistogram
-from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net._libp2p.swarm import SwarmCounters
-from luxrelay._relay.net._libp2p.yamux import MuxCounters
-from luxrelay._relay.net._stats import DriverCounters, NetStats
-from luxrelay._relay.net.guarded import Faults
-from luxrelay._relay.net.host import HostStats
-from luxrelay.archive.rows.schema import RAW, TABLES
-from luxrelay.bus import structure
-from luxrelay.bus._validity import REFUSALS
-from luxrelay.bus.semantics import (
+from luxrelay.archive.rows.schema import TABLES
+from luxrelay.base.settings.field import Setting, settings_of
+from luxrelay.base.settings.load import REPEATED
+from luxrelay.base.settings.template import describe, toml_value
+from luxrelay.bus.rules import structure
+from luxrelay.bus.rules.semantics import (
     ADMISSION_RULES,
     PEER_SYNC_RULES,
     PROVEN_RULES,
@@ -41,16 +30,28 @@ from luxrelay.bus.semantics import (
     SYNC_RULES,
     VALIDATOR_RULES,
 )
+from luxrelay.bus.rules.validity import REFUSALS
 from luxrelay.cli.main import build_parser
 from luxrelay.errors import CATALOGUE
 from luxrelay.gossip.stats import GossipStats
-from luxrelay.node._metrics.collector import NodeCollector, Sources
-from luxrelay.node.settings import KEYS, PROFILES
+from luxrelay.node.api.service import GatewayStats
+from luxrelay.node.config.settings import KEYS, PROFILES
+from luxrelay.node.core.commit.rates import LAYERS
+from luxrelay.node.core.commit.verdict_counts import VerdictCounts
+from luxrelay.node.core.latency import LatencyHistogram
+from luxrelay.node.core.rounds import Rounds
+from luxrelay.node.metrics.collector import NodeCollector, Sources
+from luxrelay.node.net.guarded import Faults
+from luxrelay.node.net.host import HostStats
+from luxrelay.node.net.libp2p.swarm import SwarmCounters
+from luxrelay.node.net.libp2p.yamux import MuxCounters
+from luxrelay.node.net.stats import DriverCounters, NetStats
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.sync.stats import SyncCounters
 from luxrelay.sim.faults import KINDS
 from luxrelay.sim.measures import MEANINGS
 from luxrelay.sim.scenario import SECTIONS, Expectation
-from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.sync.rpc.stats import SyncCounters
+from luxrelay.spark.rows.schema import RAW
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
 NOTE = "<!-- Made by tools/generate_reference.py from the code; do not edit. -->\n\n"

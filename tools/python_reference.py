@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from luxrelay import archive, bus, channel, client, errors
-from luxrelay._base.settings.field import settings_of
+from luxrelay.base.settings.field import settings_of
 
 _WIDTH: Final = 88
 _SECTION: Final = re.compile(r"(?m)^(Args|Attributes|Raises|Returns|Yields):\n((?:    .*\n|\n)+)")

@@ -41,7 +41,7 @@ from bench.support.systems import (
     their_servers,
 )
 from luxrelay import Client
-from luxrelay.bus import _ed25519
+from luxrelay.bus.crypto import ed25519
 
 MESSAGES = 10_000
 SINGLES_PART = 20
@@ -194,7 +194,7 @@ def main() -> None:
     for _ in range(options.rounds):
         with tempfile.TemporaryDirectory() as folder:
             rounds.append(measure_round(Path(folder), options.shapes, count, alone=options.alone))
-    fast = _ed25519.backend() is not _ed25519.libsodium
+    fast = ed25519.backend() is not ed25519.libsodium
     for name in options.shapes:
         if options.alone:
             value, against, ratio = median_low(ours[name] for ours, _ in rounds), "", None

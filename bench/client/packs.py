@@ -38,8 +38,8 @@ from bench.client.packs_client import RECORD_BYTES, SAMPLES, records
 from bench.support.last_release import RELEASE, ROOT, unpack_release
 from bench.support.rounds import median_round, median_rows, spread
 from bench.support.systems import WAIT_S, JetStream, Ours, our_servers, parse_options, their_servers
-from luxrelay.bus._ed25519 import SWITCH
-from luxrelay.bus._pack import PACK_BYTES_MAX
+from luxrelay.bus.crypto.ed25519 import SWITCH
+from luxrelay.bus.records.pack import PACK_BYTES_MAX
 
 CLIENT = Path(__file__).with_name("packs_client.py")
 PACKED, PLAIN, AWAITED, LONG = 1_000_000, 16_000, 800, 10_000_000

@@ -28,12 +28,12 @@ from typing import IO, Any, Final, Self
 from bench.netlab.measures import Key
 from bench.netlab.scenario import LabScenario, NetworkPlan, RelayPlan
 from bench.support.last_release import unpack_release
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import LuxRelayError
 from luxrelay.node.folder import DataFolder
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
 
 TOPIC: Final = "/chat/1/netlab"
 PARENT: Final = topic_namespace(TOPIC)

@@ -25,7 +25,7 @@ from luxrelay.client import (
     Outgoing,
     RelayClient,
 )
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.errors import LuxRelayError
 
 PUBLISH_S: Final = 15.0

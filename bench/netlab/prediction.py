@@ -12,8 +12,8 @@ from bench.netlab.measures import Measured
 from bench.netlab.scenario import CasePlan, LabScenario, StepPlan
 from luxrelay.errors import ScenarioError, SimulationError
 from luxrelay.sim import simulate
-from luxrelay.sim._plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.faults import Partition
+from luxrelay.sim.plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.scenario import MeasurePlan, Scenario
 from luxrelay.sim.traffic import TrafficPlan
 

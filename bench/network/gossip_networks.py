@@ -24,9 +24,6 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.driver import GossipDriver
-from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import Digest, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.gossip import (
     Deliver,
@@ -37,6 +34,9 @@ from luxrelay.gossip import (
     RelayMessage,
     Validate,
 )
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.driver import GossipDriver
+from luxrelay.node.net.host import RelayHost
 
 STUCK_S = 5.0
 """Seconds without any arrival after which the rest of a window counts as lost."""

@@ -27,10 +27,6 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.driver import GossipDriver
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import FrameReader, PeerWriter, RelayStream
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     GossipParams,
@@ -41,6 +37,10 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.driver import GossipDriver
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.streams import FrameReader, PeerWriter, RelayStream
 
 PART = "net"
 MESSAGES = 20_000

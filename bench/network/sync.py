@@ -28,13 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.support.rounds import median_round
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.blobs.missing import WantedBlobs
-from luxrelay._relay.core.commit.pipeline import Ingest
-from luxrelay._relay.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.mesh.catch_up.sink import StoreSink
+from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -46,11 +40,17 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.blobs.missing import WantedBlobs
+from luxrelay.node.core.commit.pipeline import Ingest
+from luxrelay.node.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
+from luxrelay.node.mesh.catch_up.sink import StoreSink
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.sync.catchup_driver import run_catchup
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.postponed import PostponedMessages
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 MESSAGES = int(os.environ.get("LUXRELAY_BENCH_SYNC", "100000"))

@@ -37,7 +37,7 @@ class Tree:
     """A set of ids as the tree method wants it."""
 
     def __init__(self, ids: np.ndarray[Any, np.dtype[np.uint8]]) -> None:
-        from luxrelay.bus._merkle import MerkleTree
+        from luxrelay.bus.proofs.merkle import MerkleTree
 
         self._sorted = sorted(row.tobytes() for row in ids)
         self._tree = MerkleTree(self._sorted)
@@ -74,7 +74,7 @@ def exchange(initiator: Any, responder: Any) -> tuple[int, int]:
 
 def intervals(held: list[list[int]]) -> int:
     """Return the bytes of interval lists: namespace, parent and steps, as protobuf has them."""
-    from luxrelay._base.proto import relay_sync_pb2 as pb
+    from luxrelay.base.proto import relay_sync_pb2 as pb
 
     return sum(
         pb.HeldNamespace(

@@ -17,12 +17,12 @@ import anyio
 
 from bench.protocols.channel import PAYLOAD_BYTES, payload, row, stack_round
 from bench.support.relays import TOPIC, Relay
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.channel import MessageReceived, MessageSent, create_reliable_channel
 from luxrelay.channel.params import SegmentationConfig
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncRelayClient
+from luxrelay.node.core.access.tokens import TokenFile
 
 MESSAGES = 300
 SINGLES = 50

@@ -34,7 +34,7 @@ from luxrelay import Client
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Query, RelayClient
 from luxrelay.node.folder import DataFolder, RuntimeInfo
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 
 SIZES = (200_000, 2_000_000)
 SMALL = 1_000

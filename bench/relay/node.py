@@ -25,7 +25,6 @@ import psutil
 from tests.support.plain_stream import PublishStream, Subscribe, subscribe
 
 from bench.support.relays import TOPIC, TTL_MS, Relay
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import (
     Checks,
@@ -35,8 +34,9 @@ from luxrelay.client import (
     Outgoing,
     RelayClient,
 )
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.testing import message_line
 

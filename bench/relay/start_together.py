@@ -12,9 +12,9 @@ from pathlib import Path
 
 from bench.relay.node import PARENT, report
 from bench.support.relays import Relay, configure
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.core.access.tokens import TokenFile
 
 AIM_S = 3.0
 

@@ -42,9 +42,9 @@ from bench.relay.node import Arrivals, fill
 from bench.relay.start import measure_start
 from bench.support.peers_nats import nats_cluster
 from bench.support.relays import TOPIC, Relay
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 
 ROUNDS = int(os.environ.get("LUXRELAY_BENCH_ROUNDS", "3"))

@@ -27,11 +27,12 @@ import psutil
 from deltalake import DeltaTable
 
 from bench.support.relays import TOPIC, default_relay
-from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, SERVED, Table
+from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, SERVED
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.spark.rows.schema import Table
 
 FOLDER = Path(__file__).resolve().parents[2] / "build" / "soak-stream"
 ARCHIVE = FOLDER / "archive"

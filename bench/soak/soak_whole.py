@@ -36,7 +36,6 @@ from deltalake import DeltaTable
 from tests.support.plain_stream import Subscribe, subscribe
 
 from bench.support.relays import TOPIC, Relay, configure
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import (
     NO_RETRY,
@@ -47,8 +46,9 @@ from luxrelay.client import (
     RelayClient,
     Waiting,
 )
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import RuntimeInfo
 
 FOLDER = Path(__file__).resolve().parents[2] / "build" / "soak-whole"

@@ -31,11 +31,12 @@ from numpy.typing import NDArray
 
 from luxrelay.archive.query.answers import ArchivePage
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows import decode
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, RAW, prune_key
+from luxrelay.archive.rows.schema import MESSAGES
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
+from luxrelay.spark.rows import decode
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.schema import MS_PER_DAY, RAW, prune_key
 from luxrelay.testing import message_line, signing_key
 
 VERIFIED = 4_000

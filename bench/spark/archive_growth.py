@@ -32,17 +32,17 @@ import pyarrow as pa
 from pyspark import cloudpickle
 
 from bench.spark.archive_spark import BLOB_BYTES, KEYS, ROUNDS, STAMP, Unsigned
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import derive, ingest_segments
-from luxrelay.archive.rows.schema import MS_PER_DAY, RAW
 from luxrelay.archive.session import SessionConfig
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus.constants import OFFSET_SEQ
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows.schema import MS_PER_DAY, RAW
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 SIZES = [int(n) for n in os.environ.get("LUXRELAY_BENCH_OLDER", "1500,1000000,10000000").split(",")]

@@ -42,24 +42,24 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession
-from luxrelay.archive.rows import decode
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW
 from luxrelay.archive.session import SessionConfig
-from luxrelay.archive.source.segments import SegmentTask
-from luxrelay.archive.source.task_source import TASKS_DDL, Check
-from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.drain import drain
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.tables.root import Root
+from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows import decode
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.segments import SegmentTask
+from luxrelay.spark.source.task_source import TASKS_DDL, Check
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 ROWS = int(os.environ.get("LUXRELAY_BENCH_INGEST", "200000"))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, lane, sha3_commitment
-from luxrelay.store import IncomingMessage
+from luxrelay.node.store import IncomingMessage
 
 NOW = 1_764_000_000_000
 """When everything arrives, Unix milliseconds."""

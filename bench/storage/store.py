@@ -28,8 +28,8 @@ from typing import Any
 
 from bench.storage.messages import NOW, Arrival, arrivals, checked, percentile, result
 from luxrelay.bus import MessageId, NamespaceId
-from luxrelay.bus._merkle import MerkleTree
-from luxrelay.store import (
+from luxrelay.bus.proofs.merkle import MerkleTree
+from luxrelay.node.store import (
     Durability,
     IncomingMessage,
     NamespaceQuery,
@@ -38,9 +38,9 @@ from luxrelay.store import (
     RelayStoreConfig,
     layout,
 )
-from luxrelay.store.layout import BlobLocation, MessageRow
-from luxrelay.store.rocks import Database
-from luxrelay.store.slices import expiry_of
+from luxrelay.node.store.layout import BlobLocation, MessageRow
+from luxrelay.node.store.rocks import Database
+from luxrelay.node.store.slices import expiry_of
 
 MESSAGES = int(os.environ.get("LUXRELAY_BENCH_MESSAGES", "20000"))
 ROUNDS = 3

@@ -27,7 +27,7 @@ from redis import Redis
 from bench.storage.messages import NOW, arrivals, checked, result
 from bench.support import peers_nats, peers_redis
 from luxrelay.bus import NamespaceId
-from luxrelay.store import Durability, NamespaceQuery, RelayStore, RelayStoreConfig
+from luxrelay.node.store import Durability, NamespaceQuery, RelayStore, RelayStoreConfig
 
 MESSAGES = int(os.environ.get("LUXRELAY_BENCH_MESSAGES", "20000"))
 ROUNDS = 3

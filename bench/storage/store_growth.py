@@ -25,7 +25,7 @@ from typing import Any
 
 from bench.storage.messages import NOW, arrivals, checked, percentile, result
 from luxrelay.bus import MessageId, NamespaceId
-from luxrelay.store import Durability, NamespaceQuery, RelayStore, RelayStoreConfig
+from luxrelay.node.store import Durability, NamespaceQuery, RelayStore, RelayStoreConfig
 
 SIZES = [
     int(text) for text in os.environ.get("LUXRELAY_BENCH_GROWTH", "10000,100000,1000000").split(",")

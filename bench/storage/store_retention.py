@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.storage.messages import NOW, Arrival, arrivals, checked, percentile, result
-from luxrelay.store import Durability, IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import Durability, IncomingMessage, RelayStore, RelayStoreConfig
 
 AGED = int(os.environ.get("LUXRELAY_BENCH_AGED", "300000"))
 """Messages of the deletion figure; 1,000,000 in a long run."""

@@ -1,3 +1,3 @@
 """What an address without a token costs a relay."""
 
-import luxrelay._relay.net  # noqa: F401  libp2p loads only after this
+import luxrelay.node.net  # noqa: F401  libp2p loads only after this

@@ -27,12 +27,11 @@ from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 from libp2p.exceptions import BaseLibp2pError
 
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._base.proto.rpc_pb2 import RPC
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.proto.rpc_pb2 import RPC
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -47,6 +46,7 @@ from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.gossip.envelope import MessageType, RelayMessage
 from luxrelay.node.folder import RuntimeInfo
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
 from luxrelay.sync import PublishItem
 
 NETWORK: Final = "bench"

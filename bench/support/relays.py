@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import RuntimeInfo, read_runtime
 
 TOPIC = "/bench/1/node"

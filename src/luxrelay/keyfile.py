@@ -28,13 +28,13 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.files import keep_secret, write_whole
-from luxrelay._base.os.system import open_file
-from luxrelay._base.parsing.textfile import NotTextError, to_utf8
-from luxrelay._base.parsing.wire import from_hex
+from luxrelay.base.os import fs
+from luxrelay.base.os.files import keep_secret, write_whole
+from luxrelay.base.os.system import open_file
+from luxrelay.base.parsing.textfile import NotTextError, to_utf8
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._files.keystore import COST_DEFAULT, is_keystore, open_keystore, seal_key
+from luxrelay.bus.files.keystore import COST_DEFAULT, is_keystore, open_keystore, seal_key
 from luxrelay.errors import BusArgumentError, KeyFileError
 
 _BEGIN: Final = b"-----BEGIN PRIVATE KEY-----"

@@ -15,15 +15,15 @@ __all__ = ["DefaultSource"]
 
 
 class DefaultSource(DataSource):
-    """Stands for `luxrelay.archive.source.LuxRelaySource`; calling it returns one of those."""
+    """Stands for `luxrelay.spark.source.LuxRelaySource`; calling it returns one of those."""
 
     def __new__(cls, options: MutableMapping[str, str]) -> DataSource:  # type: ignore[misc]
         """Load the source and return it with these options."""
         try:
-            from luxrelay.archive.source._pyspark import require_spark  # noqa: PLC0415
+            from luxrelay.spark.source.pyspark import require_spark  # noqa: PLC0415
 
             require_spark()
-            from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415
+            from luxrelay.spark.source.data_source import LuxRelaySource  # noqa: PLC0415
         except ImportError as error:
             error.add_note("the format luxrelay needs: pip install 'luxrelay[spark]'")
             raise

@@ -27,34 +27,34 @@ from hostile_bytes import (
 )
 from hostile_play import RECENT
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.rpc_pb2 import RPC
-from luxrelay._relay.cluster.replicas.wire import STORAGE, Answer, Ask, Copy
-from luxrelay._relay.core.groups.coordination.frames import MEMBERS
-from luxrelay._relay.core.groups.exchange import GROUPS
-from luxrelay._relay.net._blobs.wire import (
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.rpc_pb2 import RPC
+from luxrelay.bus import MsgHeader, NamespaceId
+from luxrelay.client import Outgoing
+from luxrelay.errors import LuxRelayError
+from luxrelay.gossip import topic_for_namespace
+from luxrelay.gossip.batch import sign_batch
+from luxrelay.gossip.envelope import MessageType, RelayMessage
+from luxrelay.node.cluster.replicas.wire import STORAGE, Answer, Ask, Copy
+from luxrelay.node.core.groups.coordination.frames import MEMBERS
+from luxrelay.node.core.groups.peers.exchange import GROUPS
+from luxrelay.node.net.blobs.wire import (
     BLOB_CUT_THROUGH,
     BLOB_RANGES,
     BlobRequest,
     CommitmentKind,
 )
-from luxrelay._relay.net.config import MESHSUB, NetConfig
-from luxrelay._relay.net.exchange import PEERS
-from luxrelay._relay.net.hello import HELLO, Hello
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.reconcile import RECONCILE
-from luxrelay._relay.net.streams import RelayStream, encode_frame
-from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.client import Outgoing
-from luxrelay.errors import LuxRelayError
-from luxrelay.gossip import topic_for_namespace
-from luxrelay.gossip._batch import sign_batch
-from luxrelay.gossip.envelope import MessageType, RelayMessage
-from luxrelay.sync import _policy_exchange
-from luxrelay.sync._policy_exchange import POLICIES
+from luxrelay.node.net.config import MESHSUB, NetConfig
+from luxrelay.node.net.exchange import PEERS
+from luxrelay.node.net.hello import HELLO, Hello
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.reconcile import RECONCILE
+from luxrelay.node.net.streams import RelayStream, encode_frame
+from luxrelay.sync import policy_exchange
 from luxrelay.sync.messages import WireMessage
+from luxrelay.sync.policy_exchange import POLICIES
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, REQUESTS, StreamKind
-from luxrelay.testing.cases._policy_sync import offer, version
+from luxrelay.testing.cases.policy_sync import offer, version
 from luxrelay.testing.messages import signing_key
 
 # isort: split
@@ -255,7 +255,7 @@ class PeerAttack:
         """Versions of the node's signed policy, by its owner or not, in order or not."""
         numbers = rng.choices((1, 2, 3, 65_535), k=rng.choice((1, 2, 9)))
         state = offer([version(each, by=rng.choice((1, 3))) for each in numbers])
-        data = _policy_exchange.encode([state] * rng.choice((0, 1, 1, 1, 2)))
+        data = policy_exchange.encode([state] * rng.choice((0, 1, 1, 1, 2)))
         return spoiled(rng, data) if rng.random() < 0.3 else data
 
     def frames(self, rng: random.Random, protocol: str) -> list[bytes]:

@@ -10,7 +10,7 @@ from typing import Any
 from google.protobuf.message_factory import GetMessageClass
 from hostile_bytes import EOF, RST, STALL, Sequence, dice, odd_proto, spoiled, steps_of
 
-from luxrelay._base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
+from luxrelay.base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
 from luxrelay.client import Outgoing
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])

@@ -23,9 +23,9 @@ from hostile_rpc import half_open, one_call_each
 from hostile_web import WebAttack
 from siege import FAULT, PATIENCE_S, Held, Honest, Watch, now_ms, valid_messages
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.client import RelayClient
-from luxrelay.testing.cases._policy_sync import version
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.testing.cases.policy_sync import version
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 SEED = int(os.environ.get("LUXRELAY_ADVERSARY_SEED", "15"))

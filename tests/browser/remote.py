@@ -12,8 +12,8 @@ from typing import Any
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import Ping, TextMessage
 
-from luxrelay.client._io.transport import Line
 from luxrelay.client.exchange import Endpoint, Exchanges
+from luxrelay.client.io.transport import Line
 
 
 class NavigatedError(AssertionError):

@@ -32,11 +32,11 @@ from tests.integration.gateway.end_users import Issuer
 
 import luxrelay
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
-from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 from .conftest import SHOTS

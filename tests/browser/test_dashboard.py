@@ -24,10 +24,10 @@ from forked import run_command  # in tests/support
 from ports import held_port  # in tests/support
 
 from luxrelay import Client, Group
-from luxrelay._relay.cluster.consortium.roster import Roster
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.cluster.consortium.roster import Roster
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, peer_id_of
 
 from .conftest import Browser

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.archive.query.test_reporting import AUDIT
 
 from luxrelay.archive.query.reporting import ReportTable, RunReport, report
-from luxrelay.archive.upkeep._day_audit import DayAudit
+from luxrelay.archive.upkeep.day_audit import DayAudit
 from luxrelay.cli.demo.archiving import audit_for_page
 from luxrelay.cli.demo.rehearsal import percentile
 

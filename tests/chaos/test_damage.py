@@ -23,8 +23,8 @@ from typing import Any
 import pytest
 
 from luxrelay.errors import StoreError
-from luxrelay.store import NamespaceQuery, RelayStore, RelayStoreConfig
-from luxrelay.store.maintenance.repair import salvage
+from luxrelay.node.store import NamespaceQuery, RelayStore, RelayStoreConfig
+from luxrelay.node.store.maintenance.repair import salvage
 
 PLACES = int(os.environ.get("LUXRELAY_DAMAGE_PLACES", "10"))
 LANES = 5

@@ -22,8 +22,8 @@ sys.path.insert(0, sys.argv[2])
 from store import NOW, PARENT, Forge
 
 from luxrelay.errors import StoreError
-from luxrelay.store import NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.store.durability import _recovery as recovery
+from luxrelay.node.store import NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store.durability import _recovery as recovery
 
 recovery.RETRY_S = 0.0
 folder, limited = Path(sys.argv[1]), sys.argv[3] == "limit"
@@ -113,8 +113,8 @@ sys.path.insert(0, sys.argv[1])
 from store import NOW, PARENT, Forge
 
 from luxrelay.errors import StoreError
-from luxrelay.store import NamespaceQuery, RelayStore
-from luxrelay.store.durability import _recovery as recovery
+from luxrelay.node.store import NamespaceQuery, RelayStore
+from luxrelay.node.store.durability import _recovery as recovery
 
 recovery.RETRY_S = 0.0
 volume = Path(sys.argv[2])
@@ -152,7 +152,7 @@ from pathlib import Path
 
 from luxrelay import Client, connect
 from luxrelay.node.folder import read_runtime
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.node.core.access.tokens import TokenFile
 
 TOPIC = "/chat/1/room"
 home, volume = Path(sys.argv[1]), Path(sys.argv[2])
@@ -226,7 +226,7 @@ from pathlib import Path
 
 from luxrelay import Client, connect
 from luxrelay.node.folder import read_runtime
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.node.core.access.tokens import TokenFile
 
 TOPIC, JOBS = "/jobs/1/mail", 400
 home, volume = Path(sys.argv[1]), Path(sys.argv[2])

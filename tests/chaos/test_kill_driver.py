@@ -29,8 +29,8 @@ import pytest
 from archives import derived_differences
 from object_store import object_store
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.tables.folder import LOCK
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.chaos, pytest.mark.slow, pytest.mark.long]

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.bus import NamespaceId
-from luxrelay.store import NamespaceQuery, RelayStore, RelayStoreConfig
+from luxrelay.node.store import NamespaceQuery, RelayStore, RelayStoreConfig
 
 NOW = 1_764_000_000_000
 NAMESPACE = NamespaceId(b"k" * 20)
@@ -32,7 +32,7 @@ import sys
 from pathlib import Path
 
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 
 NOW = 1_764_000_000_000
 NAMESPACE = NamespaceId(b"k" * 20)

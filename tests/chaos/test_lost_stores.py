@@ -12,9 +12,9 @@ import pytest
 from ports import held_port
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Gap, Query, SubscriberConfig
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"

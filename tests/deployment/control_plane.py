@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from luxrelay.node._deployment.authority import Authority
+from luxrelay.node.deployment.authority import Authority
 
 from .engine import wait_for
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import ClientTls
-from luxrelay.sync.rpc._readiness import ReadinessClient
+from luxrelay.sync.rpc.readiness import ReadinessClient
 
 
 def answers() -> bool:

@@ -11,23 +11,23 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from luxrelay.bus import MsgHeader, NamespacePolicy, SignatureScheme, SigningKey, validate_structure
-from luxrelay.bus._kzg_blob import claimed
-from luxrelay.bus._policy_chain import decode_document
-from luxrelay.bus._seals.lines import ExportReader
-from luxrelay.bus._seals.seal import _key_id
-from luxrelay.bus._seals.verifier import ExportQuestion, verify_export
-from luxrelay.bus._storage_receipt import peer_text
-from luxrelay.bus.fee import FeeProof
-from luxrelay.bus.kzg import KzgCommitment, polynomial_count
-from luxrelay.bus.policy_json import policy_from_json, policy_to_json
+from luxrelay.bus.crypto.kzg import KzgCommitment, polynomial_count
+from luxrelay.bus.crypto.kzg_blob import claimed
+from luxrelay.bus.fees.fee import FeeProof
+from luxrelay.bus.policies.policy_chain import decode_document
+from luxrelay.bus.policies.policy_json import policy_from_json, policy_to_json
+from luxrelay.bus.policies.signed_policy import SignedPolicy
+from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.rules.structure import Spans, check_structure
+from luxrelay.bus.seals.lines import ExportReader
+from luxrelay.bus.seals.seal import _key_id
+from luxrelay.bus.seals.verifier import ExportQuestion, verify_export
 from luxrelay.bus.sidecar import TFHESidecar
-from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.bus.structure import Spans, check_structure
-from luxrelay.channel._proof_frame import attach_proof, detach_proof
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
+from luxrelay.channel.proof_frame import attach_proof, detach_proof
 from luxrelay.channel.segments import Segment
 from luxrelay.channel.wire import SdsMessage
-from luxrelay.cli._verify_period import verdict_lines
+from luxrelay.cli.proofs.verify_period import verdict_lines
 from luxrelay.errors import (
     ChannelWireError,
     EnvelopeError,
@@ -40,10 +40,10 @@ from luxrelay.errors import (
     SidecarError,
 )
 from luxrelay.gossip import HeaderAnnouncement, RelayMessage
-from luxrelay.gossip._batch import HeaderBatch, is_batch, message_count
 from luxrelay.gossip.announcements import BlobAvailabilityHint, BlockAnnouncement
+from luxrelay.gossip.batch import HeaderBatch, is_batch, message_count
 from luxrelay.gossip.envelope import relay_message_id
-from luxrelay.sync import _policy_exchange
+from luxrelay.sync import policy_exchange as _policy_exchange
 from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator, NegentropyResponder
 

@@ -34,33 +34,33 @@ PASSED, FAILED, INCONCLUSIVE = "passed", "FAILED", "INCONCLUSIVE"
 PRELUDES = {}
 """What takes a defence out of a relay."""
 PRELUDES["displaced"] = """
-from luxrelay.store.displaced.changes import DisplacedChanges
+from luxrelay.node.store.displaced.changes import DisplacedChanges
 assert DisplacedChanges.keep
 DisplacedChanges.keep = lambda self, row: False
 """
 PRELUDES["attempts"] = """
-from luxrelay._relay.core.groups.peer_failures import PeerFailures
+from luxrelay.node.core.groups.peers.peer_failures import PeerFailures
 assert PeerFailures.merge
 async def ignore(self, failures): return [], []
 PeerFailures.merge = ignore
 """
 PRELUDES["handover"] = """
-from luxrelay._relay.core.groups.losses import GroupLosses
+from luxrelay.node.core.groups.losses.losses import GroupLosses
 assert GroupLosses.kept
 GroupLosses.kept = lambda self, name, ranges: None
 """
 PRELUDES["hold"] = """
-from luxrelay._relay.core.groups.lane import GroupLaneState
+from luxrelay.node.core.groups.lanes.lane import GroupLaneState
 assert GroupLaneState.awaited
 GroupLaneState.awaited = lambda self, seq: ()
 """
 PRELUDES["losses"] = """
-from luxrelay._relay.core.resolved.book import ResolvedBook
+from luxrelay.node.core.resolved.book import ResolvedBook
 assert ResolvedBook.lose
 ResolvedBook.lose = lambda self, source, spans, now_ms: None
 """
 PRELUDES["fitness"] = """
-from luxrelay._relay.core.fitness.rules import RULES
+from luxrelay.node.core.fitness.rules import RULES
 assert RULES
 RULES.clear()
 """

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 
-from luxrelay._relay.core.groups.dispatch import RESERVED_S
+from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S
 
 from . import progress, promises
 from .clients import program

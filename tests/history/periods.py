@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from luxrelay.bus._model.resolution import Resolution
+from luxrelay.bus.model.resolution import Resolution
 
 from .events import Finding
 

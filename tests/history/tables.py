@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from luxrelay._relay.core.groups.file import SUFFIX, read_group
+from luxrelay.node.core.groups.storage.file import SUFFIX, read_group
 
 from .events import Finding
 from .relays import Relay

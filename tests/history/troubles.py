@@ -16,7 +16,7 @@ from math import inf
 
 from forked import run_command
 
-from luxrelay.node._deployment.authority import CERTIFICATE_DAYS, Authority, Pem
+from luxrelay.node.deployment.authority import CERTIFICATE_DAYS, Authority, Pem
 
 from .events import Event, Finding, of_kind, with_faults
 from .faults import restart_client

@@ -26,10 +26,10 @@ from ports import held_port
 from tests.integration.archive.test_spark_versions import LINK_HOME
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 
 from .conftest import ROOT, WAIT_S

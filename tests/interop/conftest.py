@@ -18,11 +18,6 @@ from typing import Any, Protocol
 import pytest
 import trio
 
-from luxrelay._relay.net.addresses import peer_text
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.driver import GossipDriver
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     Deliver,
@@ -36,10 +31,15 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
-from luxrelay.gossip._batch import sign_batch
-from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.gossip.actions import Action
+from luxrelay.gossip.batch import sign_batch
+from luxrelay.gossip.resign import EnvelopeSigner
 from luxrelay.gossip.rpc import decode_rpc
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.driver import GossipDriver
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
 from luxrelay.testing.messages import signing_key
 
 HERE = Path(__file__).resolve().parent

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.streams import encode_frame
+from luxrelay.node.net.streams import encode_frame
 
 CHUNK = 25
 """Messages published before everybody has to have them: go queues 32 for a peer."""

@@ -22,12 +22,12 @@ from ports import held_port
 from releases import ROOT, source_of
 
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import SigningKey, sha3_commitment, topic_namespace
 from luxrelay.client import LaneSigner
-from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
+from luxrelay.node.net.addresses import peer_text
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 TOPIC = "/chat/1/room"

@@ -8,7 +8,7 @@ from seal_vectors import ROOT, RUNS
 from sealed_exports import CARRIER, DAY, SHIPPER, peer, seal
 
 from luxrelay.bus import SigningKey
-from luxrelay.bus._seals.seal import SealDoubt
+from luxrelay.bus.seals.seal import SealDoubt
 
 PROGRAM = Path(__file__).resolve().parents[2] / ".make" / "interop-note"
 pytestmark = pytest.mark.interop

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -19,7 +18,8 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync import PublishItem
 from luxrelay.sync.messages import PublishReceipt
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -28,8 +28,8 @@ from tests.history.relays import wait_for
 
 from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay.bus import SignatureScheme, lane, sender_address, topic_namespace
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
-from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.client import Outgoing, Query
 
 from .forwarder import Forwarder, Json, Lie, Record

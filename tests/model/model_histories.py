@@ -30,14 +30,14 @@ from archives import archive_of
 from model_relays import PARENT, START_WAIT_MS, TTL_MS, GrpcClient, Network, Relay
 from model_truth import TOLERANCE_MS, Subscriber, Truth, row_of, slot_of
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.commit.batch import Commit
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.bus import Code, MsgHeader, SignatureScheme, SigningKey
 from luxrelay.client import LaneSigner, Outgoing
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
 from luxrelay.gossip import RelayMessage, Validate
-from luxrelay.gossip._batch import HeaderBatch, is_batch
+from luxrelay.gossip.batch import HeaderBatch, is_batch
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.commit.batch import Commit
 from luxrelay.sync import PublishItem
 from luxrelay.sync.following import SubscribeWanted
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -25,21 +25,21 @@ import grpc
 import pytest
 import trio
 
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.commit.startup import StartupBarrier
-from luxrelay._relay.core.feed import CommitFeed
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Checks, RelayClient
 from luxrelay.errors import StoreError, SyncUnreachableError
 from luxrelay.node.assembly import Parts
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.commit.startup import StartupBarrier
+from luxrelay.node.core.feed import CommitFeed
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.node.node import Node, first_error
-from luxrelay.store.rocks import Database
+from luxrelay.node.store.rocks import Database
+from luxrelay.node.sync.catchup_driver import run_catchup
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.params import CatchUpConfig
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.connection import RelayConnection
 from luxrelay.sync.rpc.subscription_frames import from_wanted, to_events
 
@@ -53,11 +53,11 @@ LATE_MAX = 2
 WAIT_S = 120.0
 """Real seconds after which a node is taken to hang."""
 CLOCK_READERS = (
-    "_relay.core.clock",
-    "_relay.core.subscriptions.reading",
-    "node._parts.message_limits",
+    "node.core.clock",
+    "node.core.subscriptions.reading",
+    "node.parts.message_limits",
     "node.node",
-    "_relay.net.bans",
+    "node.net.bans",
     "cli.store",
     "cli.store_import",
 )
@@ -165,12 +165,12 @@ class Network:
             "node.node.Background": _NoRounds,
             "node.assembly.LoopSpread": lambda _driver, _listed: spread,
             "node.assembly.CommitFeed": _PausedFeed,
-            "node._lifecycle.first_catch_up.StartupBarrier": partial(
+            "node.lifecycle.first_catch_up.StartupBarrier": partial(
                 StartupBarrier, clock=self.monotonic
             ),
-            "_relay.mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
-            "_relay.api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
-            "_relay.core.subscriptions.late.LATE_MAX": LATE_MAX,
+            "node.mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
+            "node.api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
+            "node.core.subscriptions.late.LATE_MAX": LATE_MAX,
             "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,
             "sync.rpc._error_counter.ErrorCounter.note": lambda _, __, error: self.failures.append(
                 error

@@ -6,8 +6,8 @@ from functools import cache
 import pytest
 from model_histories import History, history_of, run
 
-from luxrelay._relay.core.commit.lanes import RuleTable
-from luxrelay.bus.semantics import SYNC_RULES
+from luxrelay.bus.rules.semantics import SYNC_RULES
+from luxrelay.node.core.commit.lanes import RuleTable
 
 pytestmark = pytest.mark.slow
 FOUND = {
@@ -94,7 +94,7 @@ def _seen(seed: int) -> Counter[str]:
     """Run a history in which relays postpone messages from the future, as for unlisted peers."""
     postponing = RuleTable(SYNC_RULES, live=False, vouched=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("luxrelay._relay.core.commit.validate.PEER_HISTORY", postponing)
+        patch.setattr("luxrelay.node.core.commit.validate.PEER_HISTORY", postponing)
         return run(history_of(seed, 100))
 
 

@@ -27,7 +27,7 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.bus import constants as c
-from luxrelay.store import NamespaceQuery
+from luxrelay.node.store import NamespaceQuery
 from luxrelay.testing.messages import breakages
 
 BEGIN_MS = 1_785_974_400_000  # 2026-08-06

@@ -21,7 +21,7 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
-from luxrelay.store import IncomingMessage, NamespaceHead, NamespaceQuery, PutOutcome
+from luxrelay.node.store import IncomingMessage, NamespaceHead, NamespaceQuery, PutOutcome
 
 NOW = 1_764_000_000_000
 """Wall clock of the store tests, Unix milliseconds."""

@@ -13,9 +13,6 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import CHECKED, RAW
 from luxrelay.bus import (
     Code,
     MsgHeader,
@@ -27,10 +24,11 @@ from luxrelay.bus import (
     validate_structure,
     verify_header,
 )
-from luxrelay.bus.authorization import key_address
-from luxrelay.bus.bound import sign_header_bound, verify_header_bound
 from luxrelay.bus.constants import EMPTY_SHA3_256, FLAG_KZG_COMMITMENT, FLAG_TFHE_SIDECAR, ZERO_HASH
+from luxrelay.bus.crypto.bound import sign_header_bound, verify_header_bound
 from luxrelay.bus.header import check_wire_blob
+from luxrelay.bus.policies.authorization import key_address
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import (
     Identity,
     IdentityType,
@@ -39,7 +37,9 @@ from luxrelay.bus.policy import (
     WritersMode,
     default_policy,
 )
-from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import CHECKED, RAW
 from luxrelay.testing.messages import breakages
 from luxrelay.testing.strategies import mutated
 

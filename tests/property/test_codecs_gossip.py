@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.proto.rpc_pb2 import (
+from luxrelay.base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIHave,
@@ -21,7 +21,6 @@ from luxrelay._base.proto.rpc_pb2 import (
 )
 from luxrelay.errors import EnvelopeError, RpcError, TopicError
 from luxrelay.gossip import GossipParams, HeaderAnnouncement, MessageType, RelayMessage
-from luxrelay.gossip._topics import parse_topic
 from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
@@ -30,6 +29,7 @@ from luxrelay.gossip.announcements import (
 )
 from luxrelay.gossip.envelope import relay_message_id
 from luxrelay.gossip.rpc import Rpc, check_rpc, decode_rpc
+from luxrelay.gossip.topics import parse_topic
 
 PARAMS = GossipParams()
 

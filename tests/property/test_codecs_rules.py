@@ -21,10 +21,11 @@ from luxrelay.bus import (
     TokenGate,
     WritersMode,
 )
-from luxrelay.bus.cbor import decode_cbor, encode_cbor
 from luxrelay.bus.constants import MAX_U32, MAX_U64
-from luxrelay.bus.fee import OnChain, Prepaid, Stake, StateChannel
+from luxrelay.bus.fees.fee import OnChain, Prepaid, Stake, StateChannel
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.bus.policies.cbor import decode_cbor, encode_cbor
+from luxrelay.bus.policies.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.policy import (
     MAX_U256,
     EncryptionMode,
@@ -33,7 +34,6 @@ from luxrelay.bus.policy import (
     TokenKind,
     encode_custom,
 )
-from luxrelay.bus.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.sidecar import CiphertextType
 from luxrelay.errors import FeeError, FinalityError, PolicyError, SidecarError
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.bus import KzgCommitment
-from luxrelay.bus.kzg import blob_to_polynomials, polynomials_to_blob
+from luxrelay.bus.crypto.kzg import blob_to_polynomials, polynomials_to_blob
 from luxrelay.errors import CommitmentError
 
 

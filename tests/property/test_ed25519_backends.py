@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from nacl import bindings
 
-from luxrelay.bus import _ed25519
+from luxrelay.bus.crypto import ed25519
 
 P = 2**255 - 19
 L = 2**252 + 27742317777372353535851937790883648493
@@ -80,7 +80,7 @@ def speedups():
 @pytest.fixture(scope="module", params=["libsodium", "speedups"])
 def verify(request):
     if request.param == "libsodium":
-        return _ed25519.libsodium
+        return ed25519.libsodium
     return request.getfixturevalue("speedups").verify_batch
 
 
@@ -215,7 +215,7 @@ def test_both_agree_when_parts_are_replaced(speedups, made, replaced, a, r, s): 
     s = s if "s" in replaced else signature[32:]
 
     signed = a, message, r + s
-    check(speedups.verify_batch, [(signed, *_ed25519.libsodium([signed]))])
+    check(speedups.verify_batch, [(signed, *ed25519.libsodium([signed]))])
 
 
 def test_the_key_cache_is_bounded(speedups):
@@ -267,14 +267,14 @@ def test_other_buffers_get_the_verdict_of_libsodium(kind):
         (public, message, kind(signature)),
     ]
 
-    assert _ed25519.verify_batch(batch) == _ed25519.libsodium(batch)
-    assert _ed25519.verify_batch(batch)[1]
+    assert ed25519.verify_batch(batch) == ed25519.libsodium(batch)
+    assert ed25519.verify_batch(batch)[1]
 
 
 def test_the_probe_of_doctor_fails_only_by_its_small_order_component(monkeypatch):
     asked = []
-    monkeypatch.setattr(_ed25519, "_libsodium", lambda *signed: asked.append(signed))
+    monkeypatch.setattr(ed25519, "_libsodium", lambda *signed: asked.append(signed))
 
-    _ed25519.is_cofactored()
+    ed25519.is_cofactored()
 
     assert asked == [case(7, 0, 5, 1, b"")[0]]

@@ -24,13 +24,12 @@ from luxrelay.bus import (
     lane,
 )
 from luxrelay.bus import constants as c
-from luxrelay.bus._closure import Closure
-from luxrelay.bus._validity import PolicyHistory
-from luxrelay.bus.fee_verifiers import FeeVerifiers
-from luxrelay.bus.limits import IMPACT_ACCEPTED, IMPACT_INVALID, Rate, Weighed
+from luxrelay.bus.fees.fee_verifiers import FeeVerifiers
+from luxrelay.bus.policies.closure import Closure
+from luxrelay.bus.policies.registry import PolicyRecord
 from luxrelay.bus.policy import EncryptionMode, PqMode, TokenKind, default_policy, encode_custom
-from luxrelay.bus.registry import PolicyRecord
-from luxrelay.bus.semantics import (
+from luxrelay.bus.rules.limits import IMPACT_ACCEPTED, IMPACT_INVALID, Rate, Weighed
+from luxrelay.bus.rules.semantics import (
     LIVE_RULES,
     PROVEN_RULES,
     SYNC_RULES,
@@ -38,6 +37,7 @@ from luxrelay.bus.semantics import (
     are_plain,
     check_context,
 )
+from luxrelay.bus.rules.validity import PolicyHistory
 from luxrelay.errors import EnvelopeError
 from luxrelay.gossip import HeaderAnnouncement, announcements
 from luxrelay.gossip.announcements import decode_header_with_blob, encode_header_with_blob

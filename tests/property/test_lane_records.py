@@ -8,32 +8,32 @@ from functools import partial
 
 import pytest
 from tests.support.ingest import IngestPaths, plain_validator
-from tests.unit.relay.core.topics.test_policy_store import trust
+from tests.unit.node.core.topics.test_policy_store import trust
 
-from luxrelay._relay.core.access.auth import Caller, Scope
-from luxrelay._relay.core.access.topic_limit import TopicLimit
-from luxrelay._relay.core.caller_request import CallerRequest
-from luxrelay._relay.core.commit.batch import Batch, Origin
-from luxrelay._relay.core.commit.lanes import RECORDS_MAX, LaneTerms
-from luxrelay._relay.core.commit.rates import NodeRates
-from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.limits.client_rates import Rates
-from luxrelay._relay.core.topics.directory import TopicDirectory
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
-from luxrelay._relay.core.topics.name_table import NameTable
-from luxrelay._relay.core.topics.policy_store import PolicyStore
 from luxrelay.bus import Code, MsgHeader, lane, sender_address, sha3_commitment, topic_namespace
-from luxrelay.bus._closure import Closure
-from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus.limits import Layer, LimitConfig, Rate
+from luxrelay.bus.policies.closure import Closure
+from luxrelay.bus.policies.registry import PoliciesInForce
 from luxrelay.bus.policy import Identity, IdentityType, WritersMode, default_policy_hash
-from luxrelay.bus.registry import PoliciesInForce
+from luxrelay.bus.rules.limits import Layer, LimitConfig, Rate
+from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import GatewayError
-from luxrelay.store import Durability, RelayStore, RelayStoreConfig
+from luxrelay.node.core.access.auth import Caller, Scope
+from luxrelay.node.core.access.topic_limit import TopicLimit
+from luxrelay.node.core.caller_request import CallerRequest
+from luxrelay.node.core.commit.batch import Batch, Origin
+from luxrelay.node.core.commit.lanes import RECORDS_MAX, LaneTerms
+from luxrelay.node.core.commit.rates import NodeRates
+from luxrelay.node.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.limits.client_rates import Rates
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.core.topics.name_table import NameTable
+from luxrelay.node.core.topics.policy_store import PolicyStore
+from luxrelay.node.store import Durability, RelayStore, RelayStoreConfig
 from luxrelay.sync import PublishItem
-from luxrelay.testing.cases._policy_sync import version
-from luxrelay.testing.cases._validity import header as late_header
+from luxrelay.testing.cases.policy_sync import version
+from luxrelay.testing.cases.validity import header as late_header
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 START_MS = 1_704_067_200_000

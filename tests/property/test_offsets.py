@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.archive.source.offsets import Offsets, Span, advance, spans_between, split
+from luxrelay.spark.source.offsets import Offsets, Span, advance, spans_between, split
 
 NAMES = st.integers(0, 12).map(lambda number: f"{number:040x}")
 OFFSETS = st.dictionaries(NAMES, st.integers(0, 60), max_size=12)

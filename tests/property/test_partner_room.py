@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from partner_lies import signed
 
 from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
-from luxrelay.node._parts.store import store_config_of
-from luxrelay.node.config import load_config
-from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, WhenFull
-from luxrelay.store._routes import Provenance
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.parts.store import store_config_of
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig, WhenFull
+from luxrelay.node.store.routes import Provenance
 
 NOW, STORE = 1_700_000_000_000, 1_200_000
 PRIVATE, *SHARED = TOPICS = "/payroll", "/freight/a", "/freight/b", "/freight/c"

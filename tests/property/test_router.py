@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from luxrelay._base.proto.rpc_pb2 import (
+from luxrelay.base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,
@@ -42,12 +42,12 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
-from luxrelay.gossip._message_keys import EnvelopeDigest
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.actions import Dial, Discover
 from luxrelay.gossip.envelope import relay_message_id
+from luxrelay.gossip.message_keys import EnvelopeDigest
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.gossip.rpc import PROTOCOLS, Rpc, decode_rpc
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 PARAMS = replace(
     GossipParams.small(),

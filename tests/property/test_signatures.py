@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.bus import SignatureScheme, SigningKey, VerifyKey
+from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.keys import ALGORITHMS
-from luxrelay.bus.schemes import SCHEMES
 from luxrelay.errors import KeyFormatError
 
 EVERY = list(SignatureScheme)

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._merkle import MerkleTree, bucket_of
-from luxrelay.store import (
+from luxrelay.bus.proofs.merkle import MerkleTree, bucket_of
+from luxrelay.node.store import (
     BucketQuery,
     NamespaceQuery,
     RelayStore,

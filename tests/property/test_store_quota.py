@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from luxrelay.bus import NamespaceId
-from luxrelay.store import Lack, NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store import Lack, NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
 
 
 def _load_oracle() -> ModuleType:

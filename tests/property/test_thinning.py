@@ -17,7 +17,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from luxrelay.store import NamespaceQuery, RelayStore, RelayStoreConfig, StoredMessage
+from luxrelay.node.store import NamespaceQuery, RelayStore, RelayStoreConfig, StoredMessage
 
 OLD_MS = 200
 RATIO = 3

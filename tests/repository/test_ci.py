@@ -86,4 +86,4 @@ def test_make_test_leaves_out_the_integration_tests():
 
     assert selects(run, Path("tests/end_to_end/test_main_job.py"), ["spark"])
     assert not selects(run, Path("tests/integration/node/test_node.py"), [])
-    assert not selects(run, Path("tests/unit/bus/test_kzg.py"), ["slow"])
+    assert not selects(run, Path("tests/unit/bus/crypto/test_kzg.py"), ["slow"])

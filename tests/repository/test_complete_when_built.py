@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
-PACKAGES = ("node", "_relay/cluster", "_relay/mesh", "_relay/core", "_relay/net", "store", "sync")
+PACKAGES = ("node", "node/cluster", "node/mesh", "node/core", "node/net", "store", "sync")
 EXCEPTIONS = {
     "RelayHost.here",  # released
     # These change with the phase of one connection or call.
@@ -37,7 +37,7 @@ def test_no_class_of_a_relay_has_a_callback_for_others_to_set():
 
 
 def test_the_assembly_of_a_relay_assigns_no_attribute():
-    paths = [*SOURCE.glob("node/**/*assembly.py"), *SOURCE.glob("node/_parts/*.py")]
+    paths = [*SOURCE.glob("node/**/*assembly.py"), *SOURCE.glob("node/parts/*.py")]
     assigned = [
         f"{path.relative_to(SOURCE)}: {ast.unparse(node)}"
         for path, node in nodes_of(paths)

@@ -30,12 +30,12 @@ import importlib, pkgutil, pydoc, luxrelay
 for part in ("bus", "channel", "client"):
     package = importlib.import_module(f"luxrelay.{part}")
     for found in pkgutil.walk_packages(package.__path__, f"luxrelay.{part}."):
-        if found.name not in ("luxrelay.bus.structure_batch", "luxrelay.bus._merkle"):
+        if found.name not in ("luxrelay.bus.rules.structure_batch", "luxrelay.bus.proofs.merkle"):
             importlib.import_module(found.name)
 pydoc.render_doc(luxrelay)
 """
 IMPORT_ARCHIVE = """
-import importlib, pkgutil, luxrelay.archive, luxrelay.cli.archive
+import importlib, pkgutil, luxrelay.archive, luxrelay.cli.archive.command
 for found in pkgutil.walk_packages(luxrelay.archive.__path__, "luxrelay.archive."):
     try:
         importlib.import_module(found.name)
@@ -113,7 +113,7 @@ def test_importing_the_client_loads_only_what_single_calls_need() -> None:
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
     assert not {"Crypto", "wsproto", "anyio.from_thread", "asyncio"} & set(loaded)
-    assert "luxrelay.bus.semantics" not in loaded
+    assert "luxrelay.bus.rules.semantics" not in loaded
 
 
 def test_what_spark_imports_at_its_start_loads_nothing_more() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 import luxrelay
 from luxrelay.cli.main import build_parser
-from luxrelay.node.settings import KEYS
+from luxrelay.node.config.settings import KEYS
 
 ROOT = Path(__file__).resolve().parents[2]
 PARSER = build_parser()

@@ -15,7 +15,7 @@ PURE_PACKAGES = {
     "gossip": None,
     "channel": "runtime",
     "sync": "rpc",
-    "archive.source._ledger": None,
+    "spark.source.ledger": None,
 }
 """Packages that do no I/O, each with its subpackage that does."""
 IO_LIBRARIES = {
@@ -82,5 +82,5 @@ def test_a_pure_module_imports_nothing_that_does_io():
     pure = set(filter(is_pure, imports))
     impure = IO_LIBRARIES | {module for module in imports if imports[module] & IO_LIBRARIES}
 
-    assert {"luxrelay.gossip.router", "luxrelay._base.pause"} <= pure
+    assert {"luxrelay.gossip.router", "luxrelay.base.pause"} <= pure
     assert not {(module, each) for module in pure for each in imports[module] & impure}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.os import fs
+from luxrelay.base.os import fs
 
 SRC = Path(__file__).resolve().parents[2] / "src/luxrelay"
 SILENT = "exists", "is_dir", "is_file", "glob", "rglob"

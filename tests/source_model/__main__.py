@@ -27,7 +27,7 @@ def main():
     parser.add_argument("--first", action="store_true", help="end at the first failure")
     given = parser.parse_args()
     if given.without:
-        from luxrelay.archive.source._ledger.rules import RULES
+        from luxrelay.spark.source.ledger.rules import RULES
 
         del RULES[given.without]
     gc.freeze()  # the collector need not look at the imported modules again

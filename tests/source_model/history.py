@@ -18,7 +18,7 @@ from random import Random
 from unittest.mock import patch
 
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.errors import LuxRelayError
 
 from . import seams

@@ -8,22 +8,22 @@ from types import SimpleNamespace
 import grpc
 from lying_sync_port import LIES, STALLS, Call, LyingSyncPort
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.api.grpc.topic_interceptor import _CHECKS
-from luxrelay._relay.core.access.auth import Caller, Scope
-from luxrelay._relay.core.access.topic_limit import TOPIC_HEADER, TopicLimit, topics_in
-from luxrelay._relay.core.access.visibility import Visibility
-from luxrelay._relay.core.queries import Queries
-from luxrelay._relay.core.topics.directory import TopicDirectory
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._model.resolution import Resolution
+from luxrelay.bus.model.resolution import Resolution
 from luxrelay.errors import GatewayError
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.store._topic_rules import TopicRule, TopicRules
-from luxrelay.store.messages import PutOutcome
-from luxrelay.sync.rpc._topic_scope import TOPIC_SCOPE
-from luxrelay.sync.rpc.calls import gateway_status
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.api.grpc.topic_interceptor import _CHECKS
+from luxrelay.node.core.access.auth import Caller, Scope
+from luxrelay.node.core.access.topic_limit import TOPIC_HEADER, TopicLimit, topics_in
+from luxrelay.node.core.access.visibility import Visibility
+from luxrelay.node.core.queries import Queries
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store.messages import PutOutcome
+from luxrelay.node.store.topic_rules import TopicRule, TopicRules
+from luxrelay.node.sync.calls import gateway_status
+from luxrelay.node.sync.topic_scope import TOPIC_SCOPE
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.faults import CallFault
 

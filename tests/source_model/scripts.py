@@ -3,7 +3,7 @@
 Each has honest relays and a query of one topic, and ends as every history does.
 """
 
-from luxrelay.bus._erasure import OrderScope
+from luxrelay.bus.erasure.orders import OrderScope
 
 from .history import MINUTE_MS, A, History, Job
 from .relay import Relay, Setting

@@ -8,8 +8,8 @@ from functools import partial
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.source import LuxRelaySource
 from luxrelay.errors import LuxRelayError
+from luxrelay.spark.source import LuxRelaySource
 
 _ATTEMPTS = 2
 _KINDS_OF_KEYS = {

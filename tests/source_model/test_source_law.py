@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.source._ledger.rules import RULES
+from luxrelay.spark.source.ledger.rules import RULES
 
 HISTORIES = int(os.environ.get("LUXRELAY_SOURCE_HISTORIES", "15"))
 AT_ONCE = 50

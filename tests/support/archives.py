@@ -13,13 +13,14 @@ from typing import Any
 import pyarrow as pa
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import EXCERPT, MESSAGES, RAW, ROOTS
+from luxrelay.archive.rows.schema import MESSAGES, ROOTS
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
-from luxrelay.bus._pack import rows_of
 from luxrelay.bus.inclusion import join, leaf, seal
+from luxrelay.bus.records.pack import rows_of
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import EXCERPT, RAW
 from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000

@@ -8,8 +8,6 @@ from unittest.mock import patch
 
 from ports import held_port
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -18,9 +16,11 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
-from luxrelay.bus._model.resolution import Resolution
-from luxrelay.store import IncomingMessage, RelayStore
-from luxrelay.store.messages import PutOutcome
+from luxrelay.bus.model.resolution import Resolution
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.node.store.messages import PutOutcome
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x2a" * 32)

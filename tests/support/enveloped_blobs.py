@@ -3,8 +3,8 @@
 import json
 from pathlib import Path
 
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, unwrap, wrap
-from luxrelay.client._core.message import MessageSource
+from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, unwrap, wrap
+from luxrelay.client.core.message import MessageSource
 
 _VECTORS = Path(__file__).parents[2] / "vectors" / "attributes"
 

@@ -1,23 +1,23 @@
 """The ways of messages into a store, without a node around them."""
 
-from luxrelay._relay.core.access.budgets import UserBudgets
-from luxrelay._relay.core.blobs.missing import WantedBlobs
-from luxrelay._relay.core.commit.audience import Audience
-from luxrelay._relay.core.commit.clients import ClientIngest
-from luxrelay._relay.core.commit.payload_limit import PayloadLimit
-from luxrelay._relay.core.commit.pipeline import Ingest
-from luxrelay._relay.core.commit.receipts import ReceiptIssuer
-from luxrelay._relay.core.commit.startup import StartupBarrier
-from luxrelay._relay.core.commit.validate import Validator
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.core.topics.directory import TopicDirectory
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
-from luxrelay._relay.mesh.gossip.announce import MeshAnnouncer
-from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
-from luxrelay._relay.mesh.gossip.global_topics import GlobalTopics
 from luxrelay.bus import SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.node.core.access.budgets import UserBudgets
+from luxrelay.node.core.blobs.missing import WantedBlobs
+from luxrelay.node.core.commit.audience import Audience
+from luxrelay.node.core.commit.clients import ClientIngest
+from luxrelay.node.core.commit.payload_limit import PayloadLimit
+from luxrelay.node.core.commit.pipeline import Ingest
+from luxrelay.node.core.commit.receipts import ReceiptIssuer
+from luxrelay.node.core.commit.startup import StartupBarrier
+from luxrelay.node.core.commit.validate import Validator
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.mesh.gossip.announce import MeshAnnouncer
+from luxrelay.node.mesh.gossip.envelopes import GossipIngest
+from luxrelay.node.mesh.gossip.global_topics import GlobalTopics
 
 INLINE_BLOB_MAX = 1024
 

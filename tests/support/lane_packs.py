@@ -4,8 +4,8 @@ import pyarrow.parquet as pq
 from bare_relay import KEY, SIGNED_MS, header_of
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._excerpt import Excerpt, sign_pack
-from luxrelay.bus._pack import pack
+from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.pack import pack
 from luxrelay.sync.messages import WireMessage
 
 

@@ -12,7 +12,7 @@ from random import Random
 
 import grpc
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, sha3_commitment
 
 OWN_KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x66" * 32)

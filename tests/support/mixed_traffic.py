@@ -4,9 +4,9 @@ import random
 from typing import NamedTuple
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, sha3_commitment
-from luxrelay.bus._pack import pack
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.store import IncomingMessage
+from luxrelay.bus.records.pack import pack
+from luxrelay.node.store import IncomingMessage
 
 SIZES = (0, 1, 100, 4_000, 70_000, 600_000, MAX_BLOB_BYTES)
 """Empty, stored in its row, stored apart, above a frame, and the largest."""

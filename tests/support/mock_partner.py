@@ -24,28 +24,28 @@ import trio
 from ports import held_port
 
 import luxrelay
-from luxrelay._relay.cluster.erasure.streams import ERASURES
-from luxrelay._relay.cluster.link import wire
-from luxrelay._relay.cluster.link.selection import Selection, Share
-from luxrelay._relay.cluster.link.wire import Kind
-from luxrelay._relay.cluster.peer_fitness import FITNESS
-from luxrelay._relay.cluster.replicas import wire as storage
-from luxrelay._relay.cluster.revocations import REVOCATIONS, REVOKED_TOKENS
-from luxrelay._relay.core.groups import exchange as groups
-from luxrelay._relay.core.resolved.codec import encode_position
-from luxrelay._relay.core.resolved.values import MarkCursor, MarkPosition, MarkSource
-from luxrelay._relay.net.addresses import parse_peer_address
-from luxrelay._relay.net.config import MESHSUB, NetConfig
-from luxrelay._relay.net.hello import HELLO, Hello
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.peer_streams import BROKEN
-from luxrelay._relay.net.reconcile import RECONCILE
-from luxrelay._relay.net.streams import FrameDecoder, RelayStream, encode_frame
 from luxrelay.bus import MsgHeader, topic_namespace
-from luxrelay.bus._model.fitness import Service
+from luxrelay.bus.model.fitness import Service
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
-from luxrelay.sync import _policy_exchange as policies
+from luxrelay.node.cluster.erasure.streams import ERASURES
+from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.selection import Selection, Share
+from luxrelay.node.cluster.link.wire import Kind
+from luxrelay.node.cluster.peer_fitness import FITNESS
+from luxrelay.node.cluster.replicas import wire as storage
+from luxrelay.node.cluster.revocations import REVOCATIONS, REVOKED_TOKENS
+from luxrelay.node.core.groups.peers import exchange as groups
+from luxrelay.node.core.resolved.codec import encode_position
+from luxrelay.node.core.resolved.values import MarkCursor, MarkPosition, MarkSource
+from luxrelay.node.net.addresses import parse_peer_address
+from luxrelay.node.net.config import MESHSUB, NetConfig
+from luxrelay.node.net.hello import HELLO, Hello
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.peer_streams import BROKEN
+from luxrelay.node.net.reconcile import RECONCILE
+from luxrelay.node.net.streams import FrameDecoder, RelayStream, encode_frame
+from luxrelay.sync import policy_exchange as policies
 from luxrelay.sync.rpc.stream_kinds import refusal
 
 NETWORK = "devnet"

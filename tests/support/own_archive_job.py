@@ -23,10 +23,10 @@ from luxrelay.archive import (
     erase,
     ingest,
 )
-from luxrelay.archive._inputs import RelayInput
-from luxrelay.archive._service import IngestService, ServiceConfig
-from luxrelay.archive._spark_home import unzipped_home
+from luxrelay.archive.inputs import RelayInput
 from luxrelay.archive.jars import find_jars, find_s3_jars, jar_folders
+from luxrelay.archive.service import IngestService, ServiceConfig
+from luxrelay.archive.spark_home import unzipped_home
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveError

@@ -3,8 +3,8 @@
 import time
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._excerpt import SEED_BYTES, Excerpt
-from luxrelay.bus._pack import pack, record_id, rows_of
+from luxrelay.bus.records.excerpt import SEED_BYTES, Excerpt
+from luxrelay.bus.records.pack import pack, record_id, rows_of
 from luxrelay.client import LaneSigner, Outgoing
 
 

@@ -12,11 +12,15 @@ from typing import NamedTuple
 from mixed_traffic import sender
 from mock_partner import MockPartner
 
-from luxrelay._relay.cluster.link import wire
-from luxrelay._relay.cluster.link.wire import Entry, Kind
-from luxrelay._relay.cluster.replicas.wire import STORAGE, Ask, Copy
-from luxrelay._relay.core.resolved.codec import encode_mark
-from luxrelay._relay.core.resolved.values import (
+from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
+from luxrelay.bus.answers import DisplacedLoss
+from luxrelay.bus.policy import default_policy
+from luxrelay.bus.proofs.storage_receipt import NONCE_BYTES
+from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.wire import Entry, Kind
+from luxrelay.node.cluster.replicas.wire import STORAGE, Ask, Copy
+from luxrelay.node.core.resolved.codec import encode_mark
+from luxrelay.node.core.resolved.values import (
     ANY,
     LossReason,
     LostSpan,
@@ -26,10 +30,6 @@ from luxrelay._relay.core.resolved.values import (
     SourceRow,
     TopicCover,
 )
-from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
-from luxrelay.bus._storage_receipt import NONCE_BYTES
-from luxrelay.bus.answers import DisplacedLoss
-from luxrelay.bus.policy import default_policy
 from luxrelay.sync.messages import WireMessage
 
 _NUMBERS = count(1_000)

@@ -9,29 +9,29 @@ from typing import NamedTuple
 
 from mock_partner import NETWORK, MockPartner, protocols
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.cluster.erasure.streams import ERASURES
-from luxrelay._relay.cluster.link import wire
-from luxrelay._relay.cluster.link.terms import StatedTerms
-from luxrelay._relay.cluster.link.terms_exchange import TERMS
-from luxrelay._relay.cluster.link.wire import Entry, Kind
-from luxrelay._relay.cluster.peer_fitness import FITNESS
-from luxrelay._relay.cluster.replicas.wire import STORAGE, Ask
-from luxrelay._relay.cluster.revocations import REVOCATIONS
-from luxrelay._relay.cluster.seals import SEALS
-from luxrelay._relay.core.groups import exchange as groups
-from luxrelay._relay.core.groups.coordination import frames as members
-from luxrelay._relay.net._blobs import wire as blobs
-from luxrelay._relay.net._libp2p.identify import IDENTIFY
-from luxrelay._relay.net.config import MESHSUB
-from luxrelay._relay.net.hello import HELLO
-from luxrelay._relay.net.reconcile import RECONCILE
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, topic_namespace
-from luxrelay.bus._seals.seal import DAY_MS
-from luxrelay.bus._storage_receipt import NONCE_BYTES
+from luxrelay.bus.proofs.storage_receipt import NONCE_BYTES
+from luxrelay.bus.seals.seal import DAY_MS
 from luxrelay.gossip import rpc, topic_for_namespace
-from luxrelay.gossip._topics import TopicKind, global_topic
-from luxrelay.sync._policy_exchange import POLICIES
+from luxrelay.gossip.topics import TopicKind, global_topic
+from luxrelay.node.cluster.erasure.streams import ERASURES
+from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.terms import StatedTerms
+from luxrelay.node.cluster.link.terms_exchange import TERMS
+from luxrelay.node.cluster.link.wire import Entry, Kind
+from luxrelay.node.cluster.peer_fitness import FITNESS
+from luxrelay.node.cluster.replicas.wire import STORAGE, Ask
+from luxrelay.node.cluster.revocations import REVOCATIONS
+from luxrelay.node.cluster.seals import SEALS
+from luxrelay.node.core.groups.coordination import frames as members
+from luxrelay.node.core.groups.peers import exchange as groups
+from luxrelay.node.net.blobs import wire as blobs
+from luxrelay.node.net.config import MESHSUB
+from luxrelay.node.net.hello import HELLO
+from luxrelay.node.net.libp2p.identify import IDENTIFY
+from luxrelay.node.net.reconcile import RECONCILE
+from luxrelay.sync.policy_exchange import POLICIES
 from luxrelay.sync.rpc.stream_kinds import REQUESTS, StreamKind
 
 _AT_ONCE = 3

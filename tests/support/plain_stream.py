@@ -6,20 +6,20 @@ Unlike `Client.subscribe` it fills no hole, hides no event, and can ask for all 
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
-from luxrelay.bus._model.events import Live, Missed, Progress, unheard
+from luxrelay.bus.model.events import Live, Missed, Progress, unheard
 from luxrelay.client import Receipt, Reconnected, Retry
-from luxrelay.client._core.relay_choice import FAULTS
-from luxrelay.client._core.requests.reply_stream import refill
-from luxrelay.client._core.subscriptions import request
-from luxrelay.client._core.subscriptions.place import Place
-from luxrelay.client._core.subscriptions.reconnection import Reconnection
-from luxrelay.client._io.failover import relays_of
-from luxrelay.client._io.no_loop import BlockingRuntime, iterate, result_of
-from luxrelay.client._io.websocket import FRAME, SILENCE_S, open_blocking_line
-from luxrelay.client._wire import lanes
-from luxrelay.client._wire.events import Began, EventDecoder
-from luxrelay.client._wire.patterns import in_parts
-from luxrelay.client._wire.websocket import WebSocketFrames
+from luxrelay.client.core.relay_choice import FAULTS
+from luxrelay.client.core.requests.reply_stream import refill
+from luxrelay.client.core.subscriptions import request
+from luxrelay.client.core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.reconnection import Reconnection
+from luxrelay.client.io.failover import relays_of
+from luxrelay.client.io.no_loop import BlockingRuntime, iterate, result_of
+from luxrelay.client.io.websocket import FRAME, SILENCE_S, open_blocking_line
+from luxrelay.client.wire import lanes
+from luxrelay.client.wire.events import Began, EventDecoder
+from luxrelay.client.wire.patterns import in_parts
+from luxrelay.client.wire.websocket import WebSocketFrames
 from luxrelay.errors import ClientUnreachableError
 
 LATEST = request.LATEST

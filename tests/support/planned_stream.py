@@ -3,8 +3,8 @@
 import json
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._checkpoint.position import Position
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.checkpoint.position import Position
 
 
 class PlannedStream:

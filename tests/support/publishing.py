@@ -2,9 +2,9 @@
 
 import time
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, read_runtime
 from luxrelay.sync import PublishItem, RelaySyncClient
 

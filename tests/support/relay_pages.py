@@ -8,7 +8,7 @@ import urllib.request
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.node.folder import DataFolder
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 
 PARENT = topic_namespace("/chat/1/room")
 

@@ -33,11 +33,11 @@ from sealed_exports import (
 )
 
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._seals.lines import ErasedRange, erased_line
-from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.header import TFHESidecarRef
 from luxrelay.bus.namespace import topic_namespace
+from luxrelay.bus.seals.lines import ErasedRange, erased_line
+from luxrelay.bus.seals.seal import SealDoubt, SealPeriod
 
 ROOT = Path(__file__).resolve().parents[2]
 Case = dict[str, Any]

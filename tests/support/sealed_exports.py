@@ -8,14 +8,14 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, sha3_commitment
-from luxrelay.bus._excerpt import Excerpt, sign_pack
-from luxrelay.bus._pack import encode_attributes, pack
-from luxrelay.bus._seals import lines
-from luxrelay.bus._seals.seal import DAY_MS, EMPTY_DIGEST, Seal, SealedRun, SealPeriod, chained
-from luxrelay.bus._storage_receipt import peer_text
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.bus.policy import default_policy
+from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.pack import encode_attributes, pack
+from luxrelay.bus.seals import lines
+from luxrelay.bus.seals.seal import DAY_MS, EMPTY_DIGEST, Seal, SealedRun, SealPeriod, chained
 
 TOPIC = "/freight/1/charges"
 TOPIC_ID = topic_namespace(TOPIC)

@@ -8,10 +8,10 @@ from typing import Any
 
 from ports import held_port
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import Query, connect
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
 
 

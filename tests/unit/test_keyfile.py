@@ -9,7 +9,7 @@ import pytest
 from dilithium_py.ml_dsa import ML_DSA_65, ML_DSA_87
 
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._files.keystore import COST_MIN
+from luxrelay.bus.files.keystore import COST_MIN
 from luxrelay.errors import KeyFileError
 from luxrelay.keyfile import (
     FILE_BYTES_MAX,

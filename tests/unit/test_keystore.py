@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._files import keystore
-from luxrelay.bus._files.keystore import (
+from luxrelay.bus.files import keystore
+from luxrelay.bus.files.keystore import (
     COST_DEFAULT,
     COST_MAX,
     COST_MIN,

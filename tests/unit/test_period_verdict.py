@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.bus._model.resolution import (
+from luxrelay.bus.model.resolution import (
     DENIED,
     MemberShare,
     PossibleLoss,
     Resolution,
 )
-from luxrelay.bus._model.verdict import PeriodQuestion, judge
+from luxrelay.bus.model.verdict import PeriodQuestion, judge
 
 FLEET, EU, US = "/fleet/**", "/fleet/eu/**", "/fleet/us/**"
 LOSS = PossibleLoss("eu2", "**", 12, 13, "reset")

@@ -11,25 +11,25 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.parsing.textfile import NotTextError, decode_text, read_lines
-from luxrelay._relay.api.tls import server_context
+from luxrelay.base.parsing.textfile import NotTextError, decode_text, read_lines
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
-from luxrelay.bus._files.keystore import COST_MIN
+from luxrelay.bus.files.keystore import COST_MIN
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.cli.common.passphrase import open_key, read_passphrase
+from luxrelay.cli.common.quotas import read_quotas
 from luxrelay.cli.main import main
-from luxrelay.cli.passphrase import open_key, read_passphrase
-from luxrelay.cli.quotas import read_quotas
 from luxrelay.client import LaneSigner
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import InputError, KeyFileError
 from luxrelay.keyfile import create_key_file, create_shared_key, read_key_file, read_shared_key
-from luxrelay.node._parts.tuning import read_places
-from luxrelay.node.config import load_config
+from luxrelay.node.api.tls import server_context
+from luxrelay.node.config.loading import load_config
 from luxrelay.node.finality import FinalityFile
+from luxrelay.node.parts.tuning import read_places
 from luxrelay.node.policies import read_policy_file
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sim.scenario import load_scenario
 from luxrelay.sim.workload import read_chat
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sync.rpc.tls import ServerTls
 from luxrelay.testing.certificates import TestAuthority
 

@@ -3,7 +3,7 @@
  *
  * A relay keeps what it is sent, whatever it answers. If its word made a sender sign a payload with a second sequence,
  * readers would get two valid messages. Proof is a header that the sender's own key has signed. An honest relay
- * sometimes has none; these rules then lose no message. client/_core/lanes/proof.py has them in words.
+ * sometimes has none; these rules then lose no message. client/core/lanes/proof.py has them in words.
  */
 
 import type { Head } from "./gateway.js";

@@ -198,7 +198,7 @@ export function signedPack(t, key, seq, texts) {
 const MAKE_EXCERPT = `
 import sys
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus.records.excerpt import Excerpt
 whole = Excerpt.of_pack(MsgHeader.decode(bytes.fromhex(sys.argv[1])), sys.stdin.buffer.read())
 sys.stdout.buffer.write(whole.without(map(int, sys.argv[2:])).encode())`;
 

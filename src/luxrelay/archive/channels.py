@@ -21,15 +21,15 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
-from luxrelay.archive.rows.schema import MAX_I64, Row
-from luxrelay.channel._proof_frame import detach_proof
 from luxrelay.channel.encryption import Encryption
 from luxrelay.channel.params import EncryptionPosition, SegmentationConfig, SegmentRevision
+from luxrelay.channel.proof_frame import detach_proof
 from luxrelay.channel.segmentation import Complete, Reassembly
 from luxrelay.channel.segments import Segment
 from luxrelay.channel.state import StateJournal
 from luxrelay.channel.wire import MESSAGE_BYTES_MAX, MessageKind, SdsMessage
 from luxrelay.errors import ArchiveArgumentError, ChannelWireError, CipherError, SegmentError
+from luxrelay.spark.rows.schema import MAX_I64, Row
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

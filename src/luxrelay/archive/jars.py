@@ -22,11 +22,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.installation import install_command
-from luxrelay.archive._secrets import without_secrets
 from luxrelay.archive.java import find_java
+from luxrelay.base.os import fs
+from luxrelay.base.os.installation import install_command
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.secrets import without_secrets
 
 EXCLUDES: Final = "org.*:*,com.*:*,io.unitycatalog:*"
 """Ivy's exclusions, as globs: everything outside the group io.delta."""

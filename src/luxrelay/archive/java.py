@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.os import fs
+from luxrelay.base.os import fs
 from luxrelay.errors import ArchiveError
 
 JAVA_MIN: Final = 25

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, Self
 
-from luxrelay._base.gate import BrowserGate
-from luxrelay._base.http.pages import Page, PageRules, PageServer
+from luxrelay.base.gate import BrowserGate
+from luxrelay.base.http.pages import Page, PageRules, PageServer
 from luxrelay.errors import ArchiveError
 
 _LOG: Final = logging.getLogger("luxrelay.archive")

@@ -24,24 +24,24 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay.archive._batch_reports import BatchReports, ReportingTables
-from luxrelay.archive._handoff import HandoffReport
-from luxrelay.archive._inputs import BYTES_PER_BATCH, Input, RelayInput, SegmentInput
-from luxrelay.archive._own_session import is_connect, query_session
-from luxrelay.archive._steps import step
-from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.rows.rules import ArchiveRules
+from luxrelay.archive.batch_reports import BatchReports, ReportingTables
+from luxrelay.archive.handoff import HandoffReport
+from luxrelay.archive.inputs import BYTES_PER_BATCH, Input, RelayInput, SegmentInput
+from luxrelay.archive.own_session import is_connect, query_session
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source.offsets import RelayStanding
-from luxrelay.archive.source.options import HeadMode, ReadMode
-from luxrelay.archive.tables._drain import drain
-from luxrelay.archive.tables._ticket import take_over
+from luxrelay.archive.steps import step
 from luxrelay.archive.tables.batches import BatchReport, BatchWriter
 from luxrelay.archive.tables.commits import Run, running
 from luxrelay.archive.tables.derived import RefreshReport, refresh
+from luxrelay.archive.tables.drain import drain
 from luxrelay.archive.tables.root import Location, Root, spark_path
+from luxrelay.archive.tables.ticket import take_over
 from luxrelay.archive.upkeep.statements import Statements, settle_finality
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.jvm_errors import failure
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.offsets import RelayStanding
+from luxrelay.spark.source.options import HeadMode, ReadMode
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay._base.http.pages import Page
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.pipeline import IngestReport
-from luxrelay.archive.source.offsets import RelayStanding
-from luxrelay.archive.source.options import RELAYS_MAX
 from luxrelay.archive.tables.batches import BatchReport
+from luxrelay.base.http.pages import Page
+from luxrelay.spark.source.offsets import RelayStanding
+from luxrelay.spark.source.options import RELAYS_MAX
 
 READERS_MAX: Final = 16
 """Readers of the page at once."""

@@ -26,17 +26,17 @@ from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.installation import install_command
-from luxrelay.archive._error_text import keep_texts
-from luxrelay.archive._locale import jvm_locale
-from luxrelay.archive._secrets import without_secrets
-from luxrelay.archive._settings import BOUNDS
-from luxrelay.archive._spark_home import unzipped_home
+from luxrelay.archive.error_text import keep_texts
 from luxrelay.archive.jars import EXCLUDES, find_jars, find_s3_jars, jar_folders, jar_set
 from luxrelay.archive.java import find_java
+from luxrelay.archive.locale import jvm_locale
+from luxrelay.archive.settings import BOUNDS
+from luxrelay.archive.spark_home import unzipped_home
 from luxrelay.archive.tables.root import s3a_settings
+from luxrelay.base.os import fs
+from luxrelay.base.os.installation import install_command
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.secrets import without_secrets
 
 if TYPE_CHECKING:
     from pyspark import SparkContext
@@ -392,12 +392,12 @@ def session_settings(config: SessionConfig) -> list[tuple[str, str]]:
 
 def register_source(spark: SparkSession) -> None:
     """Register the formats ``luxrelay`` and ``luxrelay-segments``; idempotent."""
-    from luxrelay.archive.source._pyspark import require_spark  # noqa: PLC0415  # heavy
+    from luxrelay.spark.source.pyspark import require_spark  # noqa: PLC0415  # heavy
 
     require_spark()
     require_spark(spark.version)  # with Spark Connect, that of the server
-    from luxrelay.archive.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
-    from luxrelay.archive.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
+    from luxrelay.spark.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
+    from luxrelay.spark.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
     for source in (LuxRelaySource, SegmentSource):
         spark.dataSource.register(source)
@@ -469,7 +469,7 @@ def _require_own_spark() -> None:
 
 
 def _require_version() -> None:
-    from luxrelay.archive.source._pyspark import require_spark  # noqa: PLC0415  # heavy
+    from luxrelay.spark.source.pyspark import require_spark  # noqa: PLC0415  # heavy
 
     require_spark(hint=f"in the clone: uv pip install '{_EXTRA}' in an environment of its own")
 

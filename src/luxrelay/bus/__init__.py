@@ -3,10 +3,13 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from luxrelay.bus._fee_payer import FeePayer
-from luxrelay.bus._possession import prove_key, proven_sender
-from luxrelay.bus._signatures import verify_headers
-from luxrelay.bus.fee import FeeKind, FeeProof, OnChain, Stake, StateChannel
+from luxrelay.bus.crypto.kzg import KzgCommitment, kzg_available, kzg_commit, verify_kzg
+from luxrelay.bus.crypto.possession import prove_key, proven_sender
+from luxrelay.bus.crypto.schemes import SignatureScheme
+from luxrelay.bus.crypto.signatures import verify_headers
+from luxrelay.bus.fees.fee import FeeKind, FeeProof, OnChain, Stake, StateChannel
+from luxrelay.bus.fees.fee_payer import FeePayer
+from luxrelay.bus.fees.quota import QuotaLedger
 from luxrelay.bus.header import (
     ContentId,
     Digest,
@@ -21,7 +24,6 @@ from luxrelay.bus.header import (
 )
 from luxrelay.bus.hlc import HybridClock, pack_stamp, unpack_stamp
 from luxrelay.bus.keys import SigningKey, VerifyKey, verify_header
-from luxrelay.bus.kzg import KzgCommitment, kzg_available, kzg_commit, verify_kzg
 from luxrelay.bus.namespace import (
     Naming,
     create_namespace,
@@ -34,9 +36,9 @@ from luxrelay.bus.namespace import (
     namespace_id,
     topic_namespace,
 )
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, TokenGate, WritersMode
-from luxrelay.bus.quota import QuotaLedger
-from luxrelay.bus.schemes import SignatureScheme
+from luxrelay.bus.rules.structure import validate_structure
 from luxrelay.bus.sidecar import (
     CiphertextType,
     TFHECiphertext,
@@ -44,18 +46,16 @@ from luxrelay.bus.sidecar import (
     attach_sidecar,
     check_sidecar,
 )
-from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.bus.structure import validate_structure
 from luxrelay.bus.verdict import Code, Verdict, VerdictKind
 
 if TYPE_CHECKING:
-    from luxrelay.bus._provider import Provider
-    from luxrelay.bus.authorization import Access, authorize_write
-    from luxrelay.bus.fee_verifiers import ChannelTerms, FeeVerifiers
+    from luxrelay.bus.fees.fee_verifiers import ChannelTerms, FeeVerifiers
     from luxrelay.bus.finality import FinalityOracle, FinalityState
-    from luxrelay.bus.limits import LimitConfig, RateLimiter
-    from luxrelay.bus.registry import PolicyRegistry, RegistryConfig
-    from luxrelay.bus.semantics import ValidationContext, validate
+    from luxrelay.bus.policies.authorization import Access, authorize_write
+    from luxrelay.bus.policies.registry import PolicyRegistry, RegistryConfig
+    from luxrelay.bus.rules.limits import LimitConfig, RateLimiter
+    from luxrelay.bus.rules.provider import Provider
+    from luxrelay.bus.rules.semantics import ValidationContext, validate
 else:
 
     def __getattr__(name: str) -> object:
@@ -66,19 +66,19 @@ else:
 
 
 _HOMES = {
-    "Access": "authorization",
-    "authorize_write": "authorization",
-    "ChannelTerms": "fee_verifiers",
-    "Provider": "_provider",
-    "FeeVerifiers": "fee_verifiers",
+    "Access": "policies.authorization",
+    "authorize_write": "policies.authorization",
+    "ChannelTerms": "fees.fee_verifiers",
+    "Provider": "rules.provider",
+    "FeeVerifiers": "fees.fee_verifiers",
     "FinalityOracle": "finality",
     "FinalityState": "finality",
-    "LimitConfig": "limits",
-    "RateLimiter": "limits",
-    "PolicyRegistry": "registry",
-    "RegistryConfig": "registry",
-    "ValidationContext": "semantics",
-    "validate": "semantics",
+    "LimitConfig": "rules.limits",
+    "RateLimiter": "rules.limits",
+    "PolicyRegistry": "policies.registry",
+    "RegistryConfig": "policies.registry",
+    "ValidationContext": "rules.semantics",
+    "validate": "rules.semantics",
 }
 
 __all__ = [

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from luxrelay._base.parsing.text import hex_repr
-from luxrelay._base.parsing.wire import from_hex
+from luxrelay.base.parsing.text import hex_repr
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
 

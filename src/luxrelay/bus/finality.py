@@ -25,12 +25,12 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
-from luxrelay._base.parsing.wire import ByteReader
+from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
-from luxrelay.bus.fee import network_bytes, verify_digest
+from luxrelay.bus.fees.fee import network_bytes, verify_digest
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.keys import SigningKey
-from luxrelay.bus.signed_policy import NETWORK_PATTERN
+from luxrelay.bus.policies.signed_policy import NETWORK_PATTERN
 from luxrelay.errors import BusArgumentError, FinalityError
 
 TAG_FINALITY: Final = b"lux.finality.v1"

@@ -15,12 +15,11 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, NewType
 
-from luxrelay._base.parsing.wire import from_hex
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import constants as c
-from luxrelay.bus import secp256k1
-from luxrelay.bus._kzg_blob import proves, wire_len
-from luxrelay.bus.hashes import keccak256
-from luxrelay.bus.kzg import (
+from luxrelay.bus.crypto import secp256k1
+from luxrelay.bus.crypto.hashes import keccak256
+from luxrelay.bus.crypto.kzg import (
     KzgCommitment,
     field_of,
     kzg_available,
@@ -28,8 +27,9 @@ from luxrelay.bus.kzg import (
     padded_len,
     verify_kzg,
 )
-from luxrelay.bus.schemes import SignatureScheme
-from luxrelay.bus.structure import Fields, first_broken_rule, read_fields, structure_verdict
+from luxrelay.bus.crypto.kzg_blob import proves, wire_len
+from luxrelay.bus.crypto.schemes import SignatureScheme
+from luxrelay.bus.rules.structure import Fields, first_broken_rule, read_fields, structure_verdict
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, ignore, reject
 from luxrelay.errors import BusArgumentError, HeaderError, KeyFormatError, KzgUnavailableError
 

@@ -26,17 +26,22 @@ from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from luxrelay._base.os.formats import check_version
-from luxrelay._base.parsing.text import json_text, parse_json
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.os.formats import check_version
+from luxrelay.base.parsing.text import json_text, parse_json
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import decode_attributes, record_id
-from luxrelay.bus._storage_receipt import NONCE_BYTES, REPLICAS_MAX, BatchReceipts, StorageReceipt
-from luxrelay.bus.bound import verify_header_bound
+from luxrelay.bus.crypto.bound import verify_header_bound
 from luxrelay.bus.header import MsgHeader, check_blob
 from luxrelay.bus.keys import verify_header
 from luxrelay.bus.namespace import lane, topic_namespace
+from luxrelay.bus.proofs.storage_receipt import (
+    NONCE_BYTES,
+    REPLICAS_MAX,
+    BatchReceipts,
+    StorageReceipt,
+)
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import decode_attributes, record_id
 from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 _FORMAT_NAME: Final = "luxrelay-proof"

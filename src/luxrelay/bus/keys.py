@@ -29,8 +29,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import mldsa
 from nacl import bindings
 
-from luxrelay.bus import _ed25519, secp256k1
-from luxrelay.bus.schemes import SCHEMES, SIGNATURE_FLAGS, SignatureScheme
+from luxrelay.bus.crypto import ed25519, secp256k1
+from luxrelay.bus.crypto.schemes import SCHEMES, SIGNATURE_FLAGS, SignatureScheme
 from luxrelay.errors import BusArgumentError, KeyFormatError
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def _ed25519_pair(seed: bytes) -> KeyPair:
 
 def _ed25519_verifier(public: bytes) -> Verify:
     def verify(message: bytes, signature: bytes) -> bool:
-        return _ed25519.verify_batch([(public, message, signature)])[0]
+        return ed25519.verify_batch([(public, message, signature)])[0]
 
     return verify
 

@@ -9,7 +9,7 @@
                    | kind u8 ‖ chainId u64 ‖ contract 20 ‖ minBalance 32 ‖ flag u8 ‖ tokenId 32
 
 All big-endian. Identities are unique and in ascending byte order. An absent tokenId is flag 0 and
-32 zero bytes. customData is a CBOR map (`luxrelay.bus.cbor`), or no bytes if there are no
+32 zero bytes. customData is a CBOR map (`luxrelay.bus.policies.cbor`), or no bytes if there are no
 parameters, because an empty map would be a second encoding of the same policy.
 
 Source: LP-6410 §3; docs/reference/fees-and-policies.md; decisions S1, S21, H33.
@@ -25,10 +25,10 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
-from luxrelay._base.parsing.wire import ByteReader, from_hex
-from luxrelay.bus.cbor import CborValue, decode_cbor, encode_cbor
+from luxrelay.base.parsing.wire import ByteReader, from_hex
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U32, MAX_U64
-from luxrelay.bus.schemes import SCHEMES
+from luxrelay.bus.crypto.schemes import SCHEMES
+from luxrelay.bus.policies.cbor import CborValue, decode_cbor, encode_cbor
 from luxrelay.errors import BusArgumentError, PolicyError
 
 _RATES: Final = Struct(">IQI")

@@ -3,7 +3,7 @@
     SignedQuotaV1 := "lux.quota.file.v1" ‖ networkLen u8 ‖ network ‖ bodyVersion u8 ‖ bodyLen u16
                      ‖ body
 
-The body is that of fee kind 1 (`luxrelay.bus.fee`) with the issuer's signature. It does not name
+The body is that of fee kind 1 (`luxrelay.bus.fees.fee`) with the issuer's signature. It does not name
 its network, which the signature covers, so the file does.
 
 `PrepaidPayer` counts what it has paid, so that no sequence is signed that no quota is left for.
@@ -20,10 +20,8 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
-from luxrelay._base.parsing.wire import ByteReader
-from luxrelay.bus._fee_payer import with_fee
-from luxrelay.bus.authorization import Access, identity_access
-from luxrelay.bus.fee import (
+from luxrelay.base.parsing.wire import ByteReader
+from luxrelay.bus.fees.fee import (
     FeeKind,
     FeeProof,
     Prepaid,
@@ -32,10 +30,12 @@ from luxrelay.bus.fee import (
     read_prepaid,
     verify_digest,
 )
+from luxrelay.bus.fees.fee_payer import with_fee
 from luxrelay.bus.header import Digest, MsgHeader, NamespaceId
 from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import lane
-from luxrelay.bus.signed_policy import NETWORK_PATTERN
+from luxrelay.bus.policies.authorization import Access, identity_access
+from luxrelay.bus.policies.signed_policy import NETWORK_PATTERN
 from luxrelay.errors import BusArgumentError, FeeError, QuotaError
 
 TAG_QUOTA_FILE: Final = b"lux.quota.file.v1"

@@ -18,7 +18,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final
 
-from luxrelay._base.parsing.wire import ByteReader
+from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus.constants import FLAG_TFHE_SIDECAR, HASH_BYTES, MAX_BLOB_BYTES, MAX_U64
 from luxrelay.bus.header import MsgHeader, NamespaceId, TFHESidecarRef
 from luxrelay.bus.verdict import ACCEPTED, Code, Verdict, reject

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, Self
 
-from luxrelay._base.parsing.wire import from_hex
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.errors import ProofError
 
 

@@ -9,7 +9,6 @@ from its file, and opens none.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from luxrelay.channel._providers import ProofProvider, Quota, QuotaProvider
 from luxrelay.channel.encryption import Encryption, SealedBoxEncryption, SharedKeyEncryption
 from luxrelay.channel.events import (
     EVENT_NAMES,
@@ -37,6 +36,7 @@ from luxrelay.channel.params import (
     SegmentationConfig,
     SegmentRevision,
 )
+from luxrelay.channel.providers import ProofProvider, Quota, QuotaProvider
 from luxrelay.channel.requests import SegmentRequest
 from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore, StateTable
 

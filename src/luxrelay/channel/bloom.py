@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from luxrelay.bus.hashes import murmur3
+from luxrelay.bus.crypto.hashes import murmur3
 
 _ROLL_ABOVE: Final = 1.2
 """Filled to this share of its capacity, a filter rolls over."""

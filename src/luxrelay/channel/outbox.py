@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from luxrelay._base.foreign import describe_at
+from luxrelay.base.foreign import describe_at
 from luxrelay.channel.actions import Broadcast, Purpose
 from luxrelay.channel.encryption import Encryption
 from luxrelay.channel.pacing import Pacer, Slot

@@ -31,8 +31,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay.channel._providers import Quota
 from luxrelay.channel.params import RateLimitConfig
+from luxrelay.channel.providers import Quota
 from luxrelay.channel.state import Row, StateJournal, StateTable
 
 _KEY: Final = b"epoch"

@@ -10,12 +10,12 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from luxrelay._base.settings.field import setting
-from luxrelay._base.settings.units import DAY_MS
+from luxrelay.base.settings.field import setting
+from luxrelay.base.settings.units import DAY_MS
 from luxrelay.errors import ChannelArgumentError
 
 if TYPE_CHECKING:
-    from luxrelay.channel._providers import ProofProvider, QuotaProvider
+    from luxrelay.channel.providers import ProofProvider, QuotaProvider
     from luxrelay.channel.state import Persistence
 
 

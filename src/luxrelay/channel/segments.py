@@ -15,8 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay._base.parsing.wire import varint
-from luxrelay.bus.hashes import keccak256
+from luxrelay.base.parsing.wire import varint
+from luxrelay.bus.crypto.hashes import keccak256
 from luxrelay.channel.params import SegmentationConfig, SegmentRevision
 from luxrelay.channel.parity import fits, make_parity
 from luxrelay.channel.wire import fields_of

@@ -38,7 +38,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._base.foreign import describe_at
+from luxrelay.base.foreign import describe_at
 from luxrelay.channel.actions import (
     Acceptance,
     Acknowledged,

@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from luxrelay._base.parsing.wire import read_varint, varint
-from luxrelay.bus.hashes import keccak256
+from luxrelay.base.parsing.wire import read_varint, varint
+from luxrelay.bus.crypto.hashes import keccak256
 from luxrelay.errors import ChannelArgumentError, ChannelWireError, RemoteError
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024

@@ -25,9 +25,9 @@ from typing import Any, Final
 
 import anyio
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.files import move_whole
-from luxrelay._base.parsing.text import parse_json
+from luxrelay.base.os import fs
+from luxrelay.base.os.files import move_whole
+from luxrelay.base.parsing.text import parse_json
 from luxrelay.bus import SigningKey
 from luxrelay.channel import (
     ChannelEvent,
@@ -45,16 +45,16 @@ from luxrelay.channel import (
     create_reliable_channel,
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.cli._channel_probe import unreadable_history
-from luxrelay.cli._input import add_raw, payload_batches
-from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.gateway import add_first_contact, add_gateway, chosen_relays
-from luxrelay.cli.output import ProgressDisplay, payload_line, print_json, printable
-from luxrelay.cli.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.quotas import add_quota, chosen_payer
+from luxrelay.cli.channel_probe import unreadable_history
+from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.common.gateway import add_first_contact, add_gateway, chosen_relays
+from luxrelay.cli.common.input import add_raw, payload_batches
+from luxrelay.cli.common.output import ProgressDisplay, payload_line, print_json, printable
+from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.common.quotas import add_quota, chosen_payer
 from luxrelay.client import Checks
-from luxrelay.client._io.transport import in_background
 from luxrelay.client.connection import _user_folder
+from luxrelay.client.io.transport import in_background
 from luxrelay.errors import ChannelError, InputError, LuxRelayError, MessagingError
 from luxrelay.keyfile import read_shared_key
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import shtab
 
-from luxrelay.cli.arguments import SubParsers, add_command
+from luxrelay.cli.common.arguments import SubParsers, add_command
 
 SHELLS = ("bash", "zsh", "tcsh")
 

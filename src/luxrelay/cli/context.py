@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from dataclasses import replace
 
-from luxrelay.cli.arguments import SubParsers, add_command
-from luxrelay.cli.gateway import add_token, chosen_token, own_tokens
-from luxrelay.cli.output import print_json, table
+from luxrelay.cli.common.arguments import SubParsers, add_command
+from luxrelay.cli.common.gateway import add_token, chosen_token, own_tokens
+from luxrelay.cli.common.output import print_json, table
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import UsageError
 

@@ -6,14 +6,13 @@ import argparse
 import time
 from typing import Any, Final
 
-from luxrelay._base.os.files import read_bounded, write_whole
-from luxrelay._base.parsing.text import parse_json
+from luxrelay.base.os.files import read_bounded, write_whole
+from luxrelay.base.parsing.text import parse_json
 from luxrelay.bus import MsgHeader, attach_sidecar, sha3_commitment, verify_header
 from luxrelay.bus import constants as c
-from luxrelay.bus.bound import sign_header_bound
-from luxrelay.bus.schemes import SCHEMES, SIGNATURE_FLAGS
-from luxrelay.cli._input import input_name, read_input
-from luxrelay.cli.arguments import (
+from luxrelay.bus.crypto.bound import sign_header_bound
+from luxrelay.bus.crypto.schemes import SCHEMES, SIGNATURE_FLAGS
+from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,
     add_sidecar,
@@ -21,9 +20,10 @@ from luxrelay.cli.arguments import (
     hex_bytes,
     local_path,
 )
-from luxrelay.cli.output import print_json
-from luxrelay.cli.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.quotas import add_quota, chosen_payer
+from luxrelay.cli.common.input import input_name, read_input
+from luxrelay.cli.common.output import print_json
+from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.common.quotas import add_quota, chosen_payer
 from luxrelay.errors import HeaderError, InputError
 
 _INPUT_MAX: Final = 16 * c.MAX_HEADER_BYTES

@@ -6,7 +6,7 @@ import sys
 from importlib.util import find_spec
 from typing import Final
 
-from luxrelay._base.os.installation import install_command
+from luxrelay.base.os.installation import install_command
 from luxrelay.errors import NotInstalledError
 
 NODE: Final = "luxrelay[node]"

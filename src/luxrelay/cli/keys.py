@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from luxrelay._base.parsing.textfile import read_utf8
+from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.bus import SignatureScheme, SigningKey, sender_address, sha3_commitment
-from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouch
-from luxrelay.cli.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.output import print_json
-from luxrelay.cli.passphrase import (
+from luxrelay.bus.crypto.vouching import TAG_TLS, TLS_PROOF_MAX, vouch
+from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.common.output import print_json
+from luxrelay.cli.common.passphrase import (
     add_passphrase_file,
     ask_new_passphrase,
     open_key,
@@ -140,8 +140,8 @@ def _vouch(arguments: argparse.Namespace) -> int:
     if arguments.tls_certificate is not None:
         print(_tls_proof(arguments).hex())
         return 0
-    from luxrelay._relay.net.addresses import peer_id_from_text  # noqa: PLC0415  loads libp2p
     from luxrelay.gossip.roles import validator_proof  # noqa: PLC0415  of the extra node
+    from luxrelay.node.net.addresses import peer_id_from_text  # noqa: PLC0415  loads libp2p
 
     peer = peer_id_from_text(arguments.peer)
     key = open_key(arguments.file, arguments.passphrase_file)

@@ -18,17 +18,17 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from luxrelay import __version__
-from luxrelay._base.os.first_process import fork_if_first_process
-from luxrelay._base.os.signals import early_signals
-from luxrelay.cli._commands import COMMANDS, overview
-from luxrelay.cli._stopping import Terminated
+from luxrelay.base.os.first_process import fork_if_first_process
+from luxrelay.base.os.signals import early_signals
+from luxrelay.cli.commands import COMMANDS, overview
+from luxrelay.cli.common.loading import lasting_imports
+from luxrelay.cli.common.output import prepare_output, printable
+from luxrelay.cli.common.stopping import Terminated
 from luxrelay.cli.installed import missing_for, not_installed, requirement_of
-from luxrelay.cli.loading import lasting_imports
-from luxrelay.cli.output import prepare_output, printable
 from luxrelay.errors import CATALOGUE, LuxRelayError
 
 if TYPE_CHECKING:
-    from luxrelay.cli.arguments import SubParsers
+    from luxrelay.cli.common.arguments import SubParsers
 
 _FOR_TEAMS: Final = frozenset({"archive", "demo", "sim", "vectors", "policy", "completion"})
 """Commands that write tables and reports for others; what the rest write is their user's only."""
@@ -95,7 +95,7 @@ def _command_of(words: Sequence[str]) -> str:
 @contextmanager
 def _private_files(arguments: argparse.Namespace) -> Iterator[None]:
     """Make what a command writes readable by its user only; the caller's mask comes back."""
-    from luxrelay._base.os.files import PRIVATE_UMASK  # noqa: PLC0415  the help does without
+    from luxrelay.base.os.files import PRIVATE_UMASK  # noqa: PLC0415  the help does without
 
     if arguments.command in _FOR_TEAMS:
         yield
@@ -168,7 +168,7 @@ def _topics(arguments: argparse.Namespace) -> Sequence[str]:
 def _warn_of_topics(arguments: argparse.Namespace) -> None:
     """Say when a topic is probably not the one that was meant, whatever the command."""
     for topic in () if arguments.command == "sub" else _topics(arguments):  # its subscriber warns
-        from luxrelay.bus._topic_warning import topic_warning  # noqa: PLC0415  slows --help
+        from luxrelay.bus.topics.topic_warning import topic_warning  # noqa: PLC0415  slows --help
 
         is_pattern = arguments.command == "resolved" and "*" in topic
         if not is_pattern and (warning := topic_warning(topic)):
@@ -195,7 +195,7 @@ def _run(arguments: argparse.Namespace) -> int:
             # The default remedy names a docstring or the HTTP API, which this user did not call.
             error.hint = f"See `luxrelay {arguments.command} --help`."
         if topics := _topics(arguments):
-            from luxrelay.bus._topic_names import TopicNames  # noqa: PLC0415  slows --help
+            from luxrelay.bus.topics.topic_names import TopicNames  # noqa: PLC0415  slows --help
 
             names = TopicNames(topics)
             error.what, error.where = names.annotated(error.what), names.annotated(error.where)

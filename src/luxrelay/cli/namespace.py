@@ -10,10 +10,10 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from luxrelay._base.parsing.wire import to_hex
+from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import NamespaceId, lane, topic_namespace
-from luxrelay.bus._files.policies import read_policy_file
 from luxrelay.bus.constants import ADDRESS_BYTES, MAX_U64, NAMESPACE_BYTES, SALT_BYTES
+from luxrelay.bus.files.policies import read_policy_file
 from luxrelay.bus.namespace import (
     Intent,
     Naming,
@@ -27,9 +27,15 @@ from luxrelay.bus.namespace import (
     namespace_id,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.cli.arguments import SubParsers, add_command, hex_bytes, local_path, whole_number
-from luxrelay.cli.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
-from luxrelay.cli.output import print_json, printable, table
+from luxrelay.cli.common.arguments import (
+    SubParsers,
+    add_command,
+    hex_bytes,
+    local_path,
+    whole_number,
+)
+from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
+from luxrelay.cli.common.output import print_json, printable, table
 from luxrelay.client import FollowedNamespace, RelayClient
 from luxrelay.errors import UsageError
 

@@ -11,11 +11,19 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from luxrelay._base.parsing.text import json_text
+from luxrelay.base.parsing.text import json_text
 from luxrelay.bus import NamespaceId, lane
-from luxrelay.bus._envelope import DELAY_MS_MAX
-from luxrelay.bus._storage_receipt import REPLICAS_MAX
-from luxrelay.cli._client_options import (
+from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
+from luxrelay.bus.records.envelope import DELAY_MS_MAX
+from luxrelay.cli.common.arguments import (
+    SubParsers,
+    add_command,
+    add_sidecar,
+    chosen_ciphertext,
+    local_path,
+    whole_number,
+)
+from luxrelay.cli.common.client_options import (
     add_client,
     add_encrypted,
     add_key,
@@ -26,30 +34,22 @@ from luxrelay.cli._client_options import (
     relay_with_warnings,
     unnamed_topic,
 )
-from luxrelay.cli._envelope import add_attributes, chosen_attributes
-from luxrelay.cli._input import add_raw, payload_batches
-from luxrelay.cli._stopping import sigterm_interrupts
-from luxrelay.cli.arguments import (
-    SubParsers,
-    add_command,
-    add_sidecar,
-    chosen_ciphertext,
-    local_path,
-    whole_number,
-)
-from luxrelay.cli.gateway import (
+from luxrelay.cli.common.envelope import add_attributes, chosen_attributes
+from luxrelay.cli.common.gateway import (
     add_withholding,
     use_context,
 )
-from luxrelay.cli.output import payload_line, print_json
-from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.client._config import PublisherConfig
-from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.backoff import WAIT_S
-from luxrelay.client._core.lanes.sender import PublisherStats
-from luxrelay.client._core.topics import namespace_of
+from luxrelay.cli.common.input import add_raw, payload_batches
+from luxrelay.cli.common.output import payload_line, print_json
+from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.common.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
+from luxrelay.client.config import PublisherConfig
 from luxrelay.client.connection import file_errors
+from luxrelay.client.core.activity import LOG
+from luxrelay.client.core.backoff import WAIT_S
+from luxrelay.client.core.lanes.sender import PublisherStats
+from luxrelay.client.core.topics import namespace_of
 from luxrelay.errors import PublishError, UsageError
 
 

@@ -8,13 +8,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from luxrelay._base.times import time_text
+from luxrelay.base.times import time_text
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
-from luxrelay.bus._model.stored_records import plain_blob, rows_by_index
-from luxrelay.bus._pack import record_id
+from luxrelay.bus.records.pack import record_id
+from luxrelay.bus.records.stored_records import plain_blob, rows_by_index
 from luxrelay.bus.seq_ranges import minus
-from luxrelay.cli._envelope import envelope_json, labelled
-from luxrelay.cli.arguments import (
+from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,
     add_context_name,
@@ -24,7 +23,8 @@ from luxrelay.cli.arguments import (
     open_relay,
     whole_number,
 )
-from luxrelay.cli.output import print_json, printable, table
+from luxrelay.cli.common.envelope import envelope_json, labelled
+from luxrelay.cli.common.output import print_json, printable, table
 from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import SyncStatus, WireMessage

@@ -7,18 +7,7 @@ import os
 import sys
 from base64 import b64encode
 
-from luxrelay.cli._client_options import (
-    add_client,
-    add_encrypted,
-    add_key,
-    chosen_key,
-    read_message,
-    relay_with_warnings,
-)
-from luxrelay.cli._envelope import add_attributes, chosen_attributes
-from luxrelay.cli._owners import add_owner, chosen_owners
-from luxrelay.cli._stopping import sigterm_interrupts
-from luxrelay.cli.arguments import (
+from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,
     add_sidecar,
@@ -26,11 +15,22 @@ from luxrelay.cli.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.output import payload_line, print_json
-from luxrelay.cli.quotas import add_quota, chosen_payer
-from luxrelay.client._config import PublisherConfig
-from luxrelay.client._core.requests.caller import TIMEOUT_S
+from luxrelay.cli.common.client_options import (
+    add_client,
+    add_encrypted,
+    add_key,
+    chosen_key,
+    read_message,
+    relay_with_warnings,
+)
+from luxrelay.cli.common.envelope import add_attributes, chosen_attributes
+from luxrelay.cli.common.output import payload_line, print_json
+from luxrelay.cli.common.owners import add_owner, chosen_owners
+from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.common.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
+from luxrelay.client.config import PublisherConfig
+from luxrelay.client.core.requests.caller import TIMEOUT_S
 from luxrelay.errors import UsageError
 
 

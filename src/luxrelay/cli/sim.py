@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from luxrelay._base.parsing.textfile import chunks_of, read_lines, read_stream
-from luxrelay.cli.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.output import ProgressDisplay, print_json, table
+from luxrelay.base.parsing.textfile import chunks_of, read_lines, read_stream
+from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.common.output import ProgressDisplay, print_json, table
 from luxrelay.errors import InputError, UsageError
-from luxrelay.sim._plans import NODES_MAX, NODES_MIN
+from luxrelay.sim.plans import NODES_MAX, NODES_MIN
 from luxrelay.sim.plots import write_plots
 from luxrelay.sim.record import LINE_BYTES_MAX, replay
 from luxrelay.sim.report import SimReport, write_report

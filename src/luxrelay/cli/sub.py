@@ -12,35 +12,35 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from luxrelay._base.parsing.text import json_text
-from luxrelay.bus._model.events import Displaced, Live, Refused, Waiting
-from luxrelay.bus._model.requests import LAST_MAX
+from luxrelay.base.parsing.text import json_text
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.cli._client_options import (
-    add_client,
-    add_unnamed_topic,
-    relay_with_warnings,
-    unnamed_topic,
-)
-from luxrelay.cli._dates import moment_ms
-from luxrelay.cli._group_options import add_group_settings, chosen_group
-from luxrelay.cli._owners import add_owner, chosen_owners
-from luxrelay.cli._place_file import convert_place_file
-from luxrelay.cli._stopping import READER_CHECK_S, reader_gone
-from luxrelay.cli.arguments import (
+from luxrelay.bus.model.events import Displaced, Live, Refused, Waiting
+from luxrelay.bus.model.requests import LAST_MAX
+from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,
     local_path,
     whole_number,
 )
-from luxrelay.cli.gateway import add_withholding
-from luxrelay.cli.output import payload_line
-from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.event_log import EventLog
-from luxrelay.client._core.subscriptions.start import Last, Start
-from luxrelay.client._core.topics import UnnamedTopic, namespace_of
+from luxrelay.cli.common.client_options import (
+    add_client,
+    add_unnamed_topic,
+    relay_with_warnings,
+    unnamed_topic,
+)
+from luxrelay.cli.common.dates import moment_ms
+from luxrelay.cli.common.gateway import add_withholding
+from luxrelay.cli.common.output import payload_line
+from luxrelay.cli.common.owners import add_owner, chosen_owners
+from luxrelay.cli.common.stopping import READER_CHECK_S, reader_gone
+from luxrelay.cli.group.options import add_group_settings, chosen_group
+from luxrelay.cli.place_file import convert_place_file
 from luxrelay.client.client import Client
+from luxrelay.client.core.activity import LOG
+from luxrelay.client.core.event_log import EventLog
+from luxrelay.client.core.subscriptions.start import Last, Start
+from luxrelay.client.core.topics import UnnamedTopic, namespace_of
 from luxrelay.client.subscriber import Subscriber, TopicMessage
 from luxrelay.client.values import Event
 from luxrelay.errors import UsageError

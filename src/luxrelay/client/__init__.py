@@ -3,9 +3,9 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from luxrelay.bus._model.blocks import Block
-from luxrelay.bus._model.dead_letter import DeadLetter
-from luxrelay.bus._model.events import (
+from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.model.blocks import Block
+from luxrelay.bus.model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -15,11 +15,11 @@ from luxrelay.bus._model.events import (
     Waiting,
     Withheld,
 )
-from luxrelay.bus._model.groups import Blocked
-from luxrelay.bus._model.record import Record
-from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
-from luxrelay.bus._model.topics import TopicInfo
-from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.model.groups import Blocked
+from luxrelay.bus.model.resolution import Holder, MemberShare, PossibleLoss, Resolution
+from luxrelay.bus.model.topics import TopicInfo
+from luxrelay.bus.records.dead_letter import DeadLetter
+from luxrelay.bus.records.record import Record
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query, Search
 from luxrelay.client.http import AsyncRelayClient, RelayClient
@@ -36,16 +36,16 @@ from luxrelay.client.values import (
 )
 
 if TYPE_CHECKING:
-    from luxrelay.client._blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
-    from luxrelay.client._config import PublisherConfig
-    from luxrelay.client._core.backoff import NO_RETRY, Retry
-    from luxrelay.client._core.history import HistoryPage
-    from luxrelay.client._core.lanes.sender import PublisherStats
-    from luxrelay.client._core.requests.envelopes import Reply, Request
-    from luxrelay.client._core.status import ClientStatus
-    from luxrelay.client._core.subscriptions.start import Last
+    from luxrelay.client.blocks import BlockFilter, subscribe_blocks, subscribe_blocks_async
     from luxrelay.client.client import AsyncClient, Client
+    from luxrelay.client.config import PublisherConfig
     from luxrelay.client.connection import Connection, connect
+    from luxrelay.client.core.backoff import NO_RETRY, Retry
+    from luxrelay.client.core.history import HistoryPage
+    from luxrelay.client.core.lanes.sender import PublisherStats
+    from luxrelay.client.core.requests.envelopes import Reply, Request
+    from luxrelay.client.core.status import ClientStatus
+    from luxrelay.client.core.subscriptions.start import Last
     from luxrelay.client.group import Group
     from luxrelay.client.log_handler import LogHandler
     from luxrelay.client.responder import AsyncResponder, Responder
@@ -119,24 +119,24 @@ __all__ = [
 _HOMES = {
     "Client": "client",
     "AsyncClient": "client",
-    "BlockFilter": "_blocks",
-    "subscribe_blocks": "_blocks",
-    "subscribe_blocks_async": "_blocks",
+    "BlockFilter": "blocks",
+    "subscribe_blocks": "blocks",
+    "subscribe_blocks_async": "blocks",
     "AsyncResponder": "responder",
     "Responder": "responder",
-    "HistoryPage": "_core.history",
-    "Last": "_core.subscriptions.start",
-    "Reply": "_core.requests.envelopes",
-    "Request": "_core.requests.envelopes",
+    "HistoryPage": "core.history",
+    "Last": "core.subscriptions.start",
+    "Reply": "core.requests.envelopes",
+    "Request": "core.requests.envelopes",
     "Connection": "connection",
     "connect": "connection",
     "Group": "group",
     "LogHandler": "log_handler",
-    "PublisherConfig": "_config",
-    "PublisherStats": "_core.lanes.sender",
-    "NO_RETRY": "_core.backoff",
-    "Retry": "_core.backoff",
-    "ClientStatus": "_core.status",
+    "PublisherConfig": "config",
+    "PublisherStats": "core.lanes.sender",
+    "NO_RETRY": "core.backoff",
+    "Retry": "core.backoff",
+    "ClientStatus": "core.status",
     "AsyncSubscriber": "subscriber",
     "Subscriber": "subscriber",
     "SubscriberConfig": "subscriber",

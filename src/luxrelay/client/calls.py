@@ -16,10 +16,9 @@ from urllib.parse import urlencode
 
 from luxrelay.bus import MessageId, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus._model.fitness import Service
 from luxrelay.bus.answers import Gap, Head, SeqRange
+from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._wire.fitness import impairments_of
 from luxrelay.client.values import (
     Checks,
     CountedQuota,
@@ -28,6 +27,7 @@ from luxrelay.client.values import (
     Page,
     decode_records,
 )
+from luxrelay.client.wire.fitness import impairments_of
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,

@@ -23,45 +23,45 @@ import anyio
 import anyio.lowlevel
 
 from luxrelay.bus import FeePayer, NamespaceId, SigningKey, TFHECiphertext, lane, sender_address
-from luxrelay.bus._model.groups import WINDOW_MAX
-from luxrelay.bus._model.history import HISTORY_LIMIT_DEFAULT
-from luxrelay.bus._model.topics import TopicInfo
-from luxrelay.bus._pack import Row
+from luxrelay.bus.model.groups import WINDOW_MAX
+from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
+from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.bus.records.pack import Row
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._arguments import StateFiles, as_bytes, optional_timeout, state_paths
-from luxrelay.client._blocking.form import FORKED_SEND_S, BlockingForm
-from luxrelay.client._config import IN_FLIGHT, RETRY_DELAYS_S, PublisherConfig, SubscriberConfig
-from luxrelay.client._core.backoff import WAIT_S, patiently
-from luxrelay.client._core.envelope import PayloadWrapper, with_attributes
-from luxrelay.client._core.event_log import log_event
-from luxrelay.client._core.history import HistoryPage, read_history
-from luxrelay.client._core.lanes.sender import PublisherStats
-from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.moving import leave_if_impaired
-from luxrelay.client._core.owners.values import checked_owners
-from luxrelay.client._core.requests.caller import TIMEOUT_S, Callers, checked_timeout
-from luxrelay.client._core.requests.envelopes import Reply, Request
-from luxrelay.client._core.resolved import is_unknown, judged, resolved_call, until_closed
-from luxrelay.client._core.senders import addresses
-from luxrelay.client._core.topics import name_or_id, namespace_of
-from luxrelay.client._io.credentials import TokenCallback
-from luxrelay.client._io.failover import ask_first_firm
-from luxrelay.client._io.references import alias
-from luxrelay.client._io.tasks import running_task
-from luxrelay.client._part import ClientPart, OpensOnUse
-from luxrelay.client._sender import make_sender
-from luxrelay.client._state.recorder import recorders
-from luxrelay.client._wire.directory import TopicPager
+from luxrelay.client.arguments import StateFiles, as_bytes, optional_timeout, state_paths
+from luxrelay.client.blocking.form import FORKED_SEND_S, BlockingForm
+from luxrelay.client.config import IN_FLIGHT, RETRY_DELAYS_S, PublisherConfig, SubscriberConfig
 from luxrelay.client.connection import Connection, Tokens, connect
+from luxrelay.client.core.backoff import WAIT_S, patiently
+from luxrelay.client.core.envelope import PayloadWrapper, with_attributes
+from luxrelay.client.core.event_log import log_event
+from luxrelay.client.core.history import HistoryPage, read_history
+from luxrelay.client.core.lanes.sender import PublisherStats
+from luxrelay.client.core.lanes.table import PublishLaneTable
+from luxrelay.client.core.moving import leave_if_impaired
+from luxrelay.client.core.owners.values import checked_owners
+from luxrelay.client.core.requests.caller import TIMEOUT_S, Callers, checked_timeout
+from luxrelay.client.core.requests.envelopes import Reply, Request
+from luxrelay.client.core.resolved import is_unknown, judged, resolved_call, until_closed
+from luxrelay.client.core.senders import addresses
+from luxrelay.client.core.topics import name_or_id, namespace_of
+from luxrelay.client.io.credentials import TokenCallback
+from luxrelay.client.io.failover import ask_first_firm
+from luxrelay.client.io.references import alias
+from luxrelay.client.io.tasks import running_task
+from luxrelay.client.part import ClientPart, OpensOnUse
+from luxrelay.client.sender import make_sender
+from luxrelay.client.state.recorder import recorders
 from luxrelay.client.values import Event
+from luxrelay.client.wire.directory import TopicPager
 from luxrelay.errors import ClientArgumentError, ClientFileError
 
 if TYPE_CHECKING:
-    from luxrelay.bus._model.resolution import Resolution
-    from luxrelay.client import _workers
-    from luxrelay.client._core.message import TopicMessage
-    from luxrelay.client._core.subscriptions.start import Start
+    from luxrelay.bus.model.resolution import Resolution
+    from luxrelay.client import workers
+    from luxrelay.client.core.message import TopicMessage
+    from luxrelay.client.core.subscriptions.start import Start
     from luxrelay.client.group import Group
     from luxrelay.client.responder import AsyncResponder, Responder
     from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
@@ -494,7 +494,7 @@ class AsyncClient(OpensOnUse):
         group: Group | str,
         concurrency: int = 1,
         retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
-        stop: _workers.StopFlag | None = None,
+        stop: workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
     ) -> None:
@@ -519,13 +519,13 @@ class AsyncClient(OpensOnUse):
         Raises:
             ClientRefusedError: the relay does not carry the topic, or refuses the token.
         """
-        from luxrelay.client import _workers
+        from luxrelay.client import workers
 
-        run = _workers.WorkerRun(handler, concurrency, stop, blocking=False)
-        rules = _workers.JobRules.checked(retry_delays_s, timeout_s)
-        group = _workers.checked_group(group)
+        run = workers.WorkerRun(handler, concurrency, stop, blocking=False)
+        rules = workers.JobRules.checked(retry_delays_s, timeout_s)
+        group = workers.checked_group(group)
         jobs = self.subscribe(topic, group=group, on_event=on_event, max_in_flight=WINDOW_MAX)
-        await _workers.work_async(jobs, handler, run, rules)
+        await workers.work_async(jobs, handler, run, rules)
 
     async def serve(
         self,
@@ -535,7 +535,7 @@ class AsyncClient(OpensOnUse):
         group: Group | str | None = None,
         concurrency: int = 1,
         reply_topic: str | None = None,
-        stop: _workers.StopFlag | None = None,
+        stop: workers.StopFlag | None = None,
     ) -> None:
         """Answer requests with what a handler returns, until it ends as `work` does.
 
@@ -543,11 +543,11 @@ class AsyncClient(OpensOnUse):
         ``reason``. Any other exception is logged, and the caller learns only its type. Errors and
         the other arguments are those of `work` and `respond`.
         """
-        from luxrelay.client import _workers
+        from luxrelay.client import workers
 
-        run = _workers.WorkerRun(handler, concurrency, stop, blocking=False)
+        run = workers.WorkerRun(handler, concurrency, stop, blocking=False)
         service = self.respond(topic, group=group, reply_topic=reply_topic)
-        await _workers.serve_async(service, handler, run)
+        await workers.serve_async(service, handler, run)
 
     async def __aexit__(
         self,
@@ -882,7 +882,7 @@ class Client(BlockingForm[AsyncClient]):
         group: Group | str,
         concurrency: int = 1,
         retry_delays_s: Sequence[float] = RETRY_DELAYS_S,
-        stop: _workers.StopFlag | None = None,
+        stop: workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
     ) -> None:
@@ -892,13 +892,13 @@ class Client(BlockingForm[AsyncClient]):
         after ``timeout_s`` its handler runs on without effect on the job, and a new thread takes
         its place. When 100 such handlers run, the worker ends with `ClientArgumentError`.
         """
-        from luxrelay.client import _workers
+        from luxrelay.client import workers
 
-        run = _workers.WorkerRun(handler, concurrency, stop, blocking=True)
-        rules = _workers.JobRules.checked(retry_delays_s, timeout_s)
-        group = _workers.checked_group(group)
+        run = workers.WorkerRun(handler, concurrency, stop, blocking=True)
+        rules = workers.JobRules.checked(retry_delays_s, timeout_s)
+        group = workers.checked_group(group)
         jobs = self.subscribe(topic, group=group, on_event=on_event, max_in_flight=WINDOW_MAX)
-        _workers.work(jobs, handler, run, rules)
+        workers.work(jobs, handler, run, rules)
 
     def serve(
         self,
@@ -908,14 +908,14 @@ class Client(BlockingForm[AsyncClient]):
         group: Group | str | None = None,
         concurrency: int = 1,
         reply_topic: str | None = None,
-        stop: _workers.StopFlag | None = None,
+        stop: workers.StopFlag | None = None,
     ) -> None:
         """Answer requests with what a handler returns, in threads; see `AsyncClient.serve`."""
-        from luxrelay.client import _workers
+        from luxrelay.client import workers
 
-        run = _workers.WorkerRun(handler, concurrency, stop, blocking=True)
+        run = workers.WorkerRun(handler, concurrency, stop, blocking=True)
         service = self.respond(topic, group=group, reply_topic=reply_topic)
-        _workers.serve(service, topic, handler, run)
+        workers.serve(service, topic, handler, run)
 
     def _open_inner(self) -> AsyncClient:
         inner = self._inner

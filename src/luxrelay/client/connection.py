@@ -22,19 +22,19 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.os.files import locked, make_folder, write_whole
-from luxrelay._base.parsing.text import parse_json
-from luxrelay._base.parsing.textfile import read_text
-from luxrelay.client._core.activity import LOG
-from luxrelay.client._core.firms import ListedFirms
-from luxrelay.client._core.network import ChosenChecks
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.credentials import RenewedToken, TokenCallback, checked_endpoint
-from luxrelay.client._io.failover import AsyncFailoverClient, FailoverClient, described_limits
-from luxrelay.client._io.waiting import StallLimit
-from luxrelay.client._state.known_relays import KnownRelays
-from luxrelay.client._state.used_topics import UsedTopics
+from luxrelay.base.os.files import locked, make_folder, write_whole
+from luxrelay.base.parsing.text import parse_json
+from luxrelay.base.parsing.textfile import read_text
+from luxrelay.client.core.activity import LOG
+from luxrelay.client.core.firms import ListedFirms
+from luxrelay.client.core.network import ChosenChecks
+from luxrelay.client.core.relay_choice import RelayChoice
 from luxrelay.client.http import TIMEOUT_S, AsyncRelayClient, RelayClient
+from luxrelay.client.io.credentials import RenewedToken, TokenCallback, checked_endpoint
+from luxrelay.client.io.failover import AsyncFailoverClient, FailoverClient, described_limits
+from luxrelay.client.io.waiting import StallLimit
+from luxrelay.client.state.known_relays import KnownRelays
+from luxrelay.client.state.used_topics import UsedTopics
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, LuxRelayError
 
 DEFAULT_GATEWAY: Final = "127.0.0.1:9643"

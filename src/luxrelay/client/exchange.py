@@ -17,10 +17,10 @@ from urllib.parse import quote, urlsplit
 
 import h11
 
-from luxrelay._base.gate import is_loopback
-from luxrelay._base.parsing.http import HttpReader
-from luxrelay.client._io.proxy import Proxy, proxy_for
+from luxrelay.base.gate import is_loopback
+from luxrelay.base.parsing.http import HttpReader
 from luxrelay.client.calls import Call, GatewayResponse, refused
+from luxrelay.client.io.proxy import Proxy, proxy_for
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,

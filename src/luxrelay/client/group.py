@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
 
-from luxrelay.bus._model.groups import (
+from luxrelay.bus.model.groups import (
     ACK_WAIT_MS_MIN,
     ATTEMPTS_MAX,
     GROUP_NAME,

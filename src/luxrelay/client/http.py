@@ -20,17 +20,16 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus._storage_receipt import TIMEOUT_MS
 from luxrelay.bus.answers import Head, SeqRange
+from luxrelay.bus.proofs.storage_receipt import TIMEOUT_MS
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
-from luxrelay.client._core.firms import ListedFirms
-from luxrelay.client._io.credentials import ClientCredentials, TokenCallback
-from luxrelay.client._io.transport import AsyncLine, Line
-from luxrelay.client._io.waiting import LateError, StallLimit
-from luxrelay.client._wire import replicas as _replicas
 from luxrelay.client.calls import Call, Query, Search, _policy, _publish_policy
+from luxrelay.client.core.firms import ListedFirms
 from luxrelay.client.exchange import Endpoint, Exchanges
+from luxrelay.client.io.credentials import ClientCredentials, TokenCallback
+from luxrelay.client.io.transport import AsyncLine, Line
+from luxrelay.client.io.waiting import LateError, StallLimit
 from luxrelay.client.values import (
     Checks,
     CountedQuota,
@@ -41,6 +40,7 @@ from luxrelay.client.values import (
     checked_sidecar,
     sidecar_commitment,
 )
+from luxrelay.client.wire import replicas as _replicas
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 LINES_MAX: Final = 8

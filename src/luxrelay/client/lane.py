@@ -15,14 +15,14 @@ from luxrelay.bus import (
     lane,
     sha3_commitment,
 )
-from luxrelay.bus._excerpt import sign_pack, signature_overhead
-from luxrelay.bus._kzg_blob import claimed
-from luxrelay.bus.bound import sign_header_bound
 from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, MAX_BLOB_BYTES
-from luxrelay.bus.fee import FeeProof
+from luxrelay.bus.crypto.bound import sign_header_bound
+from luxrelay.bus.crypto.kzg_blob import claimed
+from luxrelay.bus.fees.fee import FeeProof
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.bus.records.excerpt import sign_pack, signature_overhead
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import QuotaError

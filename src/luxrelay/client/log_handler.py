@@ -16,28 +16,28 @@ from typing import Final
 
 from luxrelay.bus import FeePayer, SigningKey, sender_address
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.client._blocking.loop_thread import import_for_loop
-from luxrelay.client._core.topics import checked_topic, namespace_of
-from luxrelay.client._io.credentials import TokenCallback
-from luxrelay.client._io.references import when_unreferenced
-from luxrelay.client._logs.destination import LogDestination
-from luxrelay.client._logs.location import spools_folder
-from luxrelay.client._logs.migration import migrate
-from luxrelay.client._logs.process import (
+from luxrelay.client.blocking.loop_thread import import_for_loop
+from luxrelay.client.client import Relays, _connection
+from luxrelay.client.connection import Connection, RelayContext, Tokens
+from luxrelay.client.core.topics import checked_topic, namespace_of
+from luxrelay.client.io.credentials import TokenCallback
+from luxrelay.client.io.references import when_unreferenced
+from luxrelay.client.logs.destination import LogDestination
+from luxrelay.client.logs.location import spools_folder
+from luxrelay.client.logs.migration import migrate
+from luxrelay.client.logs.process import (
     OPEN_HANDLERS,
     LoggingProcess,
     is_configuring,
     logging_unlocked,
     this_process,
 )
-from luxrelay.client._logs.queue import LogQueue
-from luxrelay.client._logs.records import RecordEncoder
-from luxrelay.client._logs.reports import SHIPPING, report
-from luxrelay.client._logs.shipper import LogRoute
-from luxrelay.client._logs.spool import LogSpool
-from luxrelay.client._sender import make_sender
-from luxrelay.client.client import Relays, _connection
-from luxrelay.client.connection import Connection, RelayContext, Tokens
+from luxrelay.client.logs.queue import LogQueue
+from luxrelay.client.logs.records import RecordEncoder
+from luxrelay.client.logs.reports import SHIPPING, report
+from luxrelay.client.logs.shipper import LogRoute
+from luxrelay.client.logs.spool import LogSpool
+from luxrelay.client.sender import make_sender
 from luxrelay.errors import ClientArgumentError, ClientFileError
 
 _WAIT_S: Final = 8.0

@@ -9,17 +9,17 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Self
 
-from luxrelay.client._arguments import as_bytes, expect
-from luxrelay.client._blocking.form import BlockingForm
-from luxrelay.client._blocking.loop_thread import LoopThread
-from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.envelope import with_attributes
-from luxrelay.client._core.requests.envelopes import Request
-from luxrelay.client._core.requests.reply_topic import ReplyTopic
-from luxrelay.client._core.requests.service import RequestService
-from luxrelay.client._core.topics import Topics, checked_topic
-from luxrelay.client._part import ClientPart, PartOwner
+from luxrelay.client.arguments import as_bytes, expect
+from luxrelay.client.blocking.form import BlockingForm
+from luxrelay.client.blocking.loop_thread import LoopThread
+from luxrelay.client.core.activity import Receiving
+from luxrelay.client.core.envelope import with_attributes
+from luxrelay.client.core.requests.envelopes import Request
+from luxrelay.client.core.requests.reply_topic import ReplyTopic
+from luxrelay.client.core.requests.service import RequestService
+from luxrelay.client.core.topics import Topics, checked_topic
 from luxrelay.client.group import Group
+from luxrelay.client.part import ClientPart, PartOwner
 from luxrelay.client.running import stop_async_iteration, stop_iteration
 from luxrelay.client.subscriber import _reader
 

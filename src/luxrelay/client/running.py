@@ -23,13 +23,13 @@ from typing import ClassVar, Final, NoReturn, Self
 import anyio
 import anyio.lowlevel
 
-from luxrelay.client._arguments import expect, optional_timeout
-from luxrelay.client._core.activity import LOG, Activity, Disconnection, Receiving, Signal, not_open
-from luxrelay.client._core.status import STATUS_TIMEOUT_S, ClientStatus, read_status, status_of
-from luxrelay.client._io.connected_core import ConnectedCore
-from luxrelay.client._io.references import alias, when_unreferenced
-from luxrelay.client._io.tasks import running_loop, running_task, spawn
+from luxrelay.client.arguments import expect, optional_timeout
 from luxrelay.client.connection import Connection, connect
+from luxrelay.client.core.activity import LOG, Activity, Disconnection, Receiving, Signal, not_open
+from luxrelay.client.core.status import STATUS_TIMEOUT_S, ClientStatus, read_status, status_of
+from luxrelay.client.io.connected_core import ConnectedCore
+from luxrelay.client.io.references import alias, when_unreferenced
+from luxrelay.client.io.tasks import running_loop, running_task, spawn
 from luxrelay.errors import ClientArgumentError, LuxRelayError
 
 _IN_USE_S: Final = 1.0

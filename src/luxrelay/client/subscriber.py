@@ -17,34 +17,34 @@ from typing import Any, Final, Literal, Self
 
 import anyio.from_thread
 
-from luxrelay.bus._model.groups import WINDOW_MAX
-from luxrelay.bus._topic_warning import topic_warning
-from luxrelay.client._blocking.form import BlockingForm
-from luxrelay.client._blocking.loop_thread import LoopThread
-from luxrelay.client._config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414
-from luxrelay.client._core.activity import LOG, Activity, Receiving, not_open
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.event_log import EventLog, log_event
-from luxrelay.client._core.groups.member import GroupMember
-from luxrelay.client._core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
-from luxrelay.client._core.owners.check import OwnerCheck
-from luxrelay.client._core.patterns import Patterns
-from luxrelay.client._core.ports import ReadRelay
-from luxrelay.client._core.senders import KnownSenders, addresses
-from luxrelay.client._core.subscriptions.acks import PendingAcks
-from luxrelay.client._core.subscriptions.open_pack import RETURNED, OpenPack
-from luxrelay.client._core.subscriptions.start import Start, StoredStart, stored_start
-from luxrelay.client._core.subscriptions.subscription import ClientSubscription
-from luxrelay.client._core.topics import Topics
-from luxrelay.client._core.unnamed_topic import all_named
-from luxrelay.client._io.forks import THIS_THREAD
-from luxrelay.client._io.references import alias
-from luxrelay.client._io.tasks import running_task
-from luxrelay.client._part import ClientPart, PartOwner
-from luxrelay.client._state.known_relays import KnownRelays
-from luxrelay.client._state.position_log import PositionLog
+from luxrelay.bus.model.groups import WINDOW_MAX
+from luxrelay.bus.topics.topic_warning import topic_warning
+from luxrelay.client.blocking.form import BlockingForm
+from luxrelay.client.blocking.loop_thread import LoopThread
+from luxrelay.client.config import SubscriberConfig as SubscriberConfig  # noqa: PLC0414
+from luxrelay.client.core.activity import LOG, Activity, Receiving, not_open
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.event_log import EventLog, log_event
+from luxrelay.client.core.groups.member import GroupMember
+from luxrelay.client.core.message import TopicMessage as TopicMessage  # noqa: PLC0414  its public path
+from luxrelay.client.core.owners.check import OwnerCheck
+from luxrelay.client.core.patterns import Patterns
+from luxrelay.client.core.ports import ReadRelay
+from luxrelay.client.core.senders import KnownSenders, addresses
+from luxrelay.client.core.subscriptions.acks import PendingAcks
+from luxrelay.client.core.subscriptions.open_pack import RETURNED, OpenPack
+from luxrelay.client.core.subscriptions.start import Start, StoredStart, stored_start
+from luxrelay.client.core.subscriptions.subscription import ClientSubscription
+from luxrelay.client.core.topics import Topics
+from luxrelay.client.core.unnamed_topic import all_named
 from luxrelay.client.group import Group
+from luxrelay.client.io.forks import THIS_THREAD
+from luxrelay.client.io.references import alias
+from luxrelay.client.io.tasks import running_task
+from luxrelay.client.part import ClientPart, PartOwner
 from luxrelay.client.running import Stage, stop_async_iteration, stop_iteration
+from luxrelay.client.state.known_relays import KnownRelays
+from luxrelay.client.state.position_log import PositionLog
 from luxrelay.client.values import Event
 from luxrelay.errors import ClientArgumentError
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay._base.parsing.wire import from_hex
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import (
     Code,
     MsgHeader,
@@ -21,12 +21,12 @@ from luxrelay.bus import (
     verify_headers,
 )
 from luxrelay.bus import constants as c
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._kzg_blob import unverifiable
-from luxrelay.bus._model.events import Missed, Notice, Withheld
-from luxrelay.bus._model.groups import Blocked
 from luxrelay.bus.answers import Gap, SeqRange
+from luxrelay.bus.crypto.kzg_blob import unverifiable
 from luxrelay.bus.header import check_wire_blob
+from luxrelay.bus.model.events import Missed, Notice, Withheld
+from luxrelay.bus.model.groups import Blocked
+from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRemoteError,

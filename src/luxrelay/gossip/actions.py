@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from luxrelay.bus import MessageId
-from luxrelay.gossip._batch import HeaderBatch
-from luxrelay.gossip._peer_ids import PeerId
+from luxrelay.gossip.batch import HeaderBatch
 from luxrelay.gossip.envelope import RelayMessage
+from luxrelay.gossip.peer_ids import PeerId
 
 
 @dataclass(slots=True, kw_only=True)

@@ -21,7 +21,7 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
-from luxrelay._base.parsing.wire import ByteReader
+from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus import Code, Digest, NamespaceId, SigningKey, Verdict
 from luxrelay.bus.constants import (
     FIXED_BYTES,
@@ -34,9 +34,9 @@ from luxrelay.bus.constants import (
 )
 from luxrelay.bus.verdict import ACCEPTED, ignore, reject
 from luxrelay.errors import EnvelopeError, GossipArgumentError
-from luxrelay.gossip._peer_ids import PEER_ID_MAX, SIGNATURE_MAX, PeerId, peer_id_of, verify_by_peer
-from luxrelay.gossip._topics import Topic, TopicKind, global_topic
 from luxrelay.gossip.envelope import MessageType, RelayMessage
+from luxrelay.gossip.peer_ids import PEER_ID_MAX, SIGNATURE_MAX, PeerId, peer_id_of, verify_by_peer
+from luxrelay.gossip.topics import Topic, TopicKind, global_topic
 
 ANNOUNCE_TAG: Final = b"lux.announce.v1"
 """Domain of the announcing relay's signature (G8)."""

@@ -32,11 +32,11 @@ from collections import Counter
 from dataclasses import dataclass, fields
 from math import inf
 
-from luxrelay._base.settings.field import SECONDS, setting
-from luxrelay._base.settings.units import HOUR_MS
+from luxrelay.base.location import UNKNOWN, Location, PeerLocation, PlaceResolver, locate
+from luxrelay.base.settings.field import SECONDS, setting
+from luxrelay.base.settings.units import HOUR_MS
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip.location import UNKNOWN, Location, PeerLocation, PlaceResolver, locate
+from luxrelay.gossip.peer_ids import PeerId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,8 +23,8 @@ from luxrelay.bus.constants import (
     OFFSET_TIMESTAMP,
 )
 from luxrelay.errors import EnvelopeError, GossipArgumentError
-from luxrelay.gossip._peer_ids import SIGNATURE_MAX, PeerId, verify_by_peer
-from luxrelay.gossip._topics import TOPIC_MAX, TopicKind
+from luxrelay.gossip.peer_ids import SIGNATURE_MAX, PeerId, verify_by_peer
+from luxrelay.gossip.topics import TOPIC_MAX, TopicKind
 
 VERSION: Final = 1
 PAYLOAD_MAX: Final = 64 * 1024

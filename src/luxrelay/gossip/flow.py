@@ -19,30 +19,30 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from luxrelay.base.token_bucket import TokenBucket
 from luxrelay.bus import VerdictKind
-from luxrelay.bus._token_bucket import TokenBucket
 from luxrelay.errors import EnvelopeError, GossipArgumentError
-from luxrelay.gossip._message_keys import EnvelopeDigest, Slot
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._pending import PendingMessage
-from luxrelay.gossip._topics import (
+from luxrelay.gossip.actions import Action, Deliver, Validate
+from luxrelay.gossip.announcements import BlobAvailabilityHint, for_headers_global, parent_named
+from luxrelay.gossip.envelope import CARRIED, VERSION, MessageType, RelayMessage, relay_message_id
+from luxrelay.gossip.lazy import Lazy
+from luxrelay.gossip.mesh import Mesh
+from luxrelay.gossip.message_keys import EnvelopeDigest, Slot
+from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
+from luxrelay.gossip.peers import PeerState, PeerTable
+from luxrelay.gossip.pending import PendingMessage
+from luxrelay.gossip.rpc import encode_message
+from luxrelay.gossip.score import UNREADABLE, Scores
+from luxrelay.gossip.seen import CachedMessage, Memory
+from luxrelay.gossip.stats import GossipStats
+from luxrelay.gossip.topics import (
     TopicKind,
     fold_topic,
     global_topic,
     parse_topic,
     topic_for_namespace,
 )
-from luxrelay.gossip.actions import Action, Deliver, Validate
-from luxrelay.gossip.announcements import BlobAvailabilityHint, for_headers_global, parent_named
-from luxrelay.gossip.envelope import CARRIED, VERSION, MessageType, RelayMessage, relay_message_id
-from luxrelay.gossip.lazy import Lazy
-from luxrelay.gossip.mesh import Mesh
-from luxrelay.gossip.params import GossipParams
-from luxrelay.gossip.peers import PeerState, PeerTable
-from luxrelay.gossip.rpc import encode_message
-from luxrelay.gossip.score import UNREADABLE, Scores
-from luxrelay.gossip.seen import CachedMessage, Memory
-from luxrelay.gossip.stats import GossipStats
 
 BURST_S: Final = 3.0
 """The burst of a topic's quota, in seconds of its rate."""

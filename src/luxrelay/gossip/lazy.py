@@ -49,17 +49,17 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.bus import MessageId
-from luxrelay.gossip._message_keys import Slot
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._resign import BatchedMessage, regroup
-from luxrelay.gossip._topics import TopicKind
 from luxrelay.gossip.mesh import Mesh
+from luxrelay.gossip.message_keys import Slot
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
+from luxrelay.gossip.resign import BatchedMessage, regroup
 from luxrelay.gossip.rpc import Rpc, encode_ihave
 from luxrelay.gossip.score import Scores
 from luxrelay.gossip.seen import CachedMessage, Memory
 from luxrelay.gossip.stats import GossipStats
+from luxrelay.gossip.topics import TopicKind
 
 if TYPE_CHECKING:
     from random import Random

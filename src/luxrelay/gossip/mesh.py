@@ -41,8 +41,8 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from luxrelay.errors import GossipArgumentError
-from luxrelay.gossip._peer_ids import PeerId
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
 from luxrelay.gossip.score import Scores
 from luxrelay.gossip.stats import GossipStats

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from math import inf
 
-from luxrelay._base.settings.field import SECONDS, setting
+from luxrelay.base.settings.field import SECONDS, setting
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip.envelope import ENVELOPE_MAX
 

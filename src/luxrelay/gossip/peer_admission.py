@@ -9,13 +9,13 @@ from collections.abc import Container
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from luxrelay.gossip._peer_ids import PeerId
+from luxrelay.base.location import PlaceResolver, locate
 from luxrelay.gossip.actions import Action, Disconnect, Discover
 from luxrelay.gossip.diversity import Diversity, DiversityParams
 from luxrelay.gossip.lazy import Lazy
-from luxrelay.gossip.location import PlaceResolver, locate
 from luxrelay.gossip.mesh import Mesh
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
 from luxrelay.gossip.roles import proves_validator
 from luxrelay.gossip.rotation import Rotation

@@ -14,9 +14,8 @@ from math import inf
 from typing import Final
 
 from luxrelay.bus import MessageId
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._topics import TopicKind, fold_topic, parse_topic
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.rpc import (
     MESSAGE_ID_WIRE_BYTES,
     RpcPacker,
@@ -30,6 +29,7 @@ from luxrelay.gossip.rpc import (
 from luxrelay.gossip.score import PeerLedger
 from luxrelay.gossip.seen import CachedMessage
 from luxrelay.gossip.stats import GossipStats, PeerStats
+from luxrelay.gossip.topics import TopicKind, fold_topic, parse_topic
 
 _OF_HEADERS: Final = frozenset({TopicKind.NAMESPACE, TopicKind.HEADERS_GLOBAL})
 

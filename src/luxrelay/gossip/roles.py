@@ -10,9 +10,9 @@ from enum import StrEnum
 from typing import Final
 
 from luxrelay.bus import NamespaceId, SigningKey
-from luxrelay.bus.vouching import vouch, vouches
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._topics import TopicKind, global_topic, topic_for_namespace
+from luxrelay.bus.crypto.vouching import vouch, vouches
+from luxrelay.gossip.peer_ids import PeerId
+from luxrelay.gossip.topics import TopicKind, global_topic, topic_for_namespace
 
 PROOF_TAG: Final = b"lux.validator.v1\x00"
 """Domain of the signature with which a validator vouches for its relay."""

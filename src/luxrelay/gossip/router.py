@@ -40,7 +40,7 @@ G29.
 #   spelling of a namespace topic is the same topic, and a peer is answered in its own spelling
 #   (G5); control messages use libp2p's format, not the codes of LP-6420 §7.2 (G6, G29). A score is
 #   recomputed at each heartbeat and after each offence; credit counts from the next heartbeat.
-# Related code: `luxrelay._relay.net.driver` and `luxrelay.sim` drive it;
+# Related code: `luxrelay.node.net.driver` and `luxrelay.sim` drive it;
 #   tests/property/test_router.py checks the invariants.
 
 from __future__ import annotations
@@ -50,32 +50,32 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from luxrelay.base.location import PlaceResolver
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import RpcError
-from luxrelay.gossip._batch_flow import BatchFlow
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._resign import EnvelopeSigner
-from luxrelay.gossip._topics import fold_topic, parse_topic
 from luxrelay.gossip.actions import Action, Send
+from luxrelay.gossip.batch_flow import BatchFlow
 from luxrelay.gossip.diversity import DiversityParams
 from luxrelay.gossip.flow import Flow
 from luxrelay.gossip.lazy import Lazy
-from luxrelay.gossip.location import PlaceResolver
 from luxrelay.gossip.mesh import Mesh
 from luxrelay.gossip.params import GossipParams
 from luxrelay.gossip.peer_admission import Guards, NewPeer, PeerAdmission
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
+from luxrelay.gossip.resign import EnvelopeSigner
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.gossip.rpc import Rpc, check_rpc, decode_rpc
 from luxrelay.gossip.score import Scores, ScoreTerms
 from luxrelay.gossip.score_params import ScoreParams
 from luxrelay.gossip.seen import Memory
 from luxrelay.gossip.stats import GossipStats
+from luxrelay.gossip.topics import fold_topic, parse_topic
 
 if TYPE_CHECKING:
     from random import Random
-from luxrelay.gossip._peer_ids import PEER_ID_MAX
 from luxrelay.gossip.actions import Dial
+from luxrelay.gossip.peer_ids import PEER_ID_MAX
 
 
 class Control:

@@ -19,8 +19,8 @@ from typing import Final, Literal
 
 from google.protobuf.message import DecodeError
 
-from luxrelay._base.parsing.wire import read_varint, varint
-from luxrelay._base.proto.rpc_pb2 import (
+from luxrelay.base.parsing.wire import read_varint, varint
+from luxrelay.base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,
@@ -32,8 +32,8 @@ from luxrelay._base.proto.rpc_pb2 import (
 )
 from luxrelay.bus import MessageId
 from luxrelay.errors import RpcError
-from luxrelay.gossip._topics import TOPIC_MAX
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.topics import TOPIC_MAX
 
 PROTOCOLS: Final = ("/meshsub/1.2.0", "/meshsub/1.1.0")
 """Supported protocols, preferred first (G29). IDONTWANT is sent only to peers that speak 1.2."""

@@ -37,10 +37,10 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from luxrelay.gossip._message_keys import EnvelopeDigest
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._topics import TopicKind, parse_topic
+from luxrelay.gossip.message_keys import EnvelopeDigest
+from luxrelay.gossip.peer_ids import PeerId
 from luxrelay.gossip.score_params import ScoreParams, TopicScoreParams
+from luxrelay.gossip.topics import TopicKind, parse_topic
 
 UNREADABLE: Final = ""
 """Stands for a topic where the bytes name none."""

@@ -19,13 +19,13 @@ from collections.abc import Iterator
 from typing import ClassVar, Final
 
 from luxrelay.bus import MessageId, VerdictKind
-from luxrelay.gossip._message_keys import EnvelopeDigest, Slot
-from luxrelay.gossip._peer_ids import PeerId
-from luxrelay.gossip._pending import PendingTable
 from luxrelay.gossip.actions import Echo
 from luxrelay.gossip.announcements import BlobAvailabilityHint
 from luxrelay.gossip.envelope import MessageType
+from luxrelay.gossip.message_keys import EnvelopeDigest, Slot
 from luxrelay.gossip.params import GossipParams
+from luxrelay.gossip.peer_ids import PeerId
+from luxrelay.gossip.pending import PendingTable
 from luxrelay.gossip.rpc import message_data, respell_message
 
 

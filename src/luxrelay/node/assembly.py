@@ -15,103 +15,103 @@ from functools import partial
 
 import trio
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.cluster.consortium.table import MemberTable
-from luxrelay._relay.cluster.erasure.eraser import Eraser
-from luxrelay._relay.cluster.erasure.streams import ErasureStreams
-from luxrelay._relay.cluster.link.backlog import WorkKind
-from luxrelay._relay.cluster.link.links import PeerLinks
-from luxrelay._relay.cluster.link.onward import OnwardGossip
-from luxrelay._relay.cluster.peer_fitness import PeerFitness
-from luxrelay._relay.cluster.policies import PolicyStreams, policy_problems
-from luxrelay._relay.cluster.refill import StartupRefill
-from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
-from luxrelay._relay.cluster.seals import SealStreams
-from luxrelay._relay.core.clock import RelayClock, wall_ms
-from luxrelay._relay.core.commit.clients import ClientIngest
-from luxrelay._relay.core.commit.pipeline import Ingest
-from luxrelay._relay.core.commit.receipts import ReceiptIssuer
-from luxrelay._relay.core.commit.startup import StartupBarrier
-from luxrelay._relay.core.commit.tracing import Traces
-from luxrelay._relay.core.feed import CommitFeed
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.core.limits.load import PublishLoad
-from luxrelay._relay.core.membership import PeerMembership
-from luxrelay._relay.core.provider.checks import ProviderChecks
-from luxrelay._relay.core.resolved.keeper import ResolvedKeeper
-from luxrelay._relay.core.resolved.notices import LossNotices
-from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.core.seals.service import SealService
-from luxrelay._relay.core.topics.directory import TopicDirectory
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
-from luxrelay._relay.core.wakeup import LoopWakeup
-from luxrelay._relay.mesh.catch_up.displaced import DisplacedSync
-from luxrelay._relay.mesh.catch_up.gossip_blame import GossipBlame
-from luxrelay._relay.mesh.catch_up.listed_peers import listed_peers
-from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
-from luxrelay._relay.mesh.catch_up.side import CatchUpSide
-from luxrelay._relay.mesh.catch_up.state import CatchUpState
-from luxrelay._relay.mesh.gossip.announce import LoopSpread, Spread
-from luxrelay._relay.mesh.gossip.envelopes import GossipIngest
-from luxrelay._relay.mesh.only_copies.keeper import OnlyCopyKeeper
-from luxrelay._relay.mesh.repair.driver import Repairer
-from luxrelay._relay.net.bans import steady_ms
-from luxrelay._relay.net.driver import GossipDriver
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.reconcile import ReconcileStreams
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip.roles import NodeRole
-from luxrelay.node._certificates.in_use import Certificates
-from luxrelay.node._health.assembly import (
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.certificates.in_use import Certificates
+from luxrelay.node.cluster.consortium.table import MemberTable
+from luxrelay.node.cluster.erasure.eraser import Eraser
+from luxrelay.node.cluster.erasure.streams import ErasureStreams
+from luxrelay.node.cluster.link.backlog import WorkKind
+from luxrelay.node.cluster.link.links import PeerLinks
+from luxrelay.node.cluster.link.onward import OnwardGossip
+from luxrelay.node.cluster.peer_fitness import PeerFitness
+from luxrelay.node.cluster.policies import PolicyStreams, policy_problems
+from luxrelay.node.cluster.refill import StartupRefill
+from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
+from luxrelay.node.cluster.seals import SealStreams
+from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.core.clock import RelayClock, wall_ms
+from luxrelay.node.core.commit.clients import ClientIngest
+from luxrelay.node.core.commit.pipeline import Ingest
+from luxrelay.node.core.commit.receipts import ReceiptIssuer
+from luxrelay.node.core.commit.startup import StartupBarrier
+from luxrelay.node.core.commit.tracing import Traces
+from luxrelay.node.core.feed import CommitFeed
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
+from luxrelay.node.core.limits.load import PublishLoad
+from luxrelay.node.core.membership import PeerMembership
+from luxrelay.node.core.provider.checks import ProviderChecks
+from luxrelay.node.core.resolved.keeper import ResolvedKeeper
+from luxrelay.node.core.resolved.notices import LossNotices
+from luxrelay.node.core.rounds import Rounds
+from luxrelay.node.core.seals.service import SealService
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.core.wakeup import LoopWakeup
+from luxrelay.node.health.assembly import (
     health_parts_of,
     network_health_of,
     pattern_problems,
     start_problems,
 )
-from luxrelay.node._health.disk import DiskWatch
-from luxrelay.node._health.displacements import Displacements
-from luxrelay.node._health.evictions import Evictions
-from luxrelay.node._health.filling import filling_problems
-from luxrelay.node._health.lanes import lane_problems
-from luxrelay.node._health.network import NetworkHealth
-from luxrelay.node._health.problems import Health
-from luxrelay.node._health.provider import provider_problems
-from luxrelay.node._health.roles import MissingPayloads, dialling_problems
-from luxrelay.node._health.seals import seal_problems
-from luxrelay.node._health.throttling import Throttling
-from luxrelay.node._lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
-from luxrelay.node._parts.blobs import BlobSide, blob_side_of
-from luxrelay.node._parts.catch_up import (
+from luxrelay.node.health.disk import DiskWatch
+from luxrelay.node.health.displacements import Displacements
+from luxrelay.node.health.evictions import Evictions
+from luxrelay.node.health.filling import filling_problems
+from luxrelay.node.health.lanes import lane_problems
+from luxrelay.node.health.network import NetworkHealth
+from luxrelay.node.health.problems import Health
+from luxrelay.node.health.provider import provider_problems
+from luxrelay.node.health.roles import MissingPayloads, dialling_problems
+from luxrelay.node.health.seals import seal_problems
+from luxrelay.node.health.throttling import Throttling
+from luxrelay.node.lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
+from luxrelay.node.mesh.catch_up.displaced import DisplacedSync
+from luxrelay.node.mesh.catch_up.gossip_blame import GossipBlame
+from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
+from luxrelay.node.mesh.catch_up.peer_heads import PeerHeads
+from luxrelay.node.mesh.catch_up.side import CatchUpSide
+from luxrelay.node.mesh.catch_up.state import CatchUpState
+from luxrelay.node.mesh.gossip.announce import LoopSpread, Spread
+from luxrelay.node.mesh.gossip.envelopes import GossipIngest
+from luxrelay.node.mesh.only_copies.keeper import OnlyCopyKeeper
+from luxrelay.node.mesh.repair.driver import Repairer
+from luxrelay.node.net.bans import steady_ms
+from luxrelay.node.net.driver import GossipDriver
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.reconcile import ReconcileStreams
+from luxrelay.node.parts.blobs import BlobSide, blob_side_of
+from luxrelay.node.parts.catch_up import (
     catch_up_context_of,
     catch_up_of,
     catch_up_state_of,
     displaced_sync_of,
     policy_streams_of,
 )
-from luxrelay.node._parts.consortium import consortium_of
-from luxrelay.node._parts.erasure import erasure_of
-from luxrelay.node._parts.foundation import BaseParts, base_of
-from luxrelay.node._parts.gossip import driver_of, gossip_ingest_of
-from luxrelay.node._parts.ingest import (
+from luxrelay.node.parts.consortium import consortium_of
+from luxrelay.node.parts.erasure import erasure_of
+from luxrelay.node.parts.foundation import BaseParts, base_of
+from luxrelay.node.parts.gossip import driver_of, gossip_ingest_of
+from luxrelay.node.parts.ingest import (
     admission_rules_of,
     announcer_of,
     backlog_of,
     client_ingest_of,
     ingest_of,
 )
-from luxrelay.node._parts.link import links_of
-from luxrelay.node._parts.message_limits import MessageLimits, make_guards
-from luxrelay.node._parts.only_copies import confirming_of, only_copies_of
-from luxrelay.node._parts.packs import allows_packs_of, pack_problems_of
-from luxrelay.node._parts.refill import refill_of
-from luxrelay.node._parts.repair import repair_notices_of, repairer_of
-from luxrelay.node._parts.replicas import replicas_of
-from luxrelay.node._parts.revocations import RevocationParts
-from luxrelay.node._parts.seals import seals_of
-from luxrelay.node._parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
-from luxrelay.node.config import NodeConfig
+from luxrelay.node.parts.link import links_of
+from luxrelay.node.parts.message_limits import MessageLimits, make_guards
+from luxrelay.node.parts.only_copies import confirming_of, only_copies_of
+from luxrelay.node.parts.packs import allows_packs_of, pack_problems_of
+from luxrelay.node.parts.refill import refill_of
+from luxrelay.node.parts.repair import repair_notices_of, repairer_of
+from luxrelay.node.parts.replicas import replicas_of
+from luxrelay.node.parts.revocations import RevocationParts
+from luxrelay.node.parts.seals import seals_of
+from luxrelay.node.parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
 from luxrelay.node.policies import CurrentPolicies
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,9 +18,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._files.statements import StatementFile
+from luxrelay.bus.files.statements import StatementFile
 from luxrelay.bus.finality import (
     ROWS_MAX,
     FinalityRow,
@@ -29,9 +28,10 @@ from luxrelay.bus.finality import (
     StatementOracle,
 )
 from luxrelay.errors import ConfigError, FinalityError
-from luxrelay.node._finality_rows import SavedNumbers, SlotLookup
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.finality_rows import SavedNumbers, SlotLookup
 from luxrelay.node.logs import log
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 
 WAITING_MAX: Final = 262_144
 """Most rows kept for messages that have not arrived; the oldest are dropped first."""

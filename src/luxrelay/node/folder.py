@@ -15,24 +15,24 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.files import make_folder, make_private, read_bounded, write_whole
-from luxrelay._base.parsing.text import parse_json
-from luxrelay._relay.cluster.consortium.files import SAVED_FILES
-from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
-from luxrelay._relay.core.access.lane_file import LANES_FILE
-from luxrelay._relay.core.access.revocations import REVOKED_FILE, files_of
-from luxrelay._relay.core.access.revoked_tokens import REVOKED_TOKENS_FILE
-from luxrelay._relay.core.access.tokens import TOKENS_FILE
-from luxrelay._relay.core.groups.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
-from luxrelay._relay.mesh.only_copies.saved import ONLY_COPIES_FILE
+from luxrelay.base.os import fs
+from luxrelay.base.os.files import make_folder, make_private, read_bounded, write_whole
+from luxrelay.base.parsing.text import parse_json
 from luxrelay.bus import SigningKey
-from luxrelay.bus._saved_chain import CHAINS_FOLDER, SUFFIXES
-from luxrelay.bus._storage_receipt import peer_text
-from luxrelay.bus._topic_names import TopicNames
+from luxrelay.bus.policies.saved_chain import CHAINS_FOLDER, SUFFIXES
+from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.topics.topic_names import TopicNames
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.keyfile import create_key_file, read_or_create
-from luxrelay.store.durability.folder import MARKER, holds_no_store
+from luxrelay.node.cluster.consortium.files import SAVED_FILES
+from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
+from luxrelay.node.core.access.lane_file import LANES_FILE
+from luxrelay.node.core.access.revocations import REVOKED_FILE, files_of
+from luxrelay.node.core.access.revoked_tokens import REVOKED_TOKENS_FILE
+from luxrelay.node.core.access.tokens import TOKENS_FILE
+from luxrelay.node.core.groups.storage.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
+from luxrelay.node.mesh.only_copies.saved import ONLY_COPIES_FILE
+from luxrelay.node.store.durability.folder import MARKER, holds_no_store
 
 IDENTITY_FILE: Final = "identity.pem"
 STORE_FOLDER: Final = "store"

@@ -19,9 +19,9 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
-from luxrelay._base.foreign import describe, trace
-from luxrelay._base.parsing.text import clean, cleaned
-from luxrelay.bus._topic_names import TopicNames
+from luxrelay.base.foreign import describe, trace
+from luxrelay.base.parsing.text import clean, cleaned
+from luxrelay.bus.topics.topic_names import TopicNames
 
 LOGGER: Final = "luxrelay"
 FIELD_MAX: Final = 8_000

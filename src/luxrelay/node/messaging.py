@@ -18,9 +18,6 @@ from typing import TYPE_CHECKING, Final, Self
 
 import trio
 
-from luxrelay._relay.core.commit.startup import StartupBarrier
-from luxrelay._relay.core.feed import CommitFeed, CommitNotice
-from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     ContentId,
     FeePayer,
@@ -33,24 +30,27 @@ from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.policy import EncryptionMode, default_policy_hash
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.channel import ChannelDefaults, ChannelReceipt, Envelope, Subscription
-from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
+from luxrelay.channel.proof_frame import OVERHEAD_BYTES_MAX, attach_proof
 from luxrelay.channel.runtime.lanes import ChannelLanes
 from luxrelay.channel.runtime.messaging import PAYLOAD_BYTES_MAX, envelope_of
 from luxrelay.client import Outgoing, Receipt
-from luxrelay.client._config import PublisherConfig
-from luxrelay.client._core.lanes.inline import PlainRelay
-from luxrelay.client._core.lanes.sender import SenderContext
-from luxrelay.client._core.ports import LaneStatus, Limits, ReplicaRequirement
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._state.recorder import Recorder
+from luxrelay.client.config import PublisherConfig
+from luxrelay.client.core.lanes.inline import PlainRelay
+from luxrelay.client.core.lanes.sender import SenderContext
+from luxrelay.client.core.ports import LaneStatus, Limits, ReplicaRequirement
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.state.recorder import Recorder
 from luxrelay.errors import GatewayError, LuxRelayError, MessagingError
-from luxrelay.store import RelayStore, StoredMessage, layout
+from luxrelay.node.core.commit.startup import StartupBarrier
+from luxrelay.node.core.feed import CommitFeed, CommitNotice
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.store import RelayStore, StoredMessage, layout
 from luxrelay.sync import PublishItem
 from luxrelay.sync.messages import PublishReceipt, QuotaUse
 
 if TYPE_CHECKING:
     from luxrelay.node.assembly import Parts
-    from luxrelay.node.config import NodeConfig
+    from luxrelay.node.config.loading import NodeConfig
 
 WAITING_MAX: Final = 4096
 """Notes of stored messages that wait for a subscriber; more are dropped and counted."""

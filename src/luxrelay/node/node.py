@@ -9,7 +9,7 @@ gateway. Then ``runtime.json`` lists the addresses. A failed start undoes what i
 handled before anything is opened, and a second one ends the process at once.
 *Reload* (SIGHUP): rates, log levels and policies are applied; the log names what needs a restart.
 *Repair*: `run_node` stops the node and starts another in the process; see
-`luxrelay.node._lifecycle.repair`.
+`luxrelay.node.lifecycle.repair`.
 
 Source: docs/development/architecture.md; LP-6490.
 """
@@ -31,61 +31,62 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from luxrelay import __version__
-from luxrelay._base.limits.descriptors import raise_descriptor_limit
-from luxrelay._base.os.files import PRIVATE_UMASK
-from luxrelay._base.os.signals import HEARD, EarlySignals
-from luxrelay._relay.api.ports import named
-from luxrelay._relay.api.service import GatewayService, GatewayStats
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.clock import wall_ms
-from luxrelay._relay.core.commit.tracing import open_traces
-from luxrelay._relay.core.groups.registry import Groups
-from luxrelay._relay.core.limits.capacity import Capacity
-from luxrelay._relay.core.rounds import KINDS, Rounds, abandoned_on_cancel
-from luxrelay._relay.net.guarded import Faults
-from luxrelay._relay.net.scopes import ReadyReport
-from luxrelay.bus import FeePayer, SigningKey, secp256k1
-from luxrelay.bus._model.fitness import Service
-from luxrelay.bus.hashes import keccak256
+from luxrelay.base.limits.descriptors import raise_descriptor_limit
+from luxrelay.base.os.files import PRIVATE_UMASK
+from luxrelay.base.os.signals import HEARD, EarlySignals
+from luxrelay.bus import FeePayer, SigningKey
+from luxrelay.bus.crypto import secp256k1
+from luxrelay.bus.crypto.hashes import keccak256
+from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.errors import ConfigError, LuxRelayError, MessagingError, NodeError
 from luxrelay.keyfile import read_shared_key
-from luxrelay.node._config.node import RELOADABLE
-from luxrelay.node._health.damage import keep_checking
-from luxrelay.node._lifecycle.background import Background, watch_tokens
-from luxrelay.node._lifecycle.following import apply_followed
-from luxrelay.node._lifecycle.modules import Module, Modules, ModulesConfig
-from luxrelay.node._lifecycle.process import be_prompt, collector_switch
-from luxrelay.node._lifecycle.record_counts import keep_counting
-from luxrelay.node._lifecycle.reload import changes_between, with_carried_namespaces
-from luxrelay.node._lifecycle.repair import accept_request, repair_if_requested
-from luxrelay.node._lifecycle.shutdown import (
+from luxrelay.node.api.ports import named
+from luxrelay.node.api.service import GatewayService, GatewayStats
+from luxrelay.node.assembly import Parts, assemble
+from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.config.node import RELOADABLE
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.clock import wall_ms
+from luxrelay.node.core.commit.tracing import open_traces
+from luxrelay.node.core.groups.registry import Groups
+from luxrelay.node.core.limits.capacity import Capacity
+from luxrelay.node.core.rounds import KINDS, Rounds, abandoned_on_cancel
+from luxrelay.node.folder import DataFolder, RuntimeInfo
+from luxrelay.node.health.damage import keep_checking
+from luxrelay.node.lifecycle.background import Background, watch_tokens
+from luxrelay.node.lifecycle.following import apply_followed
+from luxrelay.node.lifecycle.modules import Module, Modules, ModulesConfig
+from luxrelay.node.lifecycle.process import be_prompt, collector_switch
+from luxrelay.node.lifecycle.record_counts import keep_counting
+from luxrelay.node.lifecycle.reload import changes_between, with_carried_namespaces
+from luxrelay.node.lifecycle.repair import accept_request, repair_if_requested
+from luxrelay.node.lifecycle.shutdown import (
     ShutdownDeadline,
     hurry,
     in_main_thread,
     received_signals,
 )
-from luxrelay.node._lifecycle.wider_share import require_no_eviction
-from luxrelay.node._parts.provider_loading import load_provider
-from luxrelay.node._parts.serving import pages_of
-from luxrelay.node._parts.store import (
+from luxrelay.node.lifecycle.wider_share import require_no_eviction
+from luxrelay.node.logs import log, name_topics, set_levels, start_logging
+from luxrelay.node.net.guarded import Faults
+from luxrelay.node.net.scopes import ReadyReport
+from luxrelay.node.observe import Observer, ObserverStats, Views
+from luxrelay.node.parts.gateway import gateway_of, health_checks_of, relay_of
+from luxrelay.node.parts.provider_loading import load_provider
+from luxrelay.node.parts.serving import pages_of
+from luxrelay.node.parts.store import (
     declared_rates,
     require_ephemeral,
     require_same_signing,
     store_config_of,
 )
-from luxrelay.node._parts.subscription_config import followed_topics
-from luxrelay.node.assembly import Parts, assemble
-from luxrelay.node.config import NodeConfig
-from luxrelay.node.folder import DataFolder, RuntimeInfo
-from luxrelay.node.gateway.assembly import gateway_of, health_checks_of, relay_of
-from luxrelay.node.logs import log, name_topics, set_levels, start_logging
-from luxrelay.node.observe import Observer, ObserverStats, Views
+from luxrelay.node.parts.subscription_config import followed_topics
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.status import Readiness, lifecycle_problems, views_of
-from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.store.maintenance._ttl import TtlProgress
-from luxrelay.store.stats import capacity_warnings
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store.maintenance.ttl import TtlProgress
+from luxrelay.node.store.stats import capacity_warnings
 
 if TYPE_CHECKING:
     from luxrelay.node.messaging import MessagingPool, NodeMessaging

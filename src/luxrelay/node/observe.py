@@ -1,7 +1,7 @@
 """The observation listener: /metrics, /healthz and /status over HTTP.
 
 Read-only, for operators and their tools. Requests are answered from snapshots, on a loop of their
-own (`luxrelay._base.http.pages`), so that health is reported beside any number of slow clients and
+own (`luxrelay.base.http.pages`), so that health is reported beside any number of slow clients and
 while the relay's loop is stuck. `BrowserGate` keeps other sites' pages out.
 
 This port has its own CPU meter (`PagesMeter`), so that a client over its budget at the gateway
@@ -20,15 +20,15 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final
 
-from luxrelay._base.gate import BrowserGate
-from luxrelay._base.http.pages import Page, PageRules, PageServer, PageStats
-from luxrelay._base.http.shared_page import SharedPage
-from luxrelay._base.limits.cost import CostConfig, Payer, Price
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.metrics import counter
-from luxrelay._base.settings.field import setting, setting_of
-from luxrelay._relay.net.guarded import Faults
+from luxrelay.base.gate import BrowserGate
+from luxrelay.base.http.pages import Page, PageRules, PageServer, PageStats
+from luxrelay.base.http.shared_page import SharedPage
+from luxrelay.base.limits.cost import CostConfig, Payer, Price
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.metrics import counter
+from luxrelay.base.settings.field import setting, setting_of
 from luxrelay.errors import NodeError, cannot_listen, listen_hint
+from luxrelay.node.net.guarded import Faults
 
 PAGE_TIMEOUT_S: Final = 10.0
 """Prometheus's default scrape timeout. /metrics and /status read from the relay's loop; if that is

@@ -12,30 +12,30 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from luxrelay._relay.cluster.erasure.order_file import ORDERS_FILE, OrderFile
-from luxrelay._relay.cluster.policies import exchange_over_grpc
-from luxrelay._relay.core.blobs.missing import WantedBlobs
-from luxrelay._relay.core.clock import wall_ms
-from luxrelay._relay.core.commit.pipeline import Ingest
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.mesh.blobs.fetching import MissingBlobs
-from luxrelay._relay.mesh.catch_up.sink import StoreSink
 from luxrelay.bus import NamespaceId
-from luxrelay.node._parts.certificates import client_tls_of
-from luxrelay.node._parts.ingest import validator_of
-from luxrelay.node._parts.message_limits import make_guards
-from luxrelay.node._parts.provider_loading import load_provider
-from luxrelay.node._parts.store import store_config_of
-from luxrelay.node.config import NodeConfig
+from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay.node.cluster.policies import exchange_over_grpc
+from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.core.blobs.missing import WantedBlobs
+from luxrelay.node.core.clock import wall_ms
+from luxrelay.node.core.commit.pipeline import Ingest
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
 from luxrelay.node.folder import STORE_FOLDER, DataFolder
+from luxrelay.node.mesh.blobs.fetching import MissingBlobs
+from luxrelay.node.mesh.catch_up.sink import StoreSink
+from luxrelay.node.parts.certificates import client_tls_of
+from luxrelay.node.parts.ingest import validator_of
+from luxrelay.node.parts.message_limits import make_guards
+from luxrelay.node.parts.provider_loading import load_provider
+from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.policies import CurrentPolicies, hosted_of
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
+from luxrelay.node.sync.catchup_driver import run_catchup
+from luxrelay.node.sync.comparing import StoreComparison, compare_with
+from luxrelay.node.sync.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.postponed import PostponedMessages
 from luxrelay.sync.report import CatchUpProgress, CatchUpReport
-from luxrelay.sync.rpc.catchup_driver import run_catchup
-from luxrelay.sync.rpc.comparing import StoreComparison, compare_with
-from luxrelay.sync.rpc.reconcile_driver import ReconcilePlan, ReconcileReport, reconcile_with
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

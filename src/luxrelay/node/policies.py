@@ -11,31 +11,31 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._relay.core.topics.hosted import (
-    FOLLOWED_FILE,
-    HostedNamespace,
-    HostedNamespaces,
-    add_documents,
-)
 from luxrelay.bus import NamespaceId
-from luxrelay.bus._files.policies import read_policy_file
-from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._policy_file import DOCUMENTS_MAX as DOCUMENTS_MAX  # noqa: PLC0414  public here
-from luxrelay.bus._policy_file import TEXT_BYTES_MAX
-from luxrelay.bus._saved_chain import CHAINS_FOLDER
-from luxrelay.bus.registry import (
+from luxrelay.bus.files.policies import read_policy_file
+from luxrelay.bus.policies.policy_file import DOCUMENTS_MAX as DOCUMENTS_MAX  # noqa: PLC0414  public here
+from luxrelay.bus.policies.policy_file import TEXT_BYTES_MAX
+from luxrelay.bus.policies.registry import (
     PoliciesInForce,
     PolicyRecord,
     PolicyRegistry,
     RegistryConfig,
     _in_force,
 )
-from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.bus.policies.saved_chain import CHAINS_FOLDER
+from luxrelay.bus.policies.signed_policy import SignedPolicy
+from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ConfigError, PolicyError
+from luxrelay.node.core.topics.hosted import (
+    FOLLOWED_FILE,
+    HostedNamespace,
+    HostedNamespaces,
+    add_documents,
+)
 
 if TYPE_CHECKING:  # the configuration loads gRPC, which the archive commands start without
-    from luxrelay._relay.core.topics.name_table import NameTable
-    from luxrelay.node.config import NodeConfig
+    from luxrelay.node.config.loading import NodeConfig
+    from luxrelay.node.core.topics.name_table import NameTable
 
 FILE_BYTES_MAX: Final = TEXT_BYTES_MAX
 """Largest policy file that is read, bytes."""
@@ -145,7 +145,7 @@ class CurrentPolicies(PoliciesInForce):
 
         """
         # Not at the top: it loads gRPC, which the archive commands start without.
-        from luxrelay._relay.core.topics.policy_store import PolicyStore  # noqa: PLC0415
+        from luxrelay.node.core.topics.policy_store import PolicyStore  # noqa: PLC0415
 
         self._documents = read_policies(config)
         super().__init__(*_policies_of(config, self._documents))

@@ -12,25 +12,25 @@ from typing import Any, Final
 import trio
 
 from luxrelay import __version__
-from luxrelay._relay.api.service import GatewayStats
-from luxrelay._relay.cluster.consortium.table import ConsortiumMetrics
-from luxrelay._relay.core.commit.verdict_counts import PeerVerdicts
-from luxrelay._relay.core.fitness.assessment import Fitness, Problem
-from luxrelay._relay.core.fitness.rules import NOT_SERVING, RULES
-from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net._stats import NetStats
-from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import Code
-from luxrelay.bus._model.fitness import Service
+from luxrelay.bus.model.fitness import Service
 from luxrelay.gossip import PeerId
 from luxrelay.gossip.stats import PeerStats
-from luxrelay.node._lifecycle.modules import DOWN, Modules
-from luxrelay.node._metrics.collector import NodeMetrics, Sources, Standing
-from luxrelay.node._metrics.topics import TopicSources
+from luxrelay.node.api.service import GatewayStats
 from luxrelay.node.assembly import Parts
-from luxrelay.node.config import NodeConfig
+from luxrelay.node.cluster.consortium.table import ConsortiumMetrics
+from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.core.commit.verdict_counts import PeerVerdicts
+from luxrelay.node.core.fitness.assessment import Fitness, Problem
+from luxrelay.node.core.fitness.rules import NOT_SERVING, RULES
+from luxrelay.node.core.rounds import Rounds
+from luxrelay.node.lifecycle.modules import DOWN, Modules
+from luxrelay.node.metrics.collector import NodeMetrics, Sources, Standing
+from luxrelay.node.metrics.topics import TopicSources
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.stats import NetStats
 from luxrelay.node.observe import ObserverStats, Views
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 
 _OF_THE_DISK: Final = frozenset({"data-folder", "disk-stalled", "disk-full", "disk-failed"})
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final, Protocol
 
-from luxrelay._base.settings.field import setting
+from luxrelay.base.settings.field import setting
 from luxrelay.errors import ScenarioError
-from luxrelay.sim._attackers import Censor, Flooder
+from luxrelay.sim.attackers import Censor, Flooder
 from luxrelay.sim.network import PING_TIMEOUT_S, Conduct, Network
 from luxrelay.sim.node import SimNode
 from luxrelay.sim.settings import read_table

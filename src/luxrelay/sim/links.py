@@ -13,8 +13,8 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from luxrelay.sim._plans import LinkPlan
 from luxrelay.sim.node import SimLink
+from luxrelay.sim.plans import LinkPlan
 
 FRAME_OVERHEAD: Final = 60
 """Bytes that a frame costs on the wire besides itself: TCP/IP, Noise, Yamux, length."""

@@ -12,8 +12,8 @@ from typing import Final
 import numpy as np
 
 from luxrelay.gossip.stats import GossipStats
-from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.node import Life
+from luxrelay.sim.simulation import SimRun
 
 Measures = dict[str, float | None]
 """Name to value; None when there is nothing to measure, or it has not happened."""

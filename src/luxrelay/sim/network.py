@@ -25,10 +25,10 @@ from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip import Deliver, Disconnect, GossipParams, PeerId, Send, Validate
 from luxrelay.gossip.actions import Action, Dial, Echo
 from luxrelay.gossip.rpc import PROTOCOLS
-from luxrelay.sim._event_queue import EventQueue
-from luxrelay.sim._plans import Environment
+from luxrelay.sim.event_queue import EventQueue
 from luxrelay.sim.links import FRAME_OVERHEAD, Weather
 from luxrelay.sim.node import Life, SimLink, SimNode
+from luxrelay.sim.plans import Environment
 from luxrelay.sim.traffic import TOPIC, TrafficJudge
 from luxrelay.sync.report import Outcome
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from luxrelay.gossip import GossipParams, GossipRouter, PeerId
-from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.peer_ids import peer_id_of
 from luxrelay.gossip.stats import GossipStats
-from luxrelay.sim._plans import Environment
-from luxrelay.sim._store import LaneStore
+from luxrelay.sim.plans import Environment
 from luxrelay.sim.record import RecordedRouter
+from luxrelay.sim.store import LaneStore
 
 
 class SimLink:

@@ -12,10 +12,10 @@ from typing import Any
 
 from luxrelay import __version__
 from luxrelay.errors import ScenarioError, SimulationError
-from luxrelay.sim._simulation import Sample, SimRun
 from luxrelay.sim.measures import Measures, quantiles
 from luxrelay.sim.network import Violation
 from luxrelay.sim.scenario import Expectation
+from luxrelay.sim.simulation import Sample, SimRun
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from luxrelay.errors import ScenarioError
-from luxrelay.sim._simulation import Progress, SimRun
 from luxrelay.sim.measures import Measures, measure
 from luxrelay.sim.report import SimReport, make_report
 from luxrelay.sim.scenario import Scenario
+from luxrelay.sim.simulation import Progress, SimRun
 
 
 def simulate(

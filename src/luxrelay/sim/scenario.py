@@ -13,12 +13,12 @@ from importlib import resources
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.parsing.textfile import chunks_of, read_stream
-from luxrelay._base.settings.field import setting
+from luxrelay.base.parsing.textfile import chunks_of, read_stream
+from luxrelay.base.settings.field import setting
 from luxrelay.errors import GossipArgumentError, ScenarioError
 from luxrelay.gossip import DiversityParams, GossipParams, ScoreParams
-from luxrelay.sim._plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.faults import SimFault, read_fault
+from luxrelay.sim.plans import LinkPlan, NetworkPlan, RecoveryPlan
 from luxrelay.sim.settings import check_fields, read_table
 from luxrelay.sim.traffic import TrafficPlan, ValidationPlan
 

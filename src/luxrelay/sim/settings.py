@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from luxrelay._base.settings.field import Setting, settings_of
+from luxrelay.base.settings.field import Setting, settings_of
 from luxrelay.errors import ScenarioError
 
 

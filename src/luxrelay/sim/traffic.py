@@ -16,7 +16,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, replace
 from typing import Final
 
-from luxrelay._base.settings.field import setting
+from luxrelay.base.settings.field import setting
 from luxrelay.bus import MessageId, MsgHeader, NamespaceId, SignatureScheme, VerdictKind, lane
 from luxrelay.bus import constants as c
 from luxrelay.errors import EnvelopeError, HeaderError

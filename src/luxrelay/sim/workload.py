@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.parsing.textfile import BinaryFile, chunks_of, read_lines
+from luxrelay.base.parsing.textfile import BinaryFile, chunks_of, read_lines
 from luxrelay.errors import InputError, UsageError
 
 LINE_BYTES_MAX: Final = 64 * 1024

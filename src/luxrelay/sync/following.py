@@ -10,7 +10,8 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus._model.events import (
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.model.events import (
     Beyond,
     Displaced,
     Dropped,
@@ -20,14 +21,13 @@ from luxrelay.bus._model.events import (
     Refused,
     Waiting,
 )
-from luxrelay.bus._model.requests import (
+from luxrelay.bus.model.requests import (
     BLOBS,
     GAP_WAIT_MS_MAX,
     RATE_MAX,
     SENDERS_MAX,
     SubscribeRequest,
 )
-from luxrelay.bus.answers import Gap
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.messages import WireMessage
 

@@ -31,7 +31,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from luxrelay._base.settings.field import setting
+from luxrelay.base.settings.field import setting
 from luxrelay.sync.params import CatchUpConfig
 
 SEGMENT_BYTES: Final = 1_400

@@ -11,9 +11,9 @@ from struct import Struct
 from typing import Final
 
 from luxrelay.bus import constants as c
-from luxrelay.bus._model.publishing import PublishItem as PublishItem  # noqa: PLC0414  public here
-from luxrelay.bus._model.publishing import QuotaUse as QuotaUse  # noqa: PLC0414  public here
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.model.publishing import PublishItem as PublishItem  # noqa: PLC0414  public here
+from luxrelay.bus.model.publishing import QuotaUse as QuotaUse  # noqa: PLC0414  public here
 from luxrelay.bus.verdict import Receipt
 from luxrelay.sync.heads import SeqRange
 

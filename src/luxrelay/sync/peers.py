@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from luxrelay._base.pause import doubled
+from luxrelay.base.pause import doubled
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.report import AcceptResult, Outcome, PeerReport

@@ -21,7 +21,7 @@ differ, then the ids of the buckets that differ, each in as many messages as nec
 fetches what it lacks when it is the initiator, through a sink that verifies what comes.
 
 *Not a proof*: an attacker who can choose ids can hide a difference of two; see
-`luxrelay.bus._merkle`.
+`luxrelay.bus.proofs.merkle`.
 
 *Related code*: ``rpc/reconciling.py``; ``negentropy.py``, the other method with the same interface.
 

@@ -20,9 +20,9 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.namespace import topic_namespace
 from luxrelay.bus.policy import default_policy
-from luxrelay.bus.schemes import SCHEMES
 
 BEGIN_MS: Final = 1_704_067_200_000
 """2024-01-01T00:00:00Z, the default timestamp of a sequence's first message."""

@@ -17,6 +17,7 @@ from luxrelay.bus import (
     TFHESidecarRef,
 )
 from luxrelay.bus import constants as c
+from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.policy import (
     EncryptionMode,
     Identity,
@@ -27,7 +28,6 @@ from luxrelay.bus.policy import (
     TokenKind,
     WritersMode,
 )
-from luxrelay.bus.schemes import SCHEMES
 from luxrelay.bus.sidecar import CiphertextType, TFHESidecar
 from luxrelay.testing.messages import breakages
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import luxrelay.node.assembly  # noqa: F401
 from luxrelay.cli.main import main
-from luxrelay.store.rocks import Database
+from luxrelay.node.store.rocks import Database
 
 WRITES_MAX = 300
 DEADLINE_S = 120

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.core.groups.file import read_group
 from luxrelay.client import Client
+from luxrelay.node.core.groups.storage.file import read_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 ROOM = "/chat/1/room"

@@ -10,12 +10,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
-from luxrelay._relay.net.bans import BanList
-from luxrelay.archive.source.segment_files import read_segment
 from luxrelay.channel import ChannelScope, SqlitePersistence
 from luxrelay.client import Client, connect
 from luxrelay.errors import ArchiveError, ChannelError, ClientFileError, LuxRelayError
+from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.net.bans import BanList
+from luxrelay.spark.source.segment_files import read_segment
 
 pytestmark = [
     pytest.mark.usefixtures("stored"),

@@ -2,8 +2,8 @@
 
 import pytest
 
-from luxrelay.archive.source.data_source import LuxRelaySource
-from luxrelay.archive.source.segments import SegmentSource
+from luxrelay.spark.source.data_source import LuxRelaySource
+from luxrelay.spark.source.segments import SegmentSource
 
 
 @pytest.mark.parametrize(("options", "count"), [({}, 10), ({"sidecar": "false"}, 9)])

@@ -8,10 +8,10 @@ import anyio
 import pytest
 
 from luxrelay import channel
-from luxrelay.archive.source.segment_files import read_segment
 from luxrelay.bus import topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.keyfile import read_key_file
+from luxrelay.spark.source.segment_files import read_segment
 from luxrelay.testing.wire import Wire
 
 TOPIC = "/chat/1/room"

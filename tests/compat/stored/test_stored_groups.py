@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.core.groups.file import GroupFile, read_group
 from luxrelay.client import Client
+from luxrelay.node.core.groups.storage.file import GroupFile, read_group
 
 pytestmark = pytest.mark.slow
 JOBS, NOTES = "/jobs/1/work", "/visits/1/notes"

@@ -12,12 +12,12 @@ import pytest
 
 from luxrelay import channel
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._model.events import Progress
+from luxrelay.bus.model.events import Progress
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncRelayClient, Client, connect
-from luxrelay.client._core.subscriptions.position import SubscriberPosition
-from luxrelay.client._core.subscriptions.position_formats import load_position
-from luxrelay.client._state.position_log import parse_log
+from luxrelay.client.core.subscriptions.position import SubscriberPosition
+from luxrelay.client.core.subscriptions.position_formats import load_position
+from luxrelay.client.state.position_log import parse_log
 from luxrelay.keyfile import read_key_file
 from luxrelay.sync import RelaySyncClient
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.client import Client
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 
 pytestmark = pytest.mark.parametrize("stored", ["68c428c2"], indirect=True)
 ROOM, JOBS = "/chat/1/room", "/jobs/1/work"

@@ -8,7 +8,7 @@ import threading
 import time
 from itertools import count
 
-from luxrelay.archive import _service
+from luxrelay.archive import service
 from luxrelay.cli.main import main
 
 from .common import SETTINGS, asked_to_stop, tell
@@ -22,8 +22,8 @@ def stop_on_request():
 
 def derive_seldom(every):
     """Update the derived tables in one run of ``every``; each still drains and hands off."""
-    finish, runs = _service._finish, count()
-    _service._finish = lambda *given: finish(*given, derived=next(runs) % every == 0)
+    finish, runs = service._finish, count()
+    service._finish = lambda *given: finish(*given, derived=next(runs) % every == 0)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 from luxrelay import Client
-from luxrelay.client._core.lanes import backlog, sender
+from luxrelay.client.core.lanes import backlog, sender
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, described, relays, tell

@@ -17,8 +17,8 @@ from luxrelay.bus import (
     TFHECiphertext,
     topic_namespace,
 )
-from luxrelay.bus.authorization import key_address
-from luxrelay.bus.fee import Prepaid, stake_leaf
+from luxrelay.bus.fees.fee import Prepaid, stake_leaf
+from luxrelay.bus.policies.authorization import key_address
 from luxrelay.client import LaneSigner
 from luxrelay.errors import LuxRelayError
 

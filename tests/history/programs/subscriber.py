@@ -6,10 +6,10 @@ import anyio
 
 from luxrelay import Client, Last
 from luxrelay.client import Beyond, Dropped, Gap, Withheld
-from luxrelay.client._core.reader.machine import Reader
-from luxrelay.client._core.reader.search import Fetched
-from luxrelay.client._core.witnesses.watch import StreamWatch
-from luxrelay.client._state import position_log
+from luxrelay.client.core.reader.machine import Reader
+from luxrelay.client.core.reader.search import Fetched
+from luxrelay.client.core.witnesses.watch import StreamWatch
+from luxrelay.client.state import position_log
 
 from .common import SETTINGS, described, relays, tell
 

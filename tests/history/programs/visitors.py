@@ -11,7 +11,7 @@ from pathlib import Path
 
 from luxrelay import Client
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.client._state import lane_mark
+from luxrelay.client.state import lane_mark
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, described, relays, tell

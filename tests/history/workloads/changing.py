@@ -23,12 +23,12 @@ from forked import run_command
 from partner_lies import new_sender, now_ms, signed
 from ports import held_port, held_ports
 
-from luxrelay._relay.net.addresses import peer_text
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
-from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.node.net.addresses import peer_text
 
 from .. import periods
 from ..events import Event, Finding

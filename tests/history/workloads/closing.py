@@ -23,10 +23,10 @@ from mock_partner import MockPartner
 from partner_lies import frame, mark, new_sender, now_ms, signed
 from ports import held_port
 
-from luxrelay._relay.core.resolved.values import AHEAD_MS
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Outgoing, Query
 from luxrelay.errors import LuxRelayError
+from luxrelay.node.core.resolved.values import AHEAD_MS
 
 from .. import periods
 from ..clients import program

@@ -19,7 +19,7 @@ from partner_questions import Target, ask_everything
 from releases import source_of
 from traces import Traces
 
-from luxrelay._relay.cluster.consortium.versions import BRANCHES
+from luxrelay.node.cluster.consortium.versions import BRANCHES
 
 from .. import progress, promises
 from ..clients import Client, program

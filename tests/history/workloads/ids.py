@@ -27,7 +27,7 @@ CLOCK_ERROR_S = 0.5
 """A client corrects its timestamps by the relays' time, which it knows only roughly."""
 QUIET_JOBS = 20
 FEW_IN_MEMORY = """
-from luxrelay._relay.core.groups.waiting import jobs
+from luxrelay.node.core.groups.waiting import jobs
 assert jobs.IN_MEMORY_MAX and jobs.HOLES_MAX
 jobs.IN_MEMORY_MAX = jobs.HOLES_MAX = 4
 """

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
-from luxrelay._relay.core.groups.dispatch import RESERVED_S
+from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S
 
 from ..applications import BACKOFF_S, NAMES, READING_BYTES, READINGS, Applications, of_use
 from ..events import Event, Finding, of_kind

@@ -20,7 +20,6 @@ from dataclasses import replace
 from forked import run_command
 from ports import held_port
 
-from luxrelay._relay.core.provider.checks import METHODS
 from luxrelay.archive import ArchiveReader
 from luxrelay.bus import (
     Identity,
@@ -34,6 +33,7 @@ from luxrelay.bus.policy import EncryptionMode, NamespacePolicy, TokenGate, Toke
 from luxrelay.client import LaneSigner, Query
 from luxrelay.errors import ClientRefusedError
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.provider.checks import METHODS
 from luxrelay.node.folder import read_runtime
 
 from ..clients import ROOT, program

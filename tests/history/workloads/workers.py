@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator, Sequence
 
 from luxrelay import DeadLetter
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._model.groups import id_of_job
+from luxrelay.bus.model.groups import id_of_job
 from luxrelay.client import Query
 
 from ..clients import program

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.completeness import ArchiveGap
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, SyncUnreachableError
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 ingest = partial(ingest_and_derive, derived=False)  # test_archive_whole.py derives

@@ -18,23 +18,23 @@ import pytest
 from bare_relay import bare_relay
 from deltalake import DeltaTable
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive.pipeline import ingest_segments
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.archive.upkeep.completeness import ArchiveGap
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, RetentionClass
-from luxrelay.bus.signed_policy import SignedPolicy
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]

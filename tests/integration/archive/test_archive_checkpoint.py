@@ -12,13 +12,13 @@ import pytest
 from ports import held_port  # in tests/support
 from pyspark.sql import functions as f
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.rows.schema import MESSAGES, SERVED
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import MARKER, committed_offsets, open_folder
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sha3_commitment
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

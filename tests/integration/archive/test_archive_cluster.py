@@ -26,16 +26,17 @@ from object_store import ObjectStore
 from pyarrow import fs
 
 from bench.spark.spark_daemons import Daemon, standalone, starter
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay.archive._spark_home import unzipped_home
 from luxrelay.archive.jars import find_jars, jar_folders
 from luxrelay.archive.query.names import add_names
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS, Table
+from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES, RUNS
+from luxrelay.archive.spark_home import unzipped_home
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.spark.rows.schema import Table
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 from .test_archive_of_releases import folder, serving  # noqa: F401  a fixture

@@ -17,21 +17,22 @@ from tests.integration.gateway.conftest import RunningGateway
 from tests.integration.gateway.test_spark_tokens import CONFIG, store
 
 from luxrelay import connect
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ingest
-from luxrelay.archive.rows._days import day_of
-from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY
+from luxrelay.archive.rows.days import day_of
+from luxrelay.archive.rows.schema import DAYS
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep import completeness
-from luxrelay.archive.upkeep._closing import saved_days
+from luxrelay.archive.upkeep.closing import saved_days
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.bus._model.resolution import PossibleLoss, Resolution
+from luxrelay.bus.model.resolution import PossibleLoss, Resolution
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.folder import read_runtime
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.spark.rows.schema import MS_PER_DAY
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 FOR_DAYS = RelayStoreConfig(cold_store_ttl_ms=3 * MS_PER_DAY, retention_window_ms=3 * MS_PER_DAY)
@@ -42,7 +43,7 @@ TODAY = bare_relay.SIGNED_MS // MS_PER_DAY * MS_PER_DAY
 def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, capsys):
     resolver, out = Mock(sync_peers=()), tmp_path / "archive"
     monkeypatch.setattr(bare_relay, "RelaySyncServer", partial(RelaySyncServer, resolver=resolver))
-    monkeypatch.setattr("luxrelay.cli.archive_audit.open_session", lambda _: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.cli.archive.audit.open_session", lambda _: nullcontext(spark))
     loss = PossibleLoss("carrier\x1b[2J", TOPIC, TODAY - 9, TODAY, "deleted")
 
     def run(seq, resolved_ms, losses=()):
@@ -175,7 +176,7 @@ def test_ingest_fails_after_its_work_while_the_only_relay_of_a_topic_is_away(
         said = json.loads(capsys.readouterr().out)
         return code, said["messages"], said["unservedNamespaces"]
 
-    monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.cli.archive.ingest.open_session", lambda _: nullcontext(spark))
     with (
         bare_relay.bare_relay(tmp_path / "own", FOR_DAYS) as own,
         bare_relay.bare_relay(tmp_path / "partner", FOR_DAYS) as partner,

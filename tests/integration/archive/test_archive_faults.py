@@ -15,11 +15,11 @@ import pytest
 from deltalake import DeltaTable
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.tables.batches import BatchReport
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.errors import ArchiveError
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

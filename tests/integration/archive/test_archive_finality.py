@@ -13,12 +13,12 @@ from deltalake import DeltaTable
 from luxrelay.archive import ArchiveSession
 from luxrelay.archive.pipeline import derive, ingest_segments
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.archive.upkeep.maintenance import erase
 from luxrelay.archive.upkeep.statements import FinalityReport, Statements, apply_finality
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.segment_files import write_segments
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 NOW = 1_785_974_400_000

@@ -22,7 +22,7 @@ from object_store import ObjectStore, object_store
 from pyspark.sql import DataFrameWriter, SparkSession
 
 from luxrelay.archive import ArchiveSession, erase
-from luxrelay.archive.rows.schema import GAPS, MESSAGES, RAW, TOPICS
+from luxrelay.archive.rows.schema import GAPS, MESSAGES, TOPICS
 from luxrelay.archive.tables import batches, root
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.commits import Run, append, change_rows
@@ -33,6 +33,7 @@ from luxrelay.archive.tables.root import S3Path, locate, write_whole
 from luxrelay.bus import sender_address
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import RAW
 
 pytestmark = [pytest.mark.spark, pytest.mark.regression]
 HOLDER = """

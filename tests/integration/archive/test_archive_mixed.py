@@ -10,13 +10,13 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.rows.schema import MAX_I64, RAW
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows.schema import MAX_I64, RAW
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

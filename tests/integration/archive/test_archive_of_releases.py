@@ -15,20 +15,20 @@ from deltalake import DeltaTable, write_deltalake
 from planned_stream import last_offset
 from pyspark.sql.readwriter import DataFrameWriter
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import audit, compact, create_views, erase, ingest
 from luxrelay.archive.pipeline import derive
 from luxrelay.archive.query.overview import overview
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.tables._committer import Committer
+from luxrelay.archive.tables.committer import Committer
 from luxrelay.archive.tables.root import files_below, locate, write_whole
 from luxrelay.archive.upkeep.statements import Statements, apply_finality
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.client import LaneSigner
 from luxrelay.keyfile import read_key_file
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

@@ -15,10 +15,10 @@ from luxrelay.archive import ArchiveReader, audit, erase, ingest
 from luxrelay.archive.upkeep import maintenance
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
-from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._erase_keys import RetiredKey
-from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.bus._retry import originals_after
+from luxrelay.bus.erasure.erase_keys import RetiredKey
+from luxrelay.bus.erasure.orders import Order, OrderScope
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.retry import originals_after
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 ROOM, PURGED = "/chat/1/room", "/chat/1/purged"

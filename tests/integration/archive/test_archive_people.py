@@ -18,7 +18,6 @@ import pyarrow.parquet as pq
 import pytest
 from object_store import ObjectStore
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit, ingest
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
@@ -26,11 +25,12 @@ from luxrelay.archive.upkeep import completeness
 from luxrelay.archive.upkeep import maintenance as upkeep
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, sender_address, topic_namespace
-from luxrelay.bus._pack import pack
+from luxrelay.bus.records.pack import pack
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 

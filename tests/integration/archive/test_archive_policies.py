@@ -4,12 +4,12 @@ import pytest
 from tests.integration.validity.test_policy_spread import FIRST, Relay
 
 from luxrelay.archive import ingest
-from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.archive.rows.schema import MESSAGES, REJECTS
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.errors import ArchiveError
-from luxrelay.testing.cases._policy_sync import version
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.testing.cases.policy_sync import version
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 

@@ -14,12 +14,10 @@ import pytest
 from archives import derived_differences
 
 from luxrelay.archive import ArchiveSession
-from luxrelay.archive.rows.decode import check_batch
 from luxrelay.archive.rows.finished_rows import AHEAD_MAX_MS
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import DERIVED, MAX_I64, MESSAGES, RAW, SERVED, WRITTEN
-from luxrelay.archive.tables import _drain, _scan
-from luxrelay.archive.tables._account import open_gaps
+from luxrelay.archive.rows.schema import DERIVED, MESSAGES, SERVED, WRITTEN
+from luxrelay.archive.tables import drain, scan
+from luxrelay.archive.tables.account import open_gaps
 from luxrelay.archive.tables.batches import BatchCounts, BatchTables
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows, prepare_tables
@@ -35,6 +33,9 @@ from luxrelay.bus import (
     sha3_commitment,
 )
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MAX_I64, RAW
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 N, M, ERASED = b"n" * 20, b"m" * 20, b"e" * 20
@@ -99,12 +100,12 @@ def test_rows_go_to_their_tables_once(
     run = Run(spark.spark, folder, "ingest", NOW)
     _write(spark, tables, ROWS)
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
-        patch.setattr(_drain, "enter_batches", lambda *_: 1 / 0)
-        _drain.drain(run)
+        patch.setattr(drain, "enter_batches", lambda *_: 1 / 0)
+        drain.drain(run)
     repeated = [ROWS[3], ROWS[7]] if again else []  # two exports may overlap
 
     counts = _write(spark, tables, [*ROWS, *repeated])
-    _drain.drain(run)
+    drain.drain(run)
 
     assert [gap.span for gap in open_gaps(folder)] == [(M, 4, 4), (N, 3, 3), (N, 6, 6)]
     assert not (folder.path / "_staged").exists()
@@ -163,7 +164,7 @@ def test_the_driver_and_spark_make_the_same_tables(spark, tmp_path, monkeypatch)
         return sorted(repr(row | {"ingested_at": 0}) for row in found)
 
     by_driver = tables("driver")
-    monkeypatch.setattr(_scan, "SMALL_FILES", -1)
-    monkeypatch.setattr(_drain, "DRIVER_BYTES", 0)
+    monkeypatch.setattr(scan, "SMALL_FILES", -1)
+    monkeypatch.setattr(drain, "DRIVER_BYTES", 0)
 
     assert tables("spark") == by_driver

@@ -21,14 +21,15 @@ import pytest
 from object_store import ObjectStore
 
 from luxrelay.archive.query.names import add_names
-from luxrelay.archive.rows.schema import GAPS, MINUTES, TOPICS, Column, ColumnKind, Table
+from luxrelay.archive.rows.schema import GAPS, MINUTES, TOPICS
 from luxrelay.archive.tables import delta
 from luxrelay.archive.tables.commits import change_rows
 from luxrelay.archive.tables.delta import all_rows, open_table, prepare_tables
 from luxrelay.archive.tables.folder import LOCK, MARKER, ArchiveFolder, writing
 from luxrelay.archive.tables.root import locate, remove_folder, s3a_settings, write_whole
-from luxrelay.archive.upkeep import _old_files
+from luxrelay.archive.upkeep import old_files
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import Column, ColumnKind, Table
 
 pytestmark = [pytest.mark.spark, pytest.mark.long]
 
@@ -270,14 +271,14 @@ def test_folder_markers_are_no_files_of_a_table(
     s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This server lists none, so they are added to its listing."""
-    listed: Callable[[Any], Iterator[str]] = _old_files.files_below
+    listed: Callable[[Any], Iterator[str]] = old_files.files_below
     more = ["_delta_log", "_change_data", "_change_data/date=2024-01-01", "date=2024-01-01"]
     more.append("date=2024-01-01/old")
-    monkeypatch.setattr(_old_files, "files_below", lambda place: [*listed(place), *more])
+    monkeypatch.setattr(old_files, "files_below", lambda place: [*listed(place), *more])
     with writing(s3.root()) as folder:
         prepare_tables(folder)
         run: Any = SimpleNamespace(folder=folder)
-        assert _old_files.old_files(run, MINUTES) == ["date=2024-01-01/old"]
+        assert old_files.old_files(run, MINUTES) == ["date=2024-01-01/old"]
 
 
 def test_files_are_removed_a_thousand_with_each_request(s3: ObjectStore, proxy: Proxy) -> None:

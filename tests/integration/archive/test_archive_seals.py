@@ -12,11 +12,11 @@ from tests.history.shared_clock import Clock
 
 from luxrelay import Client, connect
 from luxrelay.archive import erase, ingest, retain
-from luxrelay.archive.rows.schema import MS_PER_DAY
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.node.folder import read_runtime
+from luxrelay.spark.rows.schema import MS_PER_DAY
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 TOPIC = "/freight/1/orders"
@@ -31,7 +31,7 @@ def test_a_sealed_day_is_proven_until_it_is_changed_erased_or_retired(
         config = tomlkit.parse(path.read_text())
         config["store"]["ttl_ms"] = 7 * MS_PER_DAY
         path.write_text(tomlkit.dumps(config))
-    monkeypatch.setattr("luxrelay.cli.archive_audit.open_session", lambda _: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.cli.archive.audit.open_session", lambda _: nullcontext(spark))
     keys, now_ms = [SigningKey.generate() for _ in range(2)], time.time_ns() // 10**6
     since_ms = (now_ms // MS_PER_DAY - 2) * MS_PER_DAY
     erased, dropped = (sender_address(each.public_field) for each in keys)

@@ -19,21 +19,22 @@ from archives import derived_differences
 from object_store import ObjectStore
 from ports import held_port
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, erase, ingest
-from luxrelay.archive._inputs import Input, RelayInput, SegmentInput
-from luxrelay.archive._service import IngestService, ServiceConfig
+from luxrelay.archive.inputs import Input, RelayInput, SegmentInput
 from luxrelay.archive.query.names import add_names
-from luxrelay.archive.rows.schema import MESSAGES, RAW, RUNS, SERVED, TABLES, Table
-from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.rows.schema import MESSAGES, RUNS, SERVED, TABLES
+from luxrelay.archive.service import IngestService, ServiceConfig
 from luxrelay.archive.tables.batches import BatchReport
 from luxrelay.archive.tables.delta import all_rows, file_counts, open_table, version_of
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.root import Root
-from luxrelay.archive.upkeep import _small_files
+from luxrelay.archive.upkeep import small_files
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows.schema import RAW, Table
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 
@@ -176,7 +177,7 @@ def test_upkeep_runs_between_batches_in_a_bucket(
     bench: Bench, s3: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The service's own on timers, and an erasure, which the same query obeys from then on."""
-    monkeypatch.setattr(_small_files, "SMALL_FILES_MIN", 2)
+    monkeypatch.setattr(small_files, "SMALL_FILES_MIN", 2)
     out, streams = s3.root(), bench.session.spark.streams
 
     with bench.service(out, derive_s=15, compact_s=20):

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit
 from luxrelay.archive import ingest as ingest_and_derive
 from luxrelay.archive.query.reader import ArchiveReader
@@ -27,7 +26,8 @@ from luxrelay.bus import (
     check_sidecar,
     sha3_commitment,
 )
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 

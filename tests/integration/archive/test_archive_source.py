@@ -211,7 +211,7 @@ def test_relays_behind_the_checkpoint_are_named(
     relay.take(*said(1, 2))
     lanes = [LaneSigner(KEY, topic_namespace(topic)).namespace_id.hex() for topic in (ROOM, OTHER)]
     # A process has one Spark.
-    monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.cli.archive.ingest.open_session", lambda _: nullcontext(spark))
     read = json.dumps(dict.fromkeys(lanes, 9))
     command = ["archive", "ingest", "--relay", relay.address, "--out", str(tmp_path / "archive")]
 
@@ -291,7 +291,7 @@ def test_no_token_is_in_a_plan_a_log_a_checkpoint_or_the_archive(
     assert main([own_words.get(word, word) for word in typed.split()]) == 0
     files = json.dumps({runtime.grpc: str(file)})
     options = {"relays": runtime.grpc, "subscribePattern": "/chat/**", "tokenFile": files}
-    monkeypatch.setattr("luxrelay.cli.archive_ingest.open_session", lambda _: nullcontext(spark))
+    monkeypatch.setattr("luxrelay.cli.archive.ingest.open_session", lambda _: nullcontext(spark))
     access = ["--relay", runtime.grpc, "--token-file", f"{runtime.grpc}={file}"]
 
     records = own.read.format("luxrelay").options(**options, rows="records").load()

@@ -14,9 +14,9 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
-from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.segment_files import write_segments
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]
 NS = NamespaceId(b"\x0a" * 20)

@@ -21,14 +21,13 @@ from object_store import ObjectStore
 from pyspark.sql.readwriter import DataFrameWriter
 from shared_session import check_isolation
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, compact, ingest, retain
-from luxrelay.archive._own_session import release_rdds
+from luxrelay.archive.own_session import release_rdds
 from luxrelay.archive.pipeline import IngestReport, derive
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import DERIVED, MESSAGES, MS_PER_DAY, Table
+from luxrelay.archive.rows.schema import DERIVED, MESSAGES
 from luxrelay.archive.tables import commits
-from luxrelay.archive.tables._account import gap_rows
+from luxrelay.archive.tables.account import gap_rows
 from luxrelay.archive.tables.delta import file_counts, merge_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.root import Root
@@ -36,7 +35,9 @@ from luxrelay.archive.upkeep.maintenance import erase
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, sender_address, sha3_commitment
 from luxrelay.errors import ArchiveError
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore
+from luxrelay.spark.rows.schema import MS_PER_DAY, Table
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.regression]

@@ -17,11 +17,12 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 from luxrelay.archive import ArchiveSession
-from luxrelay.archive.rows.schema import DERIVED, GAPS, NAMESPACES, Column, ColumnKind, Row, Table
+from luxrelay.archive.rows.schema import DERIVED, GAPS, NAMESPACES
 from luxrelay.archive.tables.commits import Run, append, change_rows, read_table, table_name
 from luxrelay.archive.tables.delta import all_rows, is_as_made, open_table, prepare_tables
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import Column, ColumnKind, Row, Table
 
 pytestmark = pytest.mark.slow
 State = dict[int, int]

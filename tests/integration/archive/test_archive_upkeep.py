@@ -21,19 +21,20 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, audit, compact, ingest, retain
 from luxrelay.archive.pipeline import ingest_segments
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, RAW
-from luxrelay.archive.source.segment_files import write_segments
+from luxrelay.archive.rows.schema import MESSAGES
 from luxrelay.archive.tables.delta import file_counts, retired
 from luxrelay.archive.tables.folder import MARKER, open_folder
 from luxrelay.archive.upkeep.maintenance import erase
 from luxrelay.archive.upkeep.refetching import refetch
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, sha3_commitment
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.schema import MS_PER_DAY, RAW
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

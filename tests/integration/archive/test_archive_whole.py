@@ -25,7 +25,6 @@ import duckdb
 import pytest
 from archives import day_root
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive import ArchiveSession, ingest
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.rows.schema import (
@@ -39,11 +38,12 @@ from luxrelay.archive.rows.schema import (
     SENDERS,
     SERVED,
     TABLES,
-    Table,
 )
 from luxrelay.archive.tables.delta import open_table, version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sim.workload import generate_chat
+from luxrelay.spark.rows.schema import Table
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.long]

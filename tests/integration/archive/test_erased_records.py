@@ -14,12 +14,12 @@ from pyspark.errors import PySparkException
 
 from luxrelay.archive import ArchiveReader, audit, create_views, erase, ingest
 from luxrelay.archive.rows.schema import NAMESPACES
-from luxrelay.archive.tables._account import open_gaps
+from luxrelay.archive.tables.account import open_gaps
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
-from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.bus._pack import pack
+from luxrelay.bus.erasure.orders import Order, OrderScope
+from luxrelay.bus.records.pack import pack
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 

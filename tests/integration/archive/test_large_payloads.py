@@ -10,16 +10,16 @@ from bare_relay import SIGNED_MS, bare_relay, header_of, lane_of
 from lying_sync_port import LIES, LyingSyncPort
 
 from luxrelay import DeadLetter
-from luxrelay.archive.rows import decode
 from luxrelay.archive.rows.finished_rows import admitted, messages_of
-from luxrelay.archive.rows.rules import CODE_ERASED, ArchiveRules
-from luxrelay.archive.source._tasks import groups, large_payloads
-from luxrelay.archive.source._tasks.reading import read_spans
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._erasure import Erasures, Order, OrderScope
-from luxrelay.store import blobs
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
+from luxrelay.node.store import blobs
+from luxrelay.spark.rows import decode
+from luxrelay.spark.rows.rules import CODE_ERASED, ArchiveRules
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.tasks import groups, large_payloads
+from luxrelay.spark.source.tasks.reading import read_spans
 
 TOPICS, SEQS, LARGE = ["/logs/1/a", "/logs/1/b"], range(1, 25), bytes(5_000)
 SAMPLE = 2

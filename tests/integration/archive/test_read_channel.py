@@ -8,8 +8,6 @@ import pytest
 
 from luxrelay.archive import create_views, read_channel
 from luxrelay.archive.pipeline import ingest_segments
-from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source.segment_files import write_segments
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.channel import (
     ChannelConfig,
@@ -20,9 +18,11 @@ from luxrelay.channel import (
     SegmentRevision,
     SharedKeyEncryption,
 )
-from luxrelay.channel._proof_frame import attach_proof
+from luxrelay.channel.proof_frame import attach_proof
 from luxrelay.channel.session import ChannelSession
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.segment_files import write_segments
 from luxrelay.testing import signing_key
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]

@@ -18,9 +18,9 @@ from deltalake import DeltaTable
 from tests.history.shared_clock import Clock
 from two_firms import FIRMS, TwoFirms, now_ms
 
-from luxrelay.archive.rows.schema import MS_PER_DAY
 from luxrelay.bus import sender_address
 from luxrelay.cli.main import main
+from luxrelay.spark.rows.schema import MS_PER_DAY
 from luxrelay.sync import RelaySyncClient
 
 DATA = Path(os.environ.get("LUXRELAY_CHAT_FILE", ""))

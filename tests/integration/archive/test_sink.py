@@ -20,14 +20,10 @@ from pyspark.sql.types import BinaryType, LongType, MapType, StringType, StructF
 from sink_relay import SinkRelay
 
 from luxrelay.archive import task_key
-from luxrelay.archive._sink import columns as sink_columns
-from luxrelay.archive._sink import publishing
-from luxrelay.archive.jvm_errors import recover
-from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.bus._envelope import MARKER, MessageEnvelope, wrap
-from luxrelay.bus._excerpt import signature_overhead
-from luxrelay.bus._pack import PACK_BYTES_MAX, packs, rows_of
+from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, wrap
+from luxrelay.bus.records.excerpt import signature_overhead
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, packs, rows_of
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -37,6 +33,10 @@ from luxrelay.errors import (
     ReplicationError,
 )
 from luxrelay.keyfile import create_key_file
+from luxrelay.spark.jvm_errors import recover
+from luxrelay.spark.sink import columns as sink_columns
+from luxrelay.spark.sink import publishing
+from luxrelay.spark.source import LuxRelaySource
 
 pytestmark = pytest.mark.slow
 QUERY = {"sql.streaming.queryId": "5d1c"}

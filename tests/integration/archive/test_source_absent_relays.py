@@ -11,12 +11,12 @@ from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.source import _outage
-from luxrelay.archive.source._planning import corrections as _corrections
-from luxrelay.archive.source._planning import stream_reader
 from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
-from luxrelay.cli.archive_ingest import _input_of, register_ingest
+from luxrelay.cli.archive.ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
+from luxrelay.spark.source import outage
+from luxrelay.spark.source.planning import corrections as _corrections
+from luxrelay.spark.source.planning import stream_reader
 
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
     EXPIRED,
@@ -42,7 +42,7 @@ def clock(monkeypatch):
         made.meanwhile()
 
     made = SimpleNamespace(now=0, monotonic=lambda: made.now, sleep=sleep, meanwhile=lambda: None)
-    monkeypatch.setattr(_outage, "time", made)
+    monkeypatch.setattr(outage, "time", made)
     return made
 
 

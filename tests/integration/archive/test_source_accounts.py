@@ -6,10 +6,10 @@ import pytest
 from planned_stream import PlannedStream, rows
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._ledger import steps
-from luxrelay.archive.source._planning import stream_reader
 from luxrelay.errors import ArchiveError, SyncUnreachableError
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.ledger import steps
+from luxrelay.spark.source.planning import stream_reader
 
 from .test_source_absent_relays import LENIENT, available_now, publish_as_new_sender
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
@@ -53,7 +53,7 @@ def test_a_task_fails_if_its_relay_no_longer_shows_a_lane(world, options):
 
 @pytest.mark.parametrize("options", [{}, LENIENT], ids=str)
 def test_rows_that_expire_before_their_task_fail_it_or_show_as_missed(world, options, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive.source._relays.arrivals.COPIES_BYTES", 0)
+    monkeypatch.setattr("luxrelay.spark.source.relays.arrivals.COPIES_BYTES", 0)
     world.publish(A, 1, at=[world.honest])
     world.publish(B, 1, at=[world.behind])
     stream = PlannedStream(world.options(holePatienceMs=1, **options))

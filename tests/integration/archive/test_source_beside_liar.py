@@ -11,14 +11,14 @@ from lying_sync_port import LIES, STALLS, LyingSyncPort
 from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._planning import stream_reader
-from luxrelay.archive.source._relays import arrivals, survey, verifier
-from luxrelay.archive.source._tasks import reading
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.errors import ArchiveError, SyncUnreachableError
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.planning import stream_reader
+from luxrelay.spark.source.relays import arrivals, survey, verifier
+from luxrelay.spark.source.tasks import reading
 
 pytestmark = pytest.mark.slow
 A, B = "/fleet/a", "/fleet/b"

@@ -6,10 +6,10 @@ import pytest
 from bare_relay import SIGNED_MS, bare_relay, lane_of
 from planned_stream import PlannedStream, batch, rows
 
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._client import SourceClient
-from luxrelay.bus._model.resolution import Resolution
+from luxrelay.bus.model.resolution import Resolution
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.client import SourceClient
 
 TOPIC, OTHER = "/shop/a", "/shop/b"
 LANE = lane_of(TOPIC).hex()

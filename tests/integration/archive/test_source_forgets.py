@@ -11,15 +11,15 @@ from bare_relay import bare_relay, lane_of
 from planned_stream import PlannedStream, batch, rows
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._ledger import forgetting
-from luxrelay.archive.source._planning import stream_reader
-from luxrelay.archive.source._relays import survey
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.handoff import announce, hand_off
 from luxrelay.errors import ArchiveError, SyncRemoteError
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.ledger import forgetting
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.planning import stream_reader
+from luxrelay.spark.source.relays import survey
+from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import RelaySyncClient
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from bare_relay import bare_relay, lane_of
 from planned_stream import PlannedStream, batch
 
 from luxrelay.errors import ArchiveArgumentError, SyncUnreachableError
-from luxrelay.sync.rpc._changed_heads_answers import ChangedHeadsAnswers
+from luxrelay.node.sync.changed_heads_answers import ChangedHeadsAnswers
 
 TOPIC = "/shop/a"
 

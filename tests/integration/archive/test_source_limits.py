@@ -9,8 +9,8 @@ from bare_relay import SIGNED_MS, bare_relay
 from planned_stream import PlannedStream, rows
 
 from luxrelay.archive import stream_status
-from luxrelay.archive.source._planning import batch_size, stream_ends
-from luxrelay.bus._pack import pack
+from luxrelay.bus.records.pack import pack
+from luxrelay.spark.source.planning import batch_size, stream_ends
 
 pytestmark = pytest.mark.slow
 TOPICS = ["/logs/a", "/logs/b", "/logs/c"]

@@ -6,12 +6,12 @@ import pyarrow as pa
 import pytest
 from bare_relay import bare_relay, rivals
 
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._clock import Clock
-from luxrelay.archive.source.data_source import RelayBatchReader
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import NamespaceId
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.clock import Clock
+from luxrelay.spark.source.data_source import RelayBatchReader
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import PageFlow
 

@@ -8,12 +8,12 @@ import pytest
 from bare_relay import bare_relay, lane_of, rivals
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._planning import stream_reader
-from luxrelay.archive.source._relays.survey import Surveyor, survey_of
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.handoff import announce, hand_off
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.planning import stream_reader
+from luxrelay.spark.source.relays.survey import Surveyor, survey_of
 
 
 @pytest.fixture

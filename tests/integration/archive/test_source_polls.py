@@ -6,18 +6,19 @@ from dataclasses import replace
 import pytest
 from bare_relay import bare_relay, lane_of, rivals
 
-from luxrelay.archive.source._relays.contests import Contests
-from luxrelay.archive.source._relays.pacing import INTERVAL_MAX_S, IdlePace
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.bus._patterns import TopicPattern
-from luxrelay.store import RelayStoreConfig, _forgotten_list, layout
-from luxrelay.store._horizons import KnownLoss
-from luxrelay.store._topic_rules import TopicRule, TopicRules
+from luxrelay.bus.erasure.orders import Order, OrderScope
+from luxrelay.bus.topics.patterns import TopicPattern
+from luxrelay.node.store import RelayStoreConfig, forgotten_list, layout
+from luxrelay.node.store.horizons import KnownLoss
+from luxrelay.node.store.topic_rules import TopicRule, TopicRules
+from luxrelay.node.sync import horizon_answers
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.contests import Contests
+from luxrelay.spark.source.relays.pacing import INTERVAL_MAX_S, IdlePace
+from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import RelaySyncClient
-from luxrelay.sync.rpc import _horizon_answers, _recalled_lanes
+from luxrelay.sync.rpc import recalled_lanes
 
 TTL_MS = 600_000
 CONFIG = RelayStoreConfig(cold_store_ttl_ms=TTL_MS, namespaces_max=9)
@@ -84,8 +85,8 @@ def test_an_idle_survey_is_one_call_beside_a_busy_topic(relay, selection):
 
 @selections
 def test_forgotten_lanes_are_recalled_and_leave_the_heads(relay, selection, monkeypatch):
-    monkeypatch.setattr(_horizon_answers, "_LANES_MAX", 1)
-    monkeypatch.setattr(_forgotten_list, "SCANNED_MAX", 1)
+    monkeypatch.setattr(horizon_answers, "_LANES_MAX", 1)
+    monkeypatch.setattr(forgotten_list, "SCANNED_MAX", 1)
     surveyor, created_ms = surveyor_of(relay, selection), relay.now_ms
     first_ms = come_and_go(relay, A, OTHER)
     second_ms = relay.now_ms
@@ -132,8 +133,8 @@ def test_the_mark_covers_what_is_beyond_the_limit_of_the_store_or_the_reader(tmp
         assert recalled(surveyor_of(relay, PATTERN), times[1]) == ([B, B], False)
         assert len([*relay.store._database.keys(layout.FORGOTTEN_LIST, b"g", b"h")]) == 1
 
-        monkeypatch.setattr(_horizon_answers, "_LANES_MAX", 1)
-        monkeypatch.setattr(_recalled_lanes, "RECALLED_MAX", 1)
+        monkeypatch.setattr(horizon_answers, "_LANES_MAX", 1)
+        monkeypatch.setattr(recalled_lanes, "RECALLED_MAX", 1)
         surveyor = surveyor_of(relay, PATTERN)
         assert [recalled(surveyor, times[1]) for _ in range(2)] == [([B], True)] * 2
         assert recalled(surveyor, times[2]) == ([B], False)

@@ -21,9 +21,9 @@ from deltalake import DeltaTable
 from ports import held_port
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, namespace, topic_namespace
 from luxrelay.cli.main import main
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 from luxrelay.sync import RelaySyncClient
 

@@ -10,15 +10,15 @@ from shutil import rmtree
 import pytest
 from planned_stream import PlannedStream, batch, rows
 
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source._client import SourceClient
-from luxrelay.bus._model.resolution import DENIED, NOT_CARRIED, Holder, PossibleLoss, Resolution
+from luxrelay.bus.model.resolution import DENIED, NOT_CARRIED, Holder, PossibleLoss, Resolution
 from luxrelay.errors import (
     ArchiveArgumentError,
     ArchiveError,
     SyncRemoteError,
     SyncUnreachableError,
 )
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.client import SourceClient
 
 from .test_source_absent_relays import LENIENT, available_now, clock  # noqa: F401  a fixture
 from .test_source_beside_liar import TTL_MS, A, B, said, world  # noqa: F401  a fixture

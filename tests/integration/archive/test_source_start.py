@@ -7,20 +7,20 @@ import pytest
 from planned_stream import PlannedStream, batch
 from pyspark.sql.streaming.datasource import ReadMaxRows
 
-from luxrelay.archive import _resume
-from luxrelay.archive.rows.decode import checker
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source._planning import batch_end
-from luxrelay.archive.source._relays import arrivals
-from luxrelay.archive.source._relays.survey import survey_of
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._account import late_starts, open_gaps
-from luxrelay.archive.tables._entries import enter_batches
-from luxrelay.archive.tables._staging import StagingTask, notes_in, stage_of
+from luxrelay.archive import resume
+from luxrelay.archive.tables.account import late_starts, open_gaps
 from luxrelay.archive.tables.commits import Run, Txn
 from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.entries import enter_batches
 from luxrelay.archive.tables.folder import writing
+from luxrelay.archive.tables.staging import StagingTask, notes_in, stage_of
 from luxrelay.archive.upkeep.refetching import offered
+from luxrelay.spark.rows.decode import checker
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.planning import batch_end
+from luxrelay.spark.source.relays import arrivals
+from luxrelay.spark.source.relays.survey import survey_of
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 from .test_source_beside_liar import (  # noqa: F401  world is a fixture
@@ -177,7 +177,7 @@ def test_ingest_without_its_checkpoint_asks_for_the_start_of_a_new_lane(world, t
     given = world.options(subscribe=f"{A},{B}", rows="raw")
     with writing(tmp_path / "archive") as folder:
         prepare_tables(folder)
-        offsets = _resume._start(folder, SourceOptions.parse(given)).offset()
+        offsets = resume._start(folder, SourceOptions.parse(given)).offset()
         ingest_batch(folder, given | {"startingOffsets": json.dumps(offsets)})
 
     world.publish(A, 3, 4, 5)

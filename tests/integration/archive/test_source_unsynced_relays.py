@@ -7,9 +7,9 @@ import pytest
 from bare_relay import bare_relay
 from planned_stream import PlannedStream
 
-from luxrelay.archive.source._planning import stream_reader
 from luxrelay.bus import topic_namespace
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.spark.source.planning import stream_reader
 
 pytestmark = pytest.mark.slow
 TOPIC, OTHER = "/freight/1/orders", "/freight/1/other"

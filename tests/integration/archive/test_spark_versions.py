@@ -32,7 +32,7 @@ NOT_INSTALLED = ("delta", "deltalake", "matplotlib", "obstore", "pandas")
 """What the extra archive brings, and a user's own Spark need not have."""
 LINK_HOME = """
 import pathlib, sys
-from luxrelay.archive._spark_home import _linked
+from luxrelay.archive.spark_home import _linked
 assert _linked(pathlib.Path(sys.argv[1]))
 """
 

@@ -30,7 +30,7 @@ from luxrelay.client import NO_RETRY, AsyncRelayClient, RelayClient, subscribe_b
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayError
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import SubscribeWanted
-from luxrelay.testing.cases._policy_sync import version
+from luxrelay.testing.cases.policy_sync import version
 from luxrelay.testing.certificates import TestAuthority
 
 pytestmark = pytest.mark.long

@@ -20,8 +20,8 @@ VERBOSE = {"PYTHONVERBOSE": "1"}
 """Has each module named on standard error, also one that `import_module` loads."""
 OF_THE_NODE = {
     "google.protobuf", "grpc", "libp2p", "numpy", "prometheus_client", "rocksdict", "trio",
-    "luxrelay._base.limits", "luxrelay._base.proto",
-    *(f"luxrelay.{room}" for room in ("gossip", "_relay.net", "node", "store", "sync")),
+    "luxrelay.base.limits", "luxrelay.base.proto",
+    *(f"luxrelay.{room}" for room in ("gossip", "node.net", "node", "store", "sync")),
 }  # fmt: skip
 OF_A_CLIENT = {"anyio", "cryptography", "h11", "luxrelay.bus", "luxrelay.client", "nacl", "wsproto"}
 
@@ -56,7 +56,7 @@ def test_without_a_command_none_is_loaded(line: str, code: int) -> None:
     ended, loaded = run(*line.split())
 
     assert ended == code
-    assert not loaded & {*OF_THE_NODE, *OF_A_CLIENT, "luxrelay.cli.arguments"}
+    assert not loaded & {*OF_THE_NODE, *OF_A_CLIENT, "luxrelay.cli.common.arguments"}
 
 
 @pytest.mark.parametrize("command", ["pub", "sub", "channel", "namespace", "peers", "doctor"])

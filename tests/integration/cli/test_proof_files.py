@@ -17,15 +17,15 @@ from deltalake import DeltaTable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.archive.rows.rules import ArchiveRules
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.bus._excerpt import sign_pack
-from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.bus.header import sha3_commitment
 from luxrelay.bus.inclusion import InclusionProof, MessageProof
+from luxrelay.bus.records.excerpt import sign_pack
+from luxrelay.bus.records.pack import encode_attributes, pack, record_id
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ProofError
+from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.sync.messages import WireMessage
 
 ROOT = Path(__file__).resolve().parents[3]

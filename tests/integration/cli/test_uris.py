@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.os.files import uri_fault
-from luxrelay.archive.source.segment_files import write_segments
-from luxrelay.archive.source.segments import SegmentOptions
 from luxrelay.archive.tables.folder import open_folder, writing
+from luxrelay.base.os.files import uri_fault
 from luxrelay.channel.runtime.sqlite import SqlitePersistence
-from luxrelay.cli.archive_common import archive_root
-from luxrelay.cli.arguments import local_path
+from luxrelay.cli.archive.common import archive_root
+from luxrelay.cli.common.arguments import local_path
 from luxrelay.cli.main import build_parser, main
 from luxrelay.errors import LocalError
-from luxrelay.node.settings import KEYS
-from luxrelay.store import RelayStore
+from luxrelay.node.config.settings import KEYS
+from luxrelay.node.store import RelayStore
+from luxrelay.spark.source.segment_files import write_segments
+from luxrelay.spark.source.segments import SegmentOptions
 
 pytestmark = pytest.mark.regression
 URIS = (

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.client import Connection, LaneSigner, Query, connect
-from luxrelay.client._core.lanes.courier import Courier
-from luxrelay.client._io.http_relay import HttpRelay
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.core.lanes.courier import Courier
+from luxrelay.client.io.http_relay import HttpRelay
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
 
 ROOM = "/chat/1/room"
@@ -84,7 +84,7 @@ def topic(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def uncorrected_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients sign by their own clock, as at a relay that does not say its time."""
-    monkeypatch.setattr("luxrelay.client._core.clock.CLOCK_ERROR_MAX_MS", math.inf)
+    monkeypatch.setattr("luxrelay.client.core.clock.CLOCK_ERROR_MAX_MS", math.inf)
 
 
 @pytest.fixture

@@ -13,7 +13,6 @@ import anyio
 import pytest
 
 from luxrelay import AsyncClient, Client, Group, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import (
     CiphertextType,
     SigningKey,
@@ -23,8 +22,9 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.client import PublisherConfig, SubscriberConfig, TopicMessage
-from luxrelay.client._io.transport import AsyncLine
+from luxrelay.client.io.transport import AsyncLine
 from luxrelay.errors import ClientArgumentError, ClientFileError, PublishError, RequestFailedError
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, held, now_ms, numbered, started
 

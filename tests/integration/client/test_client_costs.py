@@ -17,16 +17,16 @@ from luxrelay import (
     SigningKey,
     connect,
 )
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.client import AsyncRelayClient, Query
-from luxrelay.client._io import multiplexed_relay
-from luxrelay.client._io.asyncio_stream import AsyncioStream
-from luxrelay.client._io.dialler import RelayDialler
-from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._io.waiting import LateError
-from luxrelay.client._wire.multiplexing import Multiplexer
+from luxrelay.client.io import multiplexed_relay
+from luxrelay.client.io.asyncio_stream import AsyncioStream
+from luxrelay.client.io.dialler import RelayDialler
+from luxrelay.client.io.runtime import AnyioRuntime
+from luxrelay.client.io.waiting import LateError
+from luxrelay.client.wire.multiplexing import Multiplexer
 from luxrelay.errors import ClientUnreachableError, PublishError
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, ROOM, evict, held, now_ms, started
 
@@ -256,7 +256,7 @@ def test_a_publisher_tries_a_hanging_handshake_ever_less_often(monkeypatch):
             with suppress(ClientUnreachableError):
                 await dialler.socket()
 
-    monkeypatch.setattr("luxrelay.client._io.dialler.upgrade", hanging)
+    monkeypatch.setattr("luxrelay.client.io.dialler.upgrade", hanging)
     asyncio.run(main())
     assert attempts == [0, 5, 15, 35, 75, 155, 315, 615, 915]
 

@@ -9,9 +9,10 @@ import threading
 import pytest
 
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.cli import archive, archive_ingest
+from luxrelay.cli.archive import command as archive
+from luxrelay.cli.archive import ingest as archive_ingest
 from luxrelay.cli.main import main
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import now_ms
 

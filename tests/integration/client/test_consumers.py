@@ -11,10 +11,10 @@ import pytest
 from ports import held_port
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.client import PublisherConfig
-from luxrelay.client._core.subscriptions import acks
+from luxrelay.client.core.subscriptions import acks
 from luxrelay.errors import ClientArgumentError, PublishError
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, ROOM, now_ms, numbered, started
 from .test_client import taken
@@ -165,7 +165,7 @@ def test_one_relay_that_takes_the_token_is_enough(module_node, eventually):
 def test_a_forgotten_acknowledgement_gets_one_warning_and_a_batch_none(
     relay, topic, monkeypatch, caplog, eventually
 ):
-    monkeypatch.setattr("luxrelay.client._core.subscriptions.ack_watch._OVERTAKEN_S", 0.2)
+    monkeypatch.setattr("luxrelay.client.core.subscriptions.ack_watch._OVERTAKEN_S", 0.2)
     fill(relay, topic, 3)
     with Client(relay) as client:
         batch, forgetful = (client.subscribe(topic, ack="explicit") for _ in range(2))

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from luxrelay import AsyncClient, Client
-from luxrelay.client._io.multiplexed_socket import _Stream
+from luxrelay.client.io.multiplexed_socket import _Stream
 
 from .conftest import PATIENCE_S
 

@@ -7,12 +7,12 @@ import pytest
 
 from luxrelay import Client, SigningKey
 from luxrelay.bus import CiphertextType, Code, TFHECiphertext, topic_namespace
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import EncryptionMode, Identity, IdentityType, NamespacePolicy
-from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.channel import SharedKeyEncryption, create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.main import main
-from luxrelay.client._core.lanes.submitter import Submitter
+from luxrelay.client.core.lanes.submitter import Submitter
 from luxrelay.errors import ClientArgumentError, MessagingError, PublishError
 
 from .conftest import started

@@ -7,7 +7,7 @@ import pytest
 from luxrelay import Channel, Client, LaneSigner, SigningKey
 from luxrelay.bus import topic_namespace
 from luxrelay.client import AsyncRelayClient, PublisherConfig
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
 from luxrelay.errors import ClientUnreachableError, PublishError
 
 from .conftest import PATIENCE_S, held, now_ms

@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, TFHECiphertext, topic_namespace
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.sidecar import CiphertextType, TFHESidecar
@@ -20,11 +19,12 @@ from luxrelay.channel import create_reliable_channel
 from luxrelay.channel.runtime.application import Channel
 from luxrelay.cli.main import main
 from luxrelay.client import Client, Query, connect
-from luxrelay.client._fee_file import read_quotas
+from luxrelay.client.fee_file import read_quotas
 from luxrelay.client.values import Checks
 from luxrelay.errors import MessagingError
 from luxrelay.keyfile import read_key_file
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.node import Node
 
 from .conftest import now_ms
@@ -157,7 +157,7 @@ def sink(place, topic, text):
     types = pytest.importorskip("pyspark.sql.types")
     import pyarrow as pa
 
-    from luxrelay.archive._sink import writer
+    from luxrelay.spark.sink import writer
 
     options = {"topic": topic, "gateway": place.runtime.gateway, "tokenFile": str(place.token_file)}
     options |= {"keyFile": str(place.key_file), "quotaFile": str(place.quota_file)}

@@ -35,8 +35,8 @@ from luxrelay.client import (
     SubscriberConfig,
     calls,
 )
-from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.client._core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.client.core.lanes.queued import QueuedMessage
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
@@ -255,7 +255,7 @@ def test_a_wrong_clock_is_refused_after_every_relay_was_asked(pair: Pair) -> Non
 
 def test_a_new_publisher_goes_on_after_the_highest_head(pair: Pair, monkeypatch: Any) -> None:
     """Its first relay lacks the end of the earlier run."""
-    monkeypatch.setattr("luxrelay.client._core.lanes.end._OTHER_HEADS_S", PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client.core.lanes.end._OTHER_HEADS_S", PATIENCE_S)
     key = SigningKey.generate()
     earlier = pair.signed(5, key)
     pair.a.put(earlier[:2])
@@ -458,7 +458,7 @@ def test_a_gap_has_not_expired_while_a_relay_that_may_have_it_is_away(pair: Pair
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_subscriber_leaves_a_relay_that_sends_nothing(pair, fault, ordered, monkeypatch):
     """The stream stays open, and its own timeout is out of reach."""
-    monkeypatch.setattr("luxrelay.client._io.websocket.SILENCE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client.io.websocket.SILENCE_S", 10 * PATIENCE_S)
     messages, relay = pair.signed(6), pair.connect(failover_s=0.2)
     pair.a.put(messages[:3])
     with Client(relay) as client, client.subscribe(pair.topic, ordered=ordered) as subscriber:

@@ -9,7 +9,7 @@ from tests.history import links
 
 from luxrelay import Client, connect
 from luxrelay.client import Connection
-from luxrelay.client._io.waiting import Patience, StallLimit
+from luxrelay.client.io.waiting import Patience, StallLimit
 from luxrelay.errors import ClientUnreachableError
 
 from .conftest import PATIENCE_S, numbered
@@ -63,7 +63,7 @@ def test_the_clients_of_a_connection_wait_once_together(pair: Pair, timeouts: li
 @pytest.mark.parametrize("group", [None, "workers"])
 def test_an_idle_stream_notices(pair: Pair, group: str | None, monkeypatch: Any) -> None:
     """By a ping: neither the lag check nor the stream's own timeout is within reach."""
-    monkeypatch.setattr("luxrelay.client._io.websocket.SILENCE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client.io.websocket.SILENCE_S", 10 * PATIENCE_S)
     monkeypatch.setattr(Patience, "quiet_s", lambda self: 0.05 * (not self._pinged))
     relay = pair.connect(failover_s=10 * PATIENCE_S)
     pair.b.put(pair.signed(2))

@@ -9,7 +9,7 @@ import pytest
 from luxrelay import Client
 from luxrelay.bus import NamespaceId
 from luxrelay.client import Gap, Head, SubscriberConfig
-from luxrelay.client._core.subscriptions.relay_heads import confirmed_head
+from luxrelay.client.core.subscriptions.relay_heads import confirmed_head
 
 from .conftest import PATIENCE_S, numbered
 from .test_failover import Pair, pair, received, relays
@@ -70,7 +70,7 @@ def test_the_start_of_a_lane_is_not_given_up_while_a_relay_is_away(expiring: Pai
 @slow
 def test_a_relay_that_is_gone_does_not_hold_a_gap(pair: Pair, monkeypatch: Any, eventually: Any):
     """It is closed on the word of the relay that answers."""
-    monkeypatch.setattr("luxrelay.client._core.reader.search.WAIT_PERIODS", 0.2 / PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client.core.reader.search.WAIT_PERIODS", 0.2 / PATIENCE_S)
     pair.a.put(pair.signed(5)[3:])
     pair.a.forges = (b'"floorSeq":0', b'"floorSeq":3')
     pair.b.cut()

@@ -18,15 +18,15 @@ from tests.integration.manual.output import ShownOutput
 from tests.integration.manual.test_docs_commands import ROOT, Terminal, blocks, typed
 
 from luxrelay import connect
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.limits.capacity import Capacity
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main
 from luxrelay.client import Connection
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import ClientArgumentError, ClientRefusedError
-from luxrelay.node.settings import KEYS
+from luxrelay.node.config.settings import KEYS
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.limits.capacity import Capacity
 
 from .conftest import PATIENCE_S, ROOM, started
 

@@ -11,7 +11,7 @@ import pytest
 
 from luxrelay import AsyncClient, Client
 from luxrelay.client import PublisherConfig
-from luxrelay.client._blocking import form
+from luxrelay.client.blocking import form
 from luxrelay.errors import LuxRelayError, PublishError
 
 from .conftest import PATIENCE_S, started
@@ -28,7 +28,7 @@ def test_a_client_works_while_logging_is_configured(run, relay, topic, first):
     program = """
         import logging.config
         from luxrelay import Client
-        from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+        from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
         from luxrelay.errors import ClientUnreachableError
         real, cuts = MultiplexedRelay.submit, [ClientUnreachableError("the link is cut")]
         async def submit(*call):
@@ -137,7 +137,7 @@ def test_an_answer_that_comes_with_a_busy_hubs_timer_wakes_the_caller(run):
     """A greenlet keeps the processor until the caller's timer is due and its answer is there."""
     program = """
         import time
-        from luxrelay.client._blocking.loop_thread import POLL_S, LoopThread
+        from luxrelay.client.blocking.loop_thread import POLL_S, LoopThread
         stall, thread = monkey.get_original("time", "sleep"), LoopThread()
         def keep_busy():
             stall(2 * POLL_S)

@@ -19,7 +19,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.channel import create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import Query
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
 from luxrelay.errors import ClientArgumentError, ClientUnreachableError
 
 from .conftest import PATIENCE_S, held
@@ -121,7 +121,7 @@ def test_sigterm_flushes_if_the_program_turns_it_into_an_exit(run, relay, topic)
 def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, topic):
     """The other process publishes between this one's reading of the head and of the mark."""
     errors = run("""
-        from luxrelay.client._core.lanes.courier import Courier
+        from luxrelay.client.core.lanes.courier import Courier
         other, real = Client(relay, key="key.pem"), Courier.find_end_of_lane
         async def overtaken(courier):
             Courier.find_end_of_lane = real
@@ -138,7 +138,7 @@ def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, to
 
 def test_a_relay_that_lacks_an_acknowledged_sequence_is_warned_of(run):
     errors = run("""
-        from luxrelay.client._state.lane_mark import LaneMark
+        from luxrelay.client.state.lane_mark import LaneMark
         with Client(relay, key="key.pem") as publisher:
             publisher.publish(topic, "stored")
         LaneMark(publisher.lane(topic), "").note(7)
@@ -484,7 +484,7 @@ def test_a_child_that_has_closed_its_copies_takes_nothing_from_their_queues(run)
 
         async def never(port, messages, replicas):
             await asyncio.Event().wait()
-        from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+        from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
         MultiplexedRelay.submit = never
         publisher = Client(relay)
         publisher.send(topic, "unanswered")

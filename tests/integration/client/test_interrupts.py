@@ -25,7 +25,7 @@ from luxrelay import (
 )
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Gap, SubscriberConfig
-from luxrelay.client._state.position_log import LogAppender
+from luxrelay.client.state.position_log import LogAppender
 from luxrelay.errors import ClientArgumentError
 
 from .conftest import PATIENCE_S, now_ms, numbered

@@ -9,11 +9,11 @@ import threading
 import pytest
 from ports import held_port
 
-from luxrelay._base.os.files import DISK
+from luxrelay.base.os.files import DISK
 from luxrelay.cli.main import main
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.client._logs import batch
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.client.logs import batch
 
 from .conftest import started
 from .test_host_programs import run
@@ -56,7 +56,7 @@ def test_records_are_synced_during_an_outage(audit, topic, monkeypatch, eventual
 def test_a_child_without_a_spool_waits_for_a_relay_that_is_there(run, relay, topic, state):
     state.touch()
     code = f"""
-        from luxrelay.client._logs import queue
+        from luxrelay.client.logs import queue
         queue._MEMORY_WAIT_S = float("inf")
         configure(key="key.pem")
         in_child(lambda: list(map(logging.info, "012")))
@@ -84,7 +84,7 @@ def test_a_batch_from_memory_moves_to_a_disk_that_has_space_again(run, relay, to
     code = f"""
         import anyio, resource, threading
         from luxrelay import LogHandler
-        from luxrelay.client._core.lanes.submitter import Submitter
+        from luxrelay.client.core.lanes.submitter import Submitter
         from luxrelay.errors import PublishError
         signed, refused = threading.Event(), threading.Event()
         async def fail(*_):
@@ -172,7 +172,7 @@ def test_a_refused_pack_that_the_lane_cannot_cut_loses_no_record(audit, node, to
 def test_a_worker_that_logged_nothing_does_not_wait_for_the_records_of_others(run):
     code = f"""
         import time
-        from luxrelay.client._logs.queue import LogQueue
+        from luxrelay.client.logs.queue import LogQueue
         def start():
             configure(relays="127.0.0.1:{held_port()}", wait_s=float("inf"))
         in_child(lambda: (start(), logging.info("left")))
@@ -201,7 +201,7 @@ def test_a_batch_whose_sequence_the_relay_cannot_show_is_repeated(run, relay, to
         import time
         from luxrelay import Client, LogHandler
         from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-        from luxrelay.client._core.lanes import end, submitter
+        from luxrelay.client.core.lanes import end, submitter
         def job():
             submitter.Submitter.submit = lambda *_: os._exit(0)
             configure(key="key.pem")

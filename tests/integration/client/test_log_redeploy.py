@@ -183,7 +183,7 @@ def test_a_user_s_folder_goes_to_other_relays_only_if_typed_and_not_served(
     logger.info("old")
     (folder,) = state.glob("*/logs*/")
     monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
-    monkeypatch.setattr("luxrelay.cli.gateway.DEFAULT_GATEWAY", relay.url)
+    monkeypatch.setattr("luxrelay.cli.common.gateway.DEFAULT_GATEWAY", relay.url)
     ship = ["logs", "ship", str(folder)]
     assert (main([*ship, "--gateway", relay.url]), texts_in(relay, topic)) == (0, [])
 
@@ -226,7 +226,7 @@ def test_a_batch_of_a_lost_key_is_signed_again_only_if_asked_and_marked(
     run, relay, topic, *, state, tmp_path, monkeypatch, capfd
 ):
     code = """
-        from luxrelay.client._core.lanes.submitter import Submitter
+        from luxrelay.client.core.lanes.submitter import Submitter
         Submitter.submit = lambda *_, **__: os._exit(0)
         configure(key="key.pem")
         logging.info("old")

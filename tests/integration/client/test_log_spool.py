@@ -15,7 +15,7 @@ import pytest
 from ports import held_port
 
 from luxrelay import Client
-from luxrelay.client._core.lanes.submitter import Submitter
+from luxrelay.client.core.lanes.submitter import Submitter
 
 from .conftest import started
 from .test_host_programs import WINDOWS, run
@@ -167,7 +167,7 @@ def test_it_completes_the_batch_that_a_handler_of_0_5_0_left_in_the_outbox(
 ):
     code = """
         from luxrelay import Client
-        from luxrelay.client._core.lanes import sender, submitter
+        from luxrelay.client.core.lanes import sender, submitter
         sender.guards_sequences = lambda _: True  # as with replicas=2
         def earlier():
             submitter.Submitter.submit = lambda *_, **__: os._exit(0)
@@ -308,7 +308,7 @@ def test_a_batch_that_has_grown_too_old_to_send_is_stored_once(run, relay, topic
         import time
         from luxrelay import LogHandler
         from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-        from luxrelay.client._core.lanes.submitter import Submitter
+        from luxrelay.client.core.lanes.submitter import Submitter
         async def die(*arguments, submit=Submitter.submit):
             if {arrived}:
                 await submit(*arguments)

@@ -41,7 +41,7 @@ def until_live(relay, **options):
 
 @pytest.mark.long
 def test_more_senders_than_a_frame_names_are_read_once(relay, topic, tmp_path, monkeypatch):
-    monkeypatch.setattr("luxrelay.client._core.reader.handled.RECENT_MIN", 1)
+    monkeypatch.setattr("luxrelay.client.core.reader.handled.RECENT_MIN", 1)
     crowd(relay, topic, range(4200))
     runs = [
         {"topics": topic, "position": tmp_path / "all"},

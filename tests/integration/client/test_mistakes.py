@@ -154,6 +154,6 @@ def test_a_relay_that_is_too_old_is_named(relay: Connection, monkeypatch: Any, s
 
     monkeypatch.setattr(json, "loads", older)
     if not sockets:
-        monkeypatch.setattr("luxrelay.client._io.dialler.SUBPROTOCOL", "never agreed")
+        monkeypatch.setattr("luxrelay.client.io.dialler.SUBPROTOCOL", "never agreed")
     with pytest.raises(ClientRemoteError, match=r"runs LuxRelay 0\.6\.0.*needs 0\.7\.0 or later"):
         Client(relay)

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from luxrelay import connect
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.node.config import load_config
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.node.config.loading import load_config
 from luxrelay.node.folder import read_runtime
 
 from .conftest import ROOM

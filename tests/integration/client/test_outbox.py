@@ -21,10 +21,10 @@ from luxrelay import Client, LaneSigner, connect
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, PublisherConfig
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
-from luxrelay.client._sender import sender_key
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.sender import sender_key
 from luxrelay.errors import ClientFileError, ClientUnreachableError, PublishError
 from luxrelay.node.folder import read_runtime
 
@@ -35,13 +35,13 @@ pytestmark = pytest.mark.slow
 KILLED = """
 import os, sys, time
 from luxrelay import Client, connect
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
 from luxrelay.client import PublisherConfig
 async def die(port, messages, replicas):
     print(messages[0].header.hex(), flush=True)
     os.kill(os.getpid(), 9)
 MultiplexedRelay.submit = die
-import luxrelay.client._core.clock as core
+import luxrelay.client.core.clock as core
 core.CLOCK_ERROR_MAX_MS = float('inf')
 topic, urls, token, age_ms, size, forks = sys.argv[1:]
 config = PublisherConfig(clock_ms=lambda: time.time_ns() // 10**6 - int(age_ms))
@@ -166,7 +166,7 @@ def test_an_old_message_whose_sequence_was_taken_gets_another(machine: Machine) 
 
 def test_a_running_process_completes_one_that_never_returns(machine: Machine, monkeypatch: Any):
     """Only one of two takes the record."""
-    monkeypatch.setattr("luxrelay.client._state.recorder._LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr("luxrelay.client.state.recorder._LOOK_EVERY_S", 0.0)
     with machine.open() as one, machine.open() as two:
         machine.die()
         one.publish(ROOM, "one")
@@ -250,7 +250,7 @@ def test_a_folder_that_cannot_be_written_only_warns(
 
     sender_key("key.pem")
     if fault == "full":
-        monkeypatch.setattr("luxrelay._base.os.files.Disk.write", full)
+        monkeypatch.setattr("luxrelay.base.os.files.Disk.write", full)
     else:
         machine.home.touch()
     with machine.open() as publisher:
@@ -345,7 +345,7 @@ def test_the_record_of_a_busy_lane_takes_one_sync_for_a_batch(
         recorded.append(messages[0].header.hex() in path.read_text())
         return await submit(port, messages, replicas)
 
-    monkeypatch.setattr("luxrelay.client._core.lanes.lane._IDLE_S", PATIENCE_S)
+    monkeypatch.setattr("luxrelay.client.core.lanes.lane._IDLE_S", PATIENCE_S)
     monkeypatch.setattr(MultiplexedRelay, "submit", check_record)
     with machine.open() as sender:
         sender.publish(ROOM, "first")

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.main import main
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import ClientArgumentError
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, ROOM, now_ms, started
 from .test_failover import Link

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from luxrelay import Client, DeadLetter
-from luxrelay.bus._pack import encode_attributes, pack
+from luxrelay.bus.records.pack import encode_attributes, pack
 
 from .conftest import PATIENCE_S, ROOM
 from .test_get_started import begin, run

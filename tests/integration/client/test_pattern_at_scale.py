@@ -8,11 +8,11 @@ from urllib.request import urlopen
 import pytest
 
 from luxrelay import Client, LaneSigner, SigningKey, connect
-from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.client import Live, Reconnected
+from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.folder import DataFolder, read_runtime
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.store import IncomingMessage, RelayStore
 
 from .conftest import PATIENCE_S, now_ms, started
 from .test_patterns import put

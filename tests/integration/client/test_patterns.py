@@ -6,11 +6,11 @@ from contextlib import closing, suppress
 import pytest
 
 from luxrelay import Client, LaneSigner, Last, SigningKey, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Gap, SubscriberConfig
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, now_ms, started
 from .test_failover import Link
@@ -50,7 +50,7 @@ def signed(topic, *texts):
 def test_a_later_run_resumes_and_reads_the_topics_that_began_meanwhile(
     client, topic, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("luxrelay.client._wire.patterns.NAMED_MAX", 2)  # several frames
+    monkeypatch.setattr("luxrelay.client.wire.patterns.NAMED_MAX", 2)  # several frames
     options = {
         "pattern": f"{topic}/*",
         "position": tmp_path / "position",

@@ -13,14 +13,14 @@ from itertools import accumulate
 import pytest
 
 from luxrelay import Client, LaneSigner, SigningKey
-from luxrelay._base.os.files import DISK
+from luxrelay.base.os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Message, SubscriberConfig
-from luxrelay.client._blocking.loop_thread import LoopThread
-from luxrelay.client._core.reader.saved import HandledLane
-from luxrelay.client._core.subscriptions.position import SubscriberPosition
-from luxrelay.client._core.subscriptions.position_formats import load_position
-from luxrelay.client._state.position_log import parse_log
+from luxrelay.client.blocking.loop_thread import LoopThread
+from luxrelay.client.core.reader.saved import HandledLane
+from luxrelay.client.core.subscriptions.position import SubscriberPosition
+from luxrelay.client.core.subscriptions.position_formats import load_position
+from luxrelay.client.state.position_log import parse_log
 from luxrelay.errors import ClientFileError
 
 from .conftest import PATIENCE_S, now_ms, numbered
@@ -60,7 +60,7 @@ def costs(monkeypatch):
 
     for owner, name in ((DISK, "write"), (DISK, "sync"), (LoopThread, "call")):
         count(owner, name)
-    monkeypatch.setattr("luxrelay.client._state.position_log._SYNC_S", 3600)
+    monkeypatch.setattr("luxrelay.client.state.position_log._SYNC_S", 3600)
     return counts
 
 
@@ -109,7 +109,7 @@ def test_the_bytes_of_a_message_do_not_depend_on_the_senders(relay, topic, tmp_p
 def test_what_is_appended_is_synced_without_a_further_call(
     relay, topic, file, *, costs, monkeypatch, eventually
 ):
-    monkeypatch.setattr("luxrelay.client._state.position_log._SYNC_S", 0.01)
+    monkeypatch.setattr("luxrelay.client.state.position_log._SYNC_S", 0.01)
     with Client(relay) as client, client.subscribe(topic, position=file) as subscriber:
         costs.clear()
         read(subscriber, 2)
@@ -188,7 +188,7 @@ def test_a_torn_log_repeats_and_never_skips(relay, topic, file):
 
 
 def test_the_log_is_compacted(relay, topic, lane, file, monkeypatch):
-    monkeypatch.setattr("luxrelay.client._state.position_log._LOG_BYTES_MIN", 1000)
+    monkeypatch.setattr("luxrelay.client.state.position_log._LOG_BYTES_MIN", 1000)
     config = SubscriberConfig(queue_max=10)
     with (
         Client(relay) as client,

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from tests.integration.cli.test_proof_files import flipped
 
 from luxrelay import Client
-from luxrelay.bus._envelope import MARKER
 from luxrelay.bus.inclusion import MessageProof
+from luxrelay.bus.records.envelope import MARKER
 from luxrelay.cli.main import main
 from luxrelay.errors import ProofError
 

@@ -17,18 +17,18 @@ from typing import Any
 import pytest
 
 from luxrelay import Client, LaneSigner, SigningKey, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, MsgHeader, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Connection, Outgoing, PublisherConfig, Receipt
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
-from luxrelay.client._sender import sender_key
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.sender import sender_key
 from luxrelay.errors import (
     ClientArgumentError,
     ClientFileError,
     ClientUnreachableError,
     PublishError,
 )
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PATIENCE_S, ROOM, held, now_ms, numbered, started
 
@@ -196,7 +196,7 @@ def test_a_close_tells_what_is_left(
 KILLED = """
 import os, sys
 from luxrelay import Client, connect
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
 async def die(port, messages, replicas):
     print(messages[0].header.hex(), flush=True)
     os.kill(os.getpid(), 9)

@@ -9,8 +9,8 @@ import pytest
 from luxrelay import Client, LaneSigner, SigningKey
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.client import PublisherConfig
-from luxrelay.client._blocking.loop_thread import LoopThread
-from luxrelay.client._io.multiplexed_relay import MultiplexedRelay
+from luxrelay.client.blocking.loop_thread import LoopThread
+from luxrelay.client.io.multiplexed_relay import MultiplexedRelay
 from luxrelay.errors import ClientArgumentError, PublishError
 
 from .conftest import PATIENCE_S, held, now_ms, numbered

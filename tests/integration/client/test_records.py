@@ -17,12 +17,12 @@ import pytest
 from packed import signed_pack  # in tests/support
 
 from luxrelay import AsyncClient, Client, LaneSigner, Last, SigningKey
-from luxrelay._base.os.files import DISK
+from luxrelay.base.os.files import DISK
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.inclusion import MessageProof
 from luxrelay.cli.main import main
 from luxrelay.client import SubscriberConfig
-from luxrelay.client._state import position_log
+from luxrelay.client.state import position_log
 from luxrelay.node.folder import read_runtime
 
 from .conftest import PATIENCE_S, now_ms, numbered

@@ -8,7 +8,7 @@ from tests.history.links import Link
 
 from luxrelay import AsyncClient, Client, SigningKey, connect
 from luxrelay.client import PublisherConfig
-from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
+from luxrelay.client.io.multiplexed_socket import MultiplexedSocket
 
 from .conftest import PATIENCE_S, held, started
 from .test_client_costs import frames, lane_of, limited

@@ -26,7 +26,7 @@ from luxrelay.channel import ChannelConfig, create_reliable_channel
 from luxrelay.client import Connection, Event, Gap, SubscriberConfig
 from luxrelay.errors import ClientFileError, PublishError
 from luxrelay.node.folder import DataFolder
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.store import IncomingMessage, RelayStore
 
 from .conftest import PATIENCE_S, ROOM, evict, now_ms, started
 

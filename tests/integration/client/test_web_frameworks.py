@@ -15,7 +15,7 @@ from ports import held_port
 
 from luxrelay import Client, connect
 from luxrelay.client import PublisherConfig
-from luxrelay.client._blocking import form
+from luxrelay.client.blocking import form
 from luxrelay.errors import ClientArgumentError, PublishError
 
 from .conftest import PATIENCE_S, held, started

@@ -17,25 +17,25 @@ from archives import archive_of
 from plain_stream import Subscribe, subscribe
 from relay_pages import get
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.commit.startup import HELD_MAX
-from luxrelay.archive._handoff import announce, hand_off
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.handoff import announce, hand_off
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import Code, MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import NO_RETRY, LaneSigner, Live, RelayClient, Waiting
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.errors import ClientRefusedError, LuxRelayError, SyncUnreachableError
-from luxrelay.node.config import SyncLimits
+from luxrelay.node.config.loading import SyncLimits
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.commit.startup import HELD_MAX
 from luxrelay.node.folder import RuntimeInfo
+from luxrelay.node.sync.reconcile_driver import ROUND_IDS
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import PublishItem, RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import FollowedLive, SubscribeWanted
 from luxrelay.sync.messages import PublishReceipt, Watermark, WireMessage
 from luxrelay.sync.rpc.config import WITHOUT_MAX
-from luxrelay.sync.rpc.reconcile_driver import ROUND_IDS
 
 pytestmark = [pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 PARENT = topic_namespace("/chat/1/room")

@@ -5,7 +5,7 @@ from ports import held_port
 from tests.interop.test_last_release import messages, publish, status, texts
 
 from luxrelay.errors import ConfigError
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
 
 SYNC = '[node]\ndata_dir = "data"\n[sync]\nlisten = "192.0.2.1:9641"\n'
 TLS = 'tls_certificate = "c"\ntls_key = "k"\n'

@@ -19,14 +19,14 @@ import pytest
 from forked import run_command
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._base.proto import relay_gateway_pb2 as pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.base.proto import relay_gateway_pb2 as pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayAdminStub
 from luxrelay.bus import Code, MsgHeader, NamespaceId, SigningKey, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, Live, Message, Outgoing, Query, RelayClient, Retry
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import FollowedLive, SubscribeWanted
 

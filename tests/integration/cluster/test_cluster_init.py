@@ -21,7 +21,7 @@ from luxrelay import Client, connect
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientFileError
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
 
 PAGE = "docs/tutorial/three-relays.md"
 DEPLOY = "docs/how-to/deploy.md"

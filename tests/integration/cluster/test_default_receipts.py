@@ -5,8 +5,8 @@ import socket
 import pytest
 from tests.integration.cluster.test_replicas import ABSENT, Relay, lane_of, now_ms, signed
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, peer_id_of
 from luxrelay.sync import PublishItem, RelaySyncClient
 

@@ -9,8 +9,9 @@ from forked import run_command
 
 from luxrelay import Client
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.cli import _erase_preview, _node_erase
-from luxrelay.cli._running_relay import status_of
+from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.erase import command as _node_erase
+from luxrelay.cli.erase import preview as _erase_preview
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 

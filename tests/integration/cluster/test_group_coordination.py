@@ -11,8 +11,8 @@ from tests.history.relays import Cluster
 from tests.integration.gateway.test_multiplexing import Client as Socket
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow

@@ -10,13 +10,13 @@ from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
 from luxrelay import Client, Group, connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.groups.file import read_group
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Gap, PublisherConfig, Query
 from luxrelay.client.calls import Call
 from luxrelay.errors import PublishError
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.groups.storage.file import read_group
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow

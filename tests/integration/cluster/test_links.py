@@ -16,14 +16,6 @@ import trio
 from clusters import Cluster  # in tests/support
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._relay.cluster.link import calls, inbound, pieces, wire
-from luxrelay._relay.cluster.link.table import InboundLink, State
-from luxrelay._relay.cluster.replicas import replicas
-from luxrelay._relay.core.commit import queue as commit_queue
-from luxrelay._relay.core.feed import AwaitedPeers
-from luxrelay._relay.core.resolved import codec, keeper
-from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay._relay.mesh.catch_up.linked_peers import LinkedPeers
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
@@ -31,7 +23,15 @@ from luxrelay.client import LaneSigner, PublisherConfig
 from luxrelay.errors import ClientRefusedError, StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
-from luxrelay.node.config import load_config
+from luxrelay.node.cluster.link import calls, inbound, pieces, wire
+from luxrelay.node.cluster.link.table import InboundLink, State
+from luxrelay.node.cluster.replicas import replicas
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.core.commit import queue as commit_queue
+from luxrelay.node.core.feed import AwaitedPeers
+from luxrelay.node.core.resolved import codec, keeper
+from luxrelay.node.core.topics.policy_store import PolicyStore
+from luxrelay.node.mesh.catch_up.linked_peers import LinkedPeers
 from luxrelay.sync.messages import WireMessage
 
 pytestmark = pytest.mark.slow
@@ -525,7 +525,7 @@ def test_an_owner_is_answered_only_when_the_messages_admitted_before_are_stored(
     cluster, monkeypatch
 ):
     (relay, _), refusals = cluster.linked(2), []
-    monkeypatch.setattr("luxrelay._relay.core.relay._COMMITS_WAIT_S", 0.05)
+    monkeypatch.setattr("luxrelay.node.core.relay._COMMITS_WAIT_S", 0.05)
     monkeypatch.setattr(PolicyStore, "publish", lambda *_, **__: None)
 
     def retire():
@@ -543,7 +543,7 @@ def test_an_owner_is_answered_only_when_the_messages_admitted_before_are_stored(
         patch.setattr(relay.parts.store, "put_many", slow_put)
         client.publish(ROOM, "admitted")
     assert set(refusals) == {"gateway.busy"}
-    monkeypatch.setattr("luxrelay._relay.core.relay._COMMITS_WAIT_S", WAIT_S)
+    monkeypatch.setattr("luxrelay.node.core.relay._COMMITS_WAIT_S", WAIT_S)
     retire()
 
 

@@ -9,12 +9,12 @@ import pytest
 from ports import held_port
 from relay_pages import get
 
-from luxrelay._relay.mesh.catch_up.peer_heads import PeerHeads
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError
-from luxrelay.store import RelayStore
+from luxrelay.node.mesh.catch_up.peer_heads import PeerHeads
+from luxrelay.node.store import RelayStore
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.testing.certificates import TestAuthority
 

@@ -84,7 +84,7 @@ def test_a_client_keeps_a_cut_off_relay_until_it_reaches_a_healthy_one(cluster, 
 
 
 def test_a_publisher_without_a_socket_leaves_a_cut_off_relay(cluster, eventually, monkeypatch):
-    monkeypatch.setattr("luxrelay.client._io.dialler.SUBPROTOCOL", "never agreed")
+    monkeypatch.setattr("luxrelay.client.io.dialler.SUBPROTOCOL", "never agreed")
     first, second, _ = cluster.relays
     with start(cluster, silence_max_ms=3000) as balancer:
         cut_off(cluster, 0)

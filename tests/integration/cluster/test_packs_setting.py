@@ -8,8 +8,8 @@ from releases import source_of
 from tests.integration.cluster.test_default_receipts import id_of, nowhere
 
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy
-from luxrelay.bus.signed_policy import SignedPolicy
 
 __all__ = ["nowhere"]
 pytestmark = pytest.mark.slow

@@ -15,13 +15,13 @@ from clusters import Cluster  # in tests/support
 from relay_pages import get, is_ready
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
-from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.cli.main import main
 from luxrelay.client import Group, PublisherConfig, Query
 from luxrelay.errors import ClientRefusedError, LuxRelayError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow

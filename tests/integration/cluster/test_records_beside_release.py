@@ -6,7 +6,7 @@ import pytest
 from releases import run_from, source_of
 
 from luxrelay import Client, connect
-from luxrelay.bus._pack import pack
+from luxrelay.bus.records.pack import pack
 
 from .test_group_replication import GROUP, TOPIC, WAIT_S, Relays
 

@@ -7,11 +7,11 @@ import pytest
 from ports import held_port
 from relay_pages import PARENT, fill, is_ready, messages, now_ms, problems, whole
 
-from luxrelay._relay.core.blobs.missing import SENDER_MAX
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
-from luxrelay.node._deployment.can_stop import can_stop
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.core.blobs.missing import SENDER_MAX
+from luxrelay.node.deployment.can_stop import can_stop
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

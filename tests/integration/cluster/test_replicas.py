@@ -21,9 +21,8 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Event, Request, TextMessage
 
 from luxrelay import AsyncClient, Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, peer_text
+from luxrelay.bus.proofs.storage_receipt import StorageReceipt, content_ids, peer_text
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, Outgoing, PublisherConfig, Query, RelayClient
 from luxrelay.errors import (
@@ -33,6 +32,7 @@ from luxrelay.errors import (
     PublishError,
     ReplicationError,
 )
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 

@@ -13,9 +13,9 @@ from relay_pages import get
 from releases import source_of
 
 from luxrelay import Client
-from luxrelay._relay.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.node.folder import DataFolder
 
 from .test_patterns_carried import ROOM, WAIT_S, Relays

@@ -11,9 +11,9 @@ from forked import run_command
 from relay_pages import get
 
 from luxrelay import Client
-from luxrelay._relay.cluster.consortium.files import SAVED_ROSTER
 from luxrelay.cli.main import main
-from luxrelay.node._deployment.folder import members_of
+from luxrelay.node.cluster.consortium.files import SAVED_ROSTER
+from luxrelay.node.deployment.folder import members_of
 from luxrelay.node.folder import read_runtime
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

@@ -13,15 +13,15 @@ from plain_stream import Subscribe, subscribe
 from ports import held_port
 
 from luxrelay import Channel, Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive.source._relays.standings import relay_standings
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Beyond, Gap, LaneSigner, Message
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.standings import relay_standings
+from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedBeyond, SubscribeWanted
 

@@ -20,13 +20,13 @@ from partner_lies import (
 from tests.history.firms import SHARED, Firms, allowing
 from tests.history.relays import wait_for
 
-from luxrelay._relay.cluster.link import wire
-from luxrelay._relay.cluster.link.wire import Kind
-from luxrelay._relay.mesh.catch_up.behind import LASTING_MS
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import ReplicationError
+from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.wire import Kind
+from luxrelay.node.mesh.catch_up.behind import LASTING_MS
 
 pytestmark = pytest.mark.slow
 ORDERS, CONTRACTS = "/freight/1/orders", "/freight/1/contracts"

@@ -14,11 +14,11 @@ from tests.history.firms import SHARED
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._relay.cluster.consortium.versions import BRANCHES
-from luxrelay._relay.cluster.link.terms_exchange import TERMS
-from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.client import Outgoing
 from luxrelay.errors import RequestTimeoutError
+from luxrelay.node.cluster.consortium.versions import BRANCHES
+from luxrelay.node.cluster.link.terms_exchange import TERMS
 
 pytestmark = pytest.mark.slow
 NORTH, ORDERS, NEWS = "/freight/north/**", "/freight/north/rush-orders", "/freight/all/news"

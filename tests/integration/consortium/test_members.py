@@ -12,11 +12,11 @@ from tests.history.firms import Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._relay.cluster.consortium.branches import SEPARATOR
-from luxrelay._relay.cluster.consortium.versions import BRANCHES
-from luxrelay._relay.cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
 from luxrelay.keyfile import create_key_file, read_key_file
+from luxrelay.node.cluster.consortium.branches import SEPARATOR
+from luxrelay.node.cluster.consortium.versions import BRANCHES
+from luxrelay.node.cluster.link.wire import Kind
 
 pytestmark = pytest.mark.slow
 ORDERS, CONTRACTS = "/freight/1/orders", "/freight/1/contracts"

@@ -8,9 +8,9 @@ from partner_lies import now_ms
 from tests.history.relays import wait_for
 
 from luxrelay import Client, connect
-from luxrelay.archive.source._relays.resolved import ResolvedQuestions
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.node.folder import read_runtime
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.resolved import ResolvedQuestions
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 ORDERS, PRIVATE, WAGES = "/freight/1/orders", "/shipper/1/own", "/shipper/wages"

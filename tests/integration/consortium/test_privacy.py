@@ -16,14 +16,14 @@ from tests.history.firms import SHARED, Firms, allowing
 from tests.history.relays import wait_for
 from traces import Traces
 
-from luxrelay._relay.cluster.link import wire
-from luxrelay._relay.cluster.replicas.wire import STORAGE
-from luxrelay._relay.cluster.seals import SEALS
-from luxrelay._relay.core.access.revocations import user_id
-from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES
-from luxrelay._relay.net.reconcile import RECONCILE
 from luxrelay.bus import topic_namespace
-from luxrelay.sync._policy_exchange import POLICIES
+from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.replicas.wire import STORAGE
+from luxrelay.node.cluster.seals import SEALS
+from luxrelay.node.core.access.revocations import user_id
+from luxrelay.node.net.blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES
+from luxrelay.node.net.reconcile import RECONCILE
+from luxrelay.sync.policy_exchange import POLICIES
 
 pytestmark = pytest.mark.slow
 ORDERS, JOBS = "/freight/1/orders", "/freight/1/jobs"

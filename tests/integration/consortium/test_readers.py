@@ -10,8 +10,8 @@ from partner_lies import frame, mark, new_sender, now_ms, signed
 from tests.history.relays import wait_for
 
 from luxrelay import Group, Missed
-from luxrelay._relay.cluster.link.wire import Kind
 from luxrelay.bus import topic_namespace
+from luxrelay.node.cluster.link.wire import Kind
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import SubscribeWanted
 

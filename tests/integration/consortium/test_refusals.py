@@ -8,9 +8,9 @@ from packed import id_of, payloads_of, signed_pack
 from partner_lies import frame, mark, new_sender, now_ms, signed
 from tests.history.relays import wait_for
 
-from luxrelay._relay.cluster.link.wire import Kind, encode
 from luxrelay.bus import topic_namespace
 from luxrelay.client import LaneSigner
+from luxrelay.node.cluster.link.wire import Kind, encode
 
 pytestmark = pytest.mark.slow
 ORDERS = "/freight/1/orders"

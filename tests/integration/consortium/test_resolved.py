@@ -11,7 +11,7 @@ from tests.history.relays import wait_for
 from tests.history.rights import now_ms
 
 from luxrelay import Client, connect
-from luxrelay._base.times import utc_text
+from luxrelay.base.times import utc_text
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Outgoing
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, SyncRemoteError

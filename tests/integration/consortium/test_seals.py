@@ -15,12 +15,12 @@ from tests.history.firms import Firms
 from tests.history.relays import wait_for
 
 from luxrelay.bus import MsgHeader, topic_namespace
-from luxrelay.bus._seals.collect import SealRequest, seal_parts
-from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.bus.seals.collect import SealRequest, seal_parts
+from luxrelay.bus.seals.seal import SealPeriod
 from luxrelay.errors import SyncRemoteError
 from luxrelay.node.folder import read_runtime
-from luxrelay.sync.rpc._seal_calls import ask_seal
 from luxrelay.sync.rpc.client import RelaySyncClient
+from luxrelay.sync.rpc.seal_calls import ask_seal
 
 pytestmark = pytest.mark.slow
 ORDERS, PRIVATE = "/freight/1/orders", "/shipper/1/own"

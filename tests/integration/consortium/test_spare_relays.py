@@ -63,7 +63,7 @@ def test_a_limited_topic_waits_for_a_relay_within_the_limit(firms, rivals):
 def test_a_client_that_has_failed_over_sends_nothing_after_the_spare_has_a_limit(
     firms, monkeypatch
 ):
-    monkeypatch.setattr("luxrelay.client._core.firms.FRESH_S", 3600)  # however slow the machine
+    monkeypatch.setattr("luxrelay.client.core.firms.FRESH_S", 3600)  # however slow the machine
     (shipper,), (south,) = firms.found("shipper"), firms.found("south")
     firms.start(shipper, south)
     with Client(both(firms, shipper, south)) as client:

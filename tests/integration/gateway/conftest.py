@@ -22,55 +22,55 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from tests.support.ingest import IngestPaths, plain_validator
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.limits.peer_meter import PeerMeter
-from luxrelay._relay.api.grpc.subscriptions import GrpcSubscriptions
-from luxrelay._relay.api.http.dashboard.live import Dashboard
-from luxrelay._relay.api.http.dashboard.state import DashboardSources
-from luxrelay._relay.api.service import GatewayService
-from luxrelay._relay.api.tls import gateway_tls_of
-from luxrelay._relay.cluster.replicas.links import StorageLinks
-from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
-from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageSigner
-from luxrelay._relay.core.access.budgets import UserBudgets
-from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.core.access.revocations import Revocations
-from luxrelay._relay.core.access.revoked_tokens import RevokedTokens
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.blocks.calls import BlockCalls
-from luxrelay._relay.core.blocks.recent import RecentBlocks
-from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.feed import CommitFeed
-from luxrelay._relay.core.fitness.assessment import Offers
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.core.history.archive_fallback import OlderMessages
-from luxrelay._relay.core.limits.load import PublishLoad
-from luxrelay._relay.core.limits.work import WorkerPool
-from luxrelay._relay.core.parts import BannedPeer, PeerControl, RelayParts
-from luxrelay._relay.core.relay import Relay
-from luxrelay._relay.core.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
-from luxrelay._relay.core.subscriptions.topic import TopicSubscriptions
-from luxrelay._relay.core.topics.directory import TopicDirectory
-from luxrelay._relay.core.topics.hosted import HostedNamespace, HostedNamespaces
-from luxrelay._relay.net._libp2p.swarm import SwarmCounters
-from luxrelay._relay.net._libp2p.yamux import MuxCounters
-from luxrelay._relay.net._stats import DriverCounters, NetStats
-from luxrelay._relay.net.addresses import peer_id_from_text, peer_text
-from luxrelay._relay.net.bans import BanList
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import HostStats, RelayHost
+from luxrelay.base.limits.fairness import FairnessConfig
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.limits.peer_meter import PeerMeter
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import AddressError
 from luxrelay.gossip.stats import GossipStats
+from luxrelay.node.api.grpc.subscriptions import GrpcSubscriptions
+from luxrelay.node.api.http.dashboard.live import Dashboard
+from luxrelay.node.api.http.dashboard.state import DashboardSources
+from luxrelay.node.api.service import GatewayService
+from luxrelay.node.api.tls import gateway_tls_of
+from luxrelay.node.cluster.replicas.links import StorageLinks
+from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
+from luxrelay.node.cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay.node.core.access.budgets import UserBudgets
+from luxrelay.node.core.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay.node.core.access.revocations import Revocations
+from luxrelay.node.core.access.revoked_tokens import RevokedTokens
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.blocks.calls import BlockCalls
+from luxrelay.node.core.blocks.recent import RecentBlocks
+from luxrelay.node.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.feed import CommitFeed
+from luxrelay.node.core.fitness.assessment import Offers
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
+from luxrelay.node.core.history.archive_fallback import OlderMessages
+from luxrelay.node.core.limits.load import PublishLoad
+from luxrelay.node.core.limits.work import WorkerPool
+from luxrelay.node.core.parts import BannedPeer, PeerControl, RelayParts
+from luxrelay.node.core.relay import Relay
+from luxrelay.node.core.subscriptions.subscriber import SubscriptionContext, SubscriptionLimits
+from luxrelay.node.core.subscriptions.topic import TopicSubscriptions
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.core.topics.hosted import HostedNamespace, HostedNamespaces
+from luxrelay.node.net.addresses import peer_id_from_text, peer_text
+from luxrelay.node.net.bans import BanList
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import HostStats, RelayHost
+from luxrelay.node.net.libp2p.swarm import SwarmCounters
+from luxrelay.node.net.libp2p.yamux import MuxCounters
+from luxrelay.node.net.stats import DriverCounters, NetStats
 from luxrelay.node.node import first_error
-from luxrelay.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.sync.stats import SyncCounters
 from luxrelay.sync import PublishItem, SyncClientConfig
 from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.stats import SyncCounters
 
 TOPIC = "/chat/1/room"
 PARENT = topic_namespace(TOPIC)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.source._relays.survey import survey_of
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
-from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
+from luxrelay.archive.upkeep.denied import TokenTopics, accept_denied, denied_topics
 from luxrelay.archive.upkeep.refetching import Retried
 from luxrelay.bus import topic_namespace
-from luxrelay.cli.archive_ingest import _input_of, register_ingest
+from luxrelay.cli.archive.ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.source.relays.survey import survey_of
 
 from .conftest import TTL_MS, now_ms
 from .test_spark_tokens import PRIVATE, SHARED, relay, store, token_file  # noqa: F401

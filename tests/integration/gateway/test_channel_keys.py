@@ -4,8 +4,8 @@ import pytest
 from nacl.bindings import crypto_scalarmult_base
 
 from luxrelay import Channel, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.channel import SealedBoxEncryption
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.testing import signing_key
 
 pytestmark = pytest.mark.slow

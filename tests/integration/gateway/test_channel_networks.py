@@ -4,8 +4,8 @@ import pytest
 from forked import run_command  # in tests/support
 
 from luxrelay import Channel, Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.errors import ChannelError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.testing import signing_key
 
 pytestmark = pytest.mark.slow

@@ -19,18 +19,13 @@ import trio
 from ports import held_port  # in tests/support
 
 from luxrelay import AsyncClient, Client, DeadLetter, Group, Subscriber, connect
-from luxrelay._relay.api.http import sessions
-from luxrelay._relay.api.http.multiplex import stream_table
-from luxrelay._relay.core.groups import saver
-from luxrelay._relay.core.groups.file import GroupFile
-from luxrelay._relay.core.groups.values import GroupStatus
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.client import Event, Gap, LaneSigner, Outgoing, TopicMessage
-from luxrelay.client._core.groups import member as _member
-from luxrelay.client._core.groups import prefetch as _prefetch
-from luxrelay.client._core.groups import state as _state
-from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client.core.groups import member as _member
+from luxrelay.client.core.groups import prefetch as _prefetch
+from luxrelay.client.core.groups import state as _state
+from luxrelay.client.io.runtime import AnyioRuntime
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
@@ -38,7 +33,12 @@ from luxrelay.errors import (
     GatewayError,
     NodeError,
 )
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.api.http import sessions
+from luxrelay.node.api.http.multiplex import stream_table
+from luxrelay.node.core.groups.storage import saver
+from luxrelay.node.core.groups.storage.file import GroupFile
+from luxrelay.node.core.groups.values import GroupStatus
+from luxrelay.node.store import RelayStoreConfig
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms

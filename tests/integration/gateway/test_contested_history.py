@@ -13,7 +13,7 @@ from luxrelay import Client, Last
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, calls
-from luxrelay.store.displaced import limits
+from luxrelay.node.store.displaced import limits
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms

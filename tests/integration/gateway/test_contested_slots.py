@@ -11,7 +11,7 @@ import pytest
 from luxrelay import Group
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey
 from luxrelay.client import Client, Gap, LaneSigner
-from luxrelay.store.displaced import limits
+from luxrelay.node.store.displaced import limits
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms

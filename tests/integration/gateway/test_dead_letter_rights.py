@@ -7,11 +7,11 @@ import pytest
 from forked import run_command
 
 from luxrelay import Client, Group
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.groups import access
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.errors import ClientRefusedError
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.groups import access
 from luxrelay.node.folder import DataFolder
 
 from .conftest import TOPIC, now_ms

@@ -6,13 +6,13 @@ from urllib.parse import quote
 
 import pytest
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.topics.directory import TopicDirectory
-from luxrelay._relay.core.topics.listing import SEARCHED_MAX
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError
-from luxrelay.store import RelayStore
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.core.topics.listing import SEARCHED_MAX
+from luxrelay.node.store import RelayStore
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 
@@ -111,7 +111,7 @@ def test_changes_list_the_lanes_since_a_cursor_and_no_idle_one(relay, monkeypatc
         assert changes(query, cursor, **user)[:2] == ([A], True)
         assert changes(f"{query}&limit=1", cursor)[:2] == ([B], False)
         assert changes(query, "00" * 32)[:2] == ([B, A, A], False)
-    monkeypatch.setattr("luxrelay._relay.core.topics.changes.SCANNED_MAX", 2)
+    monkeypatch.setattr("luxrelay.node.core.topics.changes.SCANNED_MAX", 2)
     assert changes(ids, cursor)[:2] == ([B], False)
     assert relay.fetch("/v1/changes?namespaces=" + ",".join(["00" * 20] * 65)).status == 400
 

@@ -14,7 +14,7 @@ from plain_stream import Subscribe, subscribe
 
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import Client, Displaced, LaneSigner, Live, Message, Outgoing, connect
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 from luxrelay.sync.messages import WireMessage

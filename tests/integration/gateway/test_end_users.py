@@ -14,14 +14,14 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.core.limits.cpu_account import CpuAccount
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import GatewayError
+from luxrelay.node.core.limits.cpu_account import CpuAccount
 from luxrelay.sync import RelaySyncClient
 
 from . import conftest
@@ -48,7 +48,7 @@ def test_expiry_ends_open_streams(
     """On every transport; the same user's later token goes on."""
     clock, ahead_ms = conftest.now_ms, [0]
     monkeypatch.setattr(conftest, "now_ms", lambda: clock() + ahead_ms[0])
-    monkeypatch.setattr("luxrelay._relay.api.grpc.subscriptions.BEAT_S", 0.1)
+    monkeypatch.setattr("luxrelay.node.api.grpc.subscriptions.BEAT_S", 0.1)
     stand = stand_with(grpc_listen="127.0.0.1:0", **issuer.settings)
     short = issuer.token(seconds=600)
     bearer = f"Bearer {short}"

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.api.http.schemas import SCHEMAS
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.api.http.schemas import SCHEMAS
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 

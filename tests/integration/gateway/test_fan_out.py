@@ -13,11 +13,11 @@ import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.api.http.paid_reads import PaidReads
-from luxrelay._relay.core.limits.cpu_account import CpuAccount
-from luxrelay._relay.core.subscriptions import live_runs
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Waiting
+from luxrelay.node.api.http.paid_reads import PaidReads
+from luxrelay.node.core.limits.cpu_account import CpuAccount
+from luxrelay.node.core.subscriptions import live_runs
 from luxrelay.sync import PublishItem
 from luxrelay.sync.report import ClaimedTail
 

@@ -218,7 +218,7 @@ def test_only_one_module_serves_http() -> None:
         for path in SOURCES.rglob("*.py")
         if re.search(servers, path.read_text())
     }
-    assert found == {"_base/http/connection.py"}
+    assert found == {"base/http/connection.py"}
 
 
 @pytest.mark.long

@@ -17,17 +17,17 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._base.proto import relay_gateway_pb2 as pb
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as sync_pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.api.grpc.interceptor import scope_of
+from luxrelay.base.proto import relay_gateway_pb2 as pb
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as sync_pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import MsgHeader, SigningKey, sender_address
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError
+from luxrelay.node.api.grpc.interceptor import scope_of
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 
@@ -317,7 +317,7 @@ def test_a_revoked_token_ends_its_subscription(
     opened: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stream ends by itself, at the next beat at the latest."""
-    monkeypatch.setattr("luxrelay._relay.api.grpc.subscriptions.BEAT_S", 0.2)
+    monkeypatch.setattr("luxrelay.node.api.grpc.subscriptions.BEAT_S", 0.2)
     text = opened.token("read")
 
     with channel(opened) as line:

@@ -226,9 +226,7 @@ def test_limits_name_the_slots_that_the_defaults_select(
     stand_with: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client that sizes its pool by them must not read the setting's 0."""
-    monkeypatch.setattr(
-        "luxrelay._relay.core.limits.capacity.descriptors_max", lambda: 2_048 + 1_000
-    )
+    monkeypatch.setattr("luxrelay.node.core.limits.capacity.descriptors_max", lambda: 2_048 + 1_000)
 
     limits = stand_with().fetch("/v1/limits").json
 

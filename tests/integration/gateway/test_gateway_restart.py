@@ -12,10 +12,10 @@ import pytest
 from plain_stream import Subscribe, subscribe
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, SigningKey, topic_namespace
 from luxrelay.client import Gap, LaneSigner, Message, Reconnected, RelayClient, Retry
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = pytest.mark.slow
 PARENT = topic_namespace("/chat/1/room")

@@ -17,7 +17,6 @@ from plain_stream import LATEST, PublishStream, Subscribe, subscribe
 from wsproto.events import BytesMessage, TextMessage
 
 from luxrelay import AsyncClient
-from luxrelay._relay.api.http.sinks import WebSocketSink
 from luxrelay.bus import SigningKey
 from luxrelay.client import (
     NO_RETRY,
@@ -33,10 +32,11 @@ from luxrelay.client import (
     RelayClient,
     Retry,
 )
-from luxrelay.client._core.subscriptions.place import Place
-from luxrelay.client._wire.websocket import WebSocketFrames
+from luxrelay.client.core.subscriptions.place import Place
 from luxrelay.client.exchange import Exchanges
+from luxrelay.client.wire.websocket import WebSocketFrames
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.node.api.http.sinks import WebSocketSink
 
 from .conftest import PARENT, RunningGateway, now_ms
 

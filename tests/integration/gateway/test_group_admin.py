@@ -16,14 +16,15 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay import Client, DeadLetter, connect
-from luxrelay._relay.core.groups import dispatch, oldest, runner
-from luxrelay._relay.core.groups.recent import REUSE_FACTOR, RecentStatuses
 from luxrelay.bus import SigningKey
-from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus.proofs.storage_receipt import peer_text
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
-from luxrelay.node._health.groups import UNATTENDED_MS, group_problems
-from luxrelay.node._metrics.gateway import gateway_metrics
+from luxrelay.node.core.groups import runner
+from luxrelay.node.core.groups.jobs import dispatch, oldest
+from luxrelay.node.core.groups.recent import REUSE_FACTOR, RecentStatuses
+from luxrelay.node.health.groups import UNATTENDED_MS, group_problems
+from luxrelay.node.metrics.gateway import gateway_metrics
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, now_ms

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from luxrelay._relay.core.groups import exchange, failure_outbox
-from luxrelay._relay.core.groups.exchange import Frame
-from luxrelay._relay.core.groups.failure_outbox import FailureOutbox
-from luxrelay._relay.core.groups.waiting import jobs as waiting
+from luxrelay.node.core.groups.peers import exchange, failure_outbox
+from luxrelay.node.core.groups.peers.exchange import Frame
+from luxrelay.node.core.groups.peers.failure_outbox import FailureOutbox
+from luxrelay.node.core.groups.waiting import jobs as waiting
 
 from .conftest import now_ms
 from .test_group_lanes import copy, sender, works

@@ -8,21 +8,21 @@ from dataclasses import replace
 import pytest
 import trio
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.metering import PAYER, SharedMeter
-from luxrelay._relay.api.grpc.sync_port import SyncPortPublisher
-from luxrelay._relay.api.http.problem import status_of
-from luxrelay._relay.core.access.auth import Caller, Scope
-from luxrelay._relay.core.access.topic_limit import TopicLimit
-from luxrelay._relay.core.commit.batch import Batch
-from luxrelay._relay.core.commit.queue import REQUEST_BYTES_MAX, CommitQueue
-from luxrelay._relay.core.commit.scheduler import USER_BYTES
-from luxrelay._relay.core.limits.client_rates import payer_of
-from luxrelay._relay.core.limits.threads import OwnThread
-from luxrelay._relay.mesh.gossip.announce import LoopSpread
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.metering import PAYER, SharedMeter
 from luxrelay.bus import Code, MsgHeader, SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError, GossipArgumentError
+from luxrelay.node.api.grpc.sync_port import SyncPortPublisher
+from luxrelay.node.api.http.problem import status_of
+from luxrelay.node.core.access.auth import Caller, Scope
+from luxrelay.node.core.access.topic_limit import TopicLimit
+from luxrelay.node.core.commit.batch import Batch
+from luxrelay.node.core.commit.queue import REQUEST_BYTES_MAX, CommitQueue
+from luxrelay.node.core.commit.scheduler import USER_BYTES
+from luxrelay.node.core.limits.client_rates import payer_of
+from luxrelay.node.core.limits.threads import OwnThread
+from luxrelay.node.mesh.gossip.announce import LoopSpread
 from luxrelay.sync import PublishItem
 
 from .conftest import PARENT, TOPIC, now_ms

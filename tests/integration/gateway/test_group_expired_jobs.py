@@ -5,12 +5,15 @@ from __future__ import annotations
 import pytest
 import trio
 
-from luxrelay._relay.core.groups import loss_reports, reading, returning, runner
-from luxrelay._relay.core.groups.exchange import LaneOffer
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._model.groups import id_of_job
-from luxrelay.bus._pack import INDEX_BYTES, pack
+from luxrelay.bus.model.groups import id_of_job
+from luxrelay.bus.records.pack import INDEX_BYTES, pack
 from luxrelay.client import Gap, Group
+from luxrelay.node.core.groups import runner
+from luxrelay.node.core.groups.jobs import returning
+from luxrelay.node.core.groups.lanes import reading
+from luxrelay.node.core.groups.losses import loss_reports
+from luxrelay.node.core.groups.peers.exchange import LaneOffer
 
 from .conftest import TOPIC, TTL_MS, now_ms
 from .end_users import BrowserSocket

@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
-from luxrelay._relay.core.groups.waiting import jobs
-from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.node._health.groups import group_problems
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.node.core.groups.waiting import jobs
+from luxrelay.node.health.groups import group_problems
 
 from .conftest import TOPIC, TTL_MS, now_ms
 from .test_group_lanes import sender, works

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay._relay.core.groups import census, reading
-from luxrelay._relay.core.groups.exchange import LaneOffer
-from luxrelay._relay.core.groups.values import FinishedMessage
-from luxrelay._relay.core.groups.waiting import jobs as waiting
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.node._health.groups import UNATTENDED_MS, group_problems
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.node.core.groups.jobs import census
+from luxrelay.node.core.groups.lanes import reading
+from luxrelay.node.core.groups.peers.exchange import LaneOffer
+from luxrelay.node.core.groups.values import FinishedMessage
+from luxrelay.node.core.groups.waiting import jobs as waiting
+from luxrelay.node.health.groups import UNATTENDED_MS, group_problems
 
 from .conftest import now_ms
 from .test_group_attempts import fail

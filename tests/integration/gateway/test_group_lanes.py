@@ -15,16 +15,17 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.core.groups import runner, saver
-from luxrelay._relay.core.groups.exchange import LaneOffer
-from luxrelay._relay.core.groups.expiry import Expiry
-from luxrelay._relay.core.groups.file import read_group
-from luxrelay._relay.core.groups.values import FinishedMessage, SavedLane
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey
 from luxrelay.client import Gap, LaneSigner, Outgoing
-from luxrelay.store import RelayStoreConfig
-from luxrelay.store._queues import Releasable
-from luxrelay.store.slices import Slices
+from luxrelay.node.core.groups import runner
+from luxrelay.node.core.groups.losses.expiry import Expiry
+from luxrelay.node.core.groups.peers.exchange import LaneOffer
+from luxrelay.node.core.groups.storage import saver
+from luxrelay.node.core.groups.storage.file import read_group
+from luxrelay.node.core.groups.values import FinishedMessage, SavedLane
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.node.store.queues import Releasable
+from luxrelay.node.store.slices import Slices
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms

@@ -12,14 +12,15 @@ import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.core.groups import exchange, loss_reports
-from luxrelay._relay.core.groups.absence import ASKING_S, Absence
-from luxrelay._relay.core.groups.exchange import Frame
-from luxrelay._relay.core.groups.runner import GroupRunner
-from luxrelay._relay.core.subscriptions import horizon
-from luxrelay.bus._envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.client import LaneSigner, Live, Message, Missed, RelayClient
-from luxrelay.client._core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.place import Place
+from luxrelay.node.core.groups.losses import loss_reports
+from luxrelay.node.core.groups.peers import exchange
+from luxrelay.node.core.groups.peers.absence import ASKING_S, Absence
+from luxrelay.node.core.groups.peers.exchange import Frame
+from luxrelay.node.core.groups.runner import GroupRunner
+from luxrelay.node.core.subscriptions import horizon
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms
 from .end_users import BrowserSocket

@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.cluster.link.table import RETURN_S, LinkTable, State
-from luxrelay._relay.core.commit.batch import Batch
-from luxrelay._relay.core.feed import AwaitedPeers
-from luxrelay._relay.core.groups import lane, lane_reader, rejoining
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, Outgoing
 from luxrelay.gossip import PeerId
+from luxrelay.node.cluster.link.table import RETURN_S, LinkTable, State
+from luxrelay.node.core.commit.batch import Batch
+from luxrelay.node.core.feed import AwaitedPeers
+from luxrelay.node.core.groups.jobs import rejoining
+from luxrelay.node.core.groups.lanes import lane, lane_reader
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, now_ms

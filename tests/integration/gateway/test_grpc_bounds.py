@@ -14,17 +14,17 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from luxrelay._base.proto import relay_gateway_pb2 as pb
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as sync_pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.access.tokens import RELOAD_S
+from luxrelay.base.proto import relay_gateway_pb2 as pb
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as sync_pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayAdminStub, RelayGatewayStub
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.access.tokens import RELOAD_S
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 

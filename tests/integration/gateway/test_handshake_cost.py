@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay._base.limits.cost import Price
+from luxrelay.base.limits.cost import Price
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess

@@ -60,7 +60,7 @@ def heads(client, stream):
 def test_heads_are_listed_then_pushed_and_a_cursor_skips_the_unchanged(
     dial, monkeypatch, scope, scanned
 ):
-    monkeypatch.setattr("luxrelay._relay.core.topics.head_watch._SCANNED_MAX", scanned)
+    monkeypatch.setattr("luxrelay.node.core.topics.head_watch._SCANNED_MAX", scanned)
     sender, witness = dial(), dial(WITNESS)
     assert "heads" in witness.hello["features"]
     first = publish(sender, A, 2)
@@ -84,7 +84,7 @@ def test_changes_wait_for_the_interval(dial):
 
 
 def test_more_changes_than_are_kept_are_listed_in_pages(dial, monkeypatch):
-    monkeypatch.setattr("luxrelay._relay.core.topics.head_watch.PAGE_LANES", 2)
+    monkeypatch.setattr("luxrelay.node.core.topics.head_watch.PAGE_LANES", 2)
     sender, witness = dial(), dial(WITNESS)
     watch(witness, 1, topics=[A])
     sender.ask("publish", [x for _ in range(5) for x in signed(b"on", topic=A)], topics=[A])
@@ -125,7 +125,7 @@ def test_a_witness_takes_only_a_free_slot_and_loses_it_to_a_subscriber(relay, di
 def test_a_cursor_from_before_a_restart_hides_no_change(tmp_path, monkeypatch):
     cursor = ""
     for lanes in (1, 2):
-        monkeypatch.setattr("luxrelay.store._head_log._IDS", count(1))  # as in a new process
+        monkeypatch.setattr("luxrelay.node.store.head_log._IDS", count(1))  # as in a new process
         stand = RunningGateway(tmp_path, GENEROUS, unnamed=[A])
         try:
             with closing(Client(stand.address, stand.token("read", "publish"))) as client:

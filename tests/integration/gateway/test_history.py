@@ -10,12 +10,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.history import cursor_of
+from luxrelay.bus.model.history import cursor_of
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner, Last, Live, SubscriberConfig, connect
-from luxrelay.client._io.http_relay import HttpRelay
+from luxrelay.client.io.http_relay import HttpRelay
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
-from luxrelay.store import IncomingMessage, PutOutcome
+from luxrelay.node.store import IncomingMessage, PutOutcome
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 

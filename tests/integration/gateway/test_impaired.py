@@ -4,12 +4,12 @@ from contextlib import closing
 
 import pytest
 
-from luxrelay._relay.core.fitness import monitor
-from luxrelay._relay.core.fitness.assessment import Problem
 from luxrelay.bus import Code
-from luxrelay.bus._model.fitness import Service
+from luxrelay.bus.model.fitness import Service
 from luxrelay.client import Client, connect
-from luxrelay.store.rocks import Database
+from luxrelay.node.core.fitness import monitor
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.store.rocks import Database
 from luxrelay.sync import PublishItem
 from luxrelay.sync.messages import WireMessage
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Last, connect
-from luxrelay._relay.core.fitness.assessment import Problem
-from luxrelay._relay.core.fitness.rules import READERS, RULES, Effect, Rule
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.core.fitness.rules import READERS, RULES, Effect, Rule
 
 from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 

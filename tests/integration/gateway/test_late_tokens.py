@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive._sink.credentials import connection as sink_connection
-from luxrelay.archive._sink.options import SinkOptions
-from luxrelay.cli.gateway import add_gateway, chosen_relays
+from luxrelay.cli.common.gateway import add_gateway, chosen_relays
 from luxrelay.client import Client, PublisherConfig, connect
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import ArchiveArgumentError, ClientRefusedError, PublishError
+from luxrelay.spark.sink.credentials import connection as sink_connection
+from luxrelay.spark.sink.options import SinkOptions
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway
 

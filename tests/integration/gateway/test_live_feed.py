@@ -19,13 +19,13 @@ import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.api.http import sinks
-from luxrelay._relay.api.http.event_ids import EventIds
-from luxrelay._relay.api.http.paid_reads import PaidReads
-from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.api.http import sinks
+from luxrelay.node.api.http.event_ids import EventIds
+from luxrelay.node.api.http.paid_reads import PaidReads
+from luxrelay.node.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.sync import PublishItem
 
 from .conftest import PARENT, TTL_MS, RunningGateway, now_ms
@@ -132,7 +132,7 @@ def test_many_senders_cost_a_subscription_neither_memory_nor_reads(
     stand: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether it replayed them, received them live or came later."""
-    monkeypatch.setattr("luxrelay._relay.core.subscriptions.lane_table.CURRENT_S", 3_600.0)
+    monkeypatch.setattr("luxrelay.node.core.subscriptions.lane_table.CURRENT_S", 3_600.0)
     senders = new_senders(60)
     stand.publish([each.sign(b"x", now_ms()) for each in senders[:30]])
     with ExitStack() as stack:
@@ -247,9 +247,9 @@ def test_tokens_get_more_subscriptions_than_callers_without(
     stand_with: Maker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With default settings they count neither as anonymous nor as connections."""
-    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.CONNECTIONS", 4)
-    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.ANONYMOUS_SUBSCRIBERS", 2)
-    monkeypatch.setattr("luxrelay._relay.core.limits.capacity.descriptors_max", lambda: 2_048 + 8)
+    monkeypatch.setattr("luxrelay.node.core.limits.capacity.CONNECTIONS", 4)
+    monkeypatch.setattr("luxrelay.node.core.limits.capacity.ANONYMOUS_SUBSCRIBERS", 2)
+    monkeypatch.setattr("luxrelay.node.core.limits.capacity.descriptors_max", lambda: 2_048 + 8)
     stand = stand_with()
     with ExitStack() as stack:
         for _ in range(2):

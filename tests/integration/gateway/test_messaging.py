@@ -10,7 +10,6 @@ import anyio.to_thread
 import pytest
 import trio
 
-from luxrelay._relay.core.feed import CommitNotice
 from luxrelay.bus import SigningKey, lane, sha3_commitment
 from luxrelay.bus.policy import default_policy
 from luxrelay.channel import (
@@ -24,10 +23,11 @@ from luxrelay.channel import (
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncRelayClient, PublisherConfig
-from luxrelay.client._io.http_relay import HttpRelay
+from luxrelay.client.io.http_relay import HttpRelay
 from luxrelay.errors import ClientUnreachableError, MessagingError
+from luxrelay.node.core.feed import CommitNotice
 from luxrelay.node.messaging import WAITING_MAX, MessagingParts, NodeMessaging, _UnreadNotices
-from luxrelay.store import NamespaceQuery
+from luxrelay.node.store import NamespaceQuery
 
 from .conftest import PARENT, TOPIC, RunningGateway, now_ms
 

@@ -5,9 +5,9 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from luxrelay._relay.api.service import GatewayService
 from luxrelay.node import load_config
-from luxrelay.node._health.problems import Problem
+from luxrelay.node.api.service import GatewayService
+from luxrelay.node.health.problems import Problem
 from luxrelay.node.node import Node
 
 pytestmark = pytest.mark.slow
@@ -31,7 +31,7 @@ def test_the_groups_of_a_failed_gateway_are_no_longer_reported(new_node, monkeyp
             yield Problem("group-backlog", text, "start its workers", failing=False)
 
     monkeypatch.setattr(GatewayService, "run", run)
-    monkeypatch.setattr("luxrelay.node.gateway.assembly.group_problems", group_problems)
+    monkeypatch.setattr("luxrelay.node.parts.gateway.group_problems", group_problems)
     described = new_node("restarted")
     described.sections["gateway"] = {"listen": "127.0.0.1:0"}
     described.write_config()

@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 import trio
 
-from luxrelay._base.limits.cost import Price
-from luxrelay._relay.api.http.paid_reads import PaidReads
-from luxrelay._relay.api.http.websocket import PARSED_BYTES
-from luxrelay._relay.core.limits.cpu_account import OperatorAccount
+from luxrelay.base.limits.cost import Price
 from luxrelay.bus import SigningKey
+from luxrelay.node.api.http.paid_reads import PaidReads
+from luxrelay.node.api.http.websocket import PARSED_BYTES
+from luxrelay.node.core.limits.cpu_account import OperatorAccount
 
 from .test_group_commit import held, spy, thread_hops
 from .test_multiplexing import Client, lane_of, signed

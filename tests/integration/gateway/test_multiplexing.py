@@ -17,14 +17,14 @@ import pytest
 import trio
 from wsproto.events import BytesMessage, CloseConnection, Message, Ping
 
-from luxrelay._relay.api.http import connection, sinks
-from luxrelay._relay.api.http.group_frames import JoinMessage, ReportMessage
-from luxrelay._relay.api.http.multiplex.frames import FRAMES
-from luxrelay._relay.api.http.subscribe_request import SubscribeMessage
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, tally
+from luxrelay.bus.proofs.storage_receipt import StorageReceipt, content_ids, tally
 from luxrelay.client import LaneSigner
+from luxrelay.node.api.http import connection, sinks
+from luxrelay.node.api.http.group_frames import JoinMessage, ReportMessage
+from luxrelay.node.api.http.multiplex.frames import FRAMES
+from luxrelay.node.api.http.subscribe_request import SubscribeMessage
+from luxrelay.node.core.access.tokens import TokenFile
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway, now_ms
 from .end_users import BrowserSocket, Issuer

@@ -13,13 +13,13 @@ import pytest
 import trio
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._base.limits.cost import CostConfig, Payer
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._relay.api.http.server import DELAYED_PER_ADDRESS_MAX
+from luxrelay.base.limits.cost import CostConfig, Payer
+from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import SigningKey
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncRelayClient, LaneSigner, Live, Message, RelayClient, Retry
 from luxrelay.errors import ClientRefusedError, MessagingError
+from luxrelay.node.api.http.server import DELAYED_PER_ADDRESS_MAX
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted
 
@@ -104,7 +104,7 @@ def test_an_address_in_debt_keeps_out_no_token_and_the_others_hear_why(
     stand_with, meter, logged, monkeypatch, eventually
 ):
     """Beyond the connections that may wait, only a valid token gets in."""
-    monkeypatch.setattr("luxrelay._relay.api.http.server.HELD_S", 600.0)
+    monkeypatch.setattr("luxrelay.node.api.http.server.HELD_S", 600.0)
     stand = stand_with(meter, accepts_per_s=10_000)
     token = stand.token("read")
     meter.settle(ADDRESS, 1e9)

@@ -17,11 +17,9 @@ from archives import archive_of
 from packed import id_of, payloads_of, signed_pack
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._relay.api.grpc.search_service import SearchRpcServer
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.serving import ArchiveStore
+from luxrelay.base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -30,7 +28,7 @@ from luxrelay.bus import (
     sender_address,
     sha3_commitment,
 )
-from luxrelay.bus._erasure import Order, OrderScope
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.client import (
     Client,
     LaneSigner,
@@ -42,7 +40,9 @@ from luxrelay.client import (
     connect,
 )
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
-from luxrelay.store import NamespaceQuery
+from luxrelay.node.api.grpc.search_service import SearchRpcServer
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import NamespaceQuery
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedLive, SubscribeWanted
 from luxrelay.sync.messages import WireMessage

@@ -5,12 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from luxrelay._relay.core.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
 from luxrelay.bus import SigningKey
-from luxrelay.bus._storage_receipt import TIMEOUT_MAX_MS
+from luxrelay.bus.proofs.storage_receipt import TIMEOUT_MAX_MS
 from luxrelay.errors import ClientRefusedError, GatewayError
+from luxrelay.node.core.commit.scheduler import LARGE_AT_ONCE, LARGE_BYTES
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
 
 from .test_group_commit import Call, end_user, held, item, operator
 from .test_multiplexing import dial, signed  # noqa: F401  a fixture

@@ -16,12 +16,12 @@ import trio
 import trio.testing
 from tests.integration.gateway.test_handshake_cost import charged_us
 
-from luxrelay._base.limits.cost import Payer, Price
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.parsing.http import SLICE_BYTES
-from luxrelay._relay.api.http.paid_reads import FREE_READS, PAUSE_S, WAKE_READS, PaidReads
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.limits.client_rates import Rates
+from luxrelay.base.limits.cost import Payer, Price
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.parsing.http import SLICE_BYTES
+from luxrelay.node.api.http.paid_reads import FREE_READS, PAUSE_S, WAKE_READS, PaidReads
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.limits.client_rates import Rates
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess

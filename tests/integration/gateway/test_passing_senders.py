@@ -9,12 +9,12 @@ import trio
 from plain_stream import Subscribe, subscribe
 
 import luxrelay
-from luxrelay._relay.api.http import event_json
-from luxrelay._relay.core.subscriptions import budget, horizon, lane_table, subscriber, topic
-from luxrelay._relay.core.subscriptions.subscriber import SubscriptionDriver
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Live, RelayClient
-from luxrelay.store import NamespaceQuery, RelayStoreConfig
+from luxrelay.node.api.http import event_json
+from luxrelay.node.core.subscriptions import budget, horizon, lane_table, subscriber, topic
+from luxrelay.node.core.subscriptions.subscriber import SubscriptionDriver
+from luxrelay.node.store import NamespaceQuery, RelayStoreConfig
 from luxrelay.sync.messages import WireMessage
 
 from . import conftest

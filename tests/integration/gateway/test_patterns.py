@@ -8,19 +8,19 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._relay.api.http.event_ids import Move
-from luxrelay._relay.api.http.stream_journal import Journals
-from luxrelay._relay.core.subscriptions import budget
-from luxrelay._relay.core.subscriptions.lane_set import LaneSet
-from luxrelay._relay.core.subscriptions.patterns.subscriber import PatternSubscriber
-from luxrelay._relay.core.subscriptions.start import CLOCK_MARGIN_MS
-from luxrelay._relay.core.topics.carried_patterns import require_carried
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.bus import SigningKey, topic_namespace
-from luxrelay.bus._model.requests import SubscribeRequest
-from luxrelay.bus._patterns import TopicPattern
+from luxrelay.bus.model.requests import SubscribeRequest
+from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.client import LaneSigner
 from luxrelay.errors import GatewayError
+from luxrelay.node.api.http.event_ids import Move
+from luxrelay.node.api.http.stream_journal import Journals
+from luxrelay.node.core.subscriptions import budget
+from luxrelay.node.core.subscriptions.lane_set import LaneSet
+from luxrelay.node.core.subscriptions.patterns.subscriber import PatternSubscriber
+from luxrelay.node.core.subscriptions.start import CLOCK_MARGIN_MS
+from luxrelay.node.core.topics.carried_patterns import require_carried
+from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.sync import PublishItem
 from luxrelay.sync.messages import WireMessage
 
@@ -377,7 +377,7 @@ def test_an_id_does_not_skip_what_is_behind_the_positions_of_a_request(fleet_wit
 
 
 def test_a_journal_that_cannot_go_back_or_was_dropped_gives_no_positions(monkeypatch):
-    monkeypatch.setattr("luxrelay._relay.api.http.stream_journal.ENDED_MAX", 10)
+    monkeypatch.setattr("luxrelay.node.api.http.stream_journal.ENDED_MAX", 10)
     journals, empty, lanes = Journals(), SubscribeRequest(namespaces=[]), [b"a" * 20, b"b" * 20]
 
     def marks(count):

@@ -15,12 +15,12 @@ import trio
 from wsproto.events import BytesMessage
 
 import luxrelay
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._relay.api.http.paid_reads import PaidReads
-from luxrelay._relay.core.commit.rates import NodeRates
+from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import SigningKey
-from luxrelay.bus.limits import LimitConfig, Rate
+from luxrelay.bus.rules.limits import LimitConfig, Rate
 from luxrelay.client import LaneSigner
+from luxrelay.node.api.http.paid_reads import PaidReads
+from luxrelay.node.core.commit.rates import NodeRates
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_group_commit import held, spy

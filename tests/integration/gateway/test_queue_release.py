@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import pytest
 
-from luxrelay._relay.core.groups import exchange
-from luxrelay._relay.core.groups.exchange import Frame, GroupOffer
-from luxrelay._relay.core.groups.replication import Replication
-from luxrelay._relay.core.groups.values import FinishedMessage
-from luxrelay._relay.core.groups.waiting import table
-from luxrelay._relay.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.client import Gap, Group, LaneSigner, Outgoing
+from luxrelay.node.core.groups.peers import exchange
+from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer
+from luxrelay.node.core.groups.peers.replication import Replication
+from luxrelay.node.core.groups.values import FinishedMessage
+from luxrelay.node.core.groups.waiting import table
+from luxrelay.node.core.groups.waiting.finished_slots import KEEP_MS
 from luxrelay.sync.messages import WireMessage
 
 from .conftest import PARENT, now_ms

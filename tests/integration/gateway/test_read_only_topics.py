@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Group
-from luxrelay._relay.core.access.tokens import TOKENS_FILE
 from luxrelay.errors import ClientRefusedError, GatewayError, PublishError
+from luxrelay.node.core.access.tokens import TOKENS_FILE
 
 from .conftest import GENEROUS, TOPIC, RunningGateway
 from .end_users import Issuer

@@ -6,16 +6,19 @@ from contextlib import closing
 import pytest
 
 from luxrelay import DeadLetter, Group
-from luxrelay._relay.core.groups import census, failure_outbox, pack_sizes
-from luxrelay._relay.core.groups.file import read_group
-from luxrelay._relay.core.groups.waiting import jobs as waiting
-from luxrelay.bus import MsgHeader, _excerpt
-from luxrelay.bus._envelope import MessageEnvelope, wrap
-from luxrelay.bus._erasure import Erasures, Order, OrderScope
-from luxrelay.bus._excerpt import sign_pack
-from luxrelay.bus._pack import encode_attributes, pack, record_id
-from luxrelay.bus._retry import originals_after
+from luxrelay.bus import MsgHeader
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
+from luxrelay.bus.records import excerpt
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.excerpt import sign_pack
+from luxrelay.bus.records.pack import encode_attributes, pack, record_id
+from luxrelay.bus.records.retry import originals_after
 from luxrelay.errors import ClientRemoteError
+from luxrelay.node.core.groups.jobs import census
+from luxrelay.node.core.groups.losses import pack_sizes
+from luxrelay.node.core.groups.peers import failure_outbox
+from luxrelay.node.core.groups.storage.file import read_group
+from luxrelay.node.core.groups.waiting import jobs as waiting
 
 from .conftest import PARENT, TTL_MS, now_ms
 from .test_consumer_groups import DEAD, delivered, one
@@ -227,10 +230,10 @@ def test_a_backlog_of_packs_is_counted_from_a_table_of_limited_size(works, monke
 
 
 def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):
-    relay, hashes, sha256 = works(), [], _excerpt.sha256
+    relay, hashes, sha256 = works(), [], excerpt.sha256
     send_pack(relay, sender(), 1000)
     jobs = delivered(socket := join(relay, 20), 20)
-    monkeypatch.setattr(_excerpt, "sha256", lambda data: hashes.append(1) or sha256(data))
+    monkeypatch.setattr(excerpt, "sha256", lambda data: hashes.append(1) or sha256(data))
     leave(relay, socket, reject=[each["recordId"] for each in jobs])
     relay.eventually(lambda: relay.status().dead_lettered == 20)
     assert len(hashes) < 5000

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
 from luxrelay.client import LaneSigner, Message, Outgoing, Query
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed
 from luxrelay.sync.messages import WireMessage

@@ -21,21 +21,21 @@ from luxrelay import (
     Responder,
     connect,
 )
-from luxrelay._relay.api.http.subscribe_request import SubscribeMessage
 from luxrelay.client import (
     Connection,
     Message,
     Request,
 )
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.requests.envelopes import encode_reply, encode_request
-from luxrelay.client._wire import events
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.requests.envelopes import encode_reply, encode_request
+from luxrelay.client.wire import events
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,
     RequestFailedError,
     RequestTimeoutError,
 )
+from luxrelay.node.api.http.subscribe_request import SubscribeMessage
 
 from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
 

@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 
 from luxrelay import Client
-from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
-from luxrelay.bus._retry import originals_of
-from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus.records.retry import originals_of
 from luxrelay.cli.main import main
 
 from .conftest import TOPIC

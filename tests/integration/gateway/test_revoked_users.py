@@ -7,10 +7,10 @@ from contextlib import ExitStack
 import pytest
 import trio
 
-from luxrelay._relay.core.access import revocations
-from luxrelay._relay.core.access.revocations import user_id
 from luxrelay.client import RelayClient
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.core.access import revocations
+from luxrelay.node.core.access.revocations import user_id
 
 from .conftest import TOPIC, now_ms
 from .end_users import BrowserSocket, Issuer

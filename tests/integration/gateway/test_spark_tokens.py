@@ -11,13 +11,8 @@ import pytest
 from mixed_traffic import Pack, busy_senders, signed
 from planned_stream import PlannedStream
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay.archive import _tokens
-from luxrelay.archive.source import LuxRelaySource, _outage
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -25,6 +20,11 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
+from luxrelay.spark import tokens
+from luxrelay.spark.source import LuxRelaySource, outage
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import RelaySyncClient
 
 from .conftest import GENEROUS, TOPIC, RunningGateway, now_ms
@@ -184,7 +184,7 @@ def test_one_relay_is_reached_with_tls_and_another_without(relay, certificate):
     [("", "is empty"), ("two words", "more than a token"), ("wrong", "UNAUTHENTICATED")],
 )
 def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, monkeypatch, text, says):
-    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
+    monkeypatch.setattr(tokens, "_REWRITE_S", 0)
     partner = relay()
     (tmp_path / "token").write_text(text)
 
@@ -196,7 +196,7 @@ def test_a_bad_token_is_an_error_that_does_not_show_it(relay, tmp_path, monkeypa
 
 @pytest.mark.parametrize("form", ["{token}", '{{"a:1": "{token}"}}', "{{{token}"])
 def test_a_token_in_place_of_its_file_is_not_repeated(relay, monkeypatch, form):
-    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
+    monkeypatch.setattr(tokens, "_REWRITE_S", 0)
     partner = relay()
     token = partner.token("read")
 
@@ -207,7 +207,7 @@ def test_a_token_in_place_of_its_file_is_not_repeated(relay, monkeypatch, form):
 
 
 def test_an_open_connection_follows_its_token_file(relay, monkeypatch, caplog):
-    monkeypatch.setattr(_tokens, "_REWRITE_S", 0)
+    monkeypatch.setattr(tokens, "_REWRITE_S", 0)
     partner = relay()
     file = Path(token_file(partner, old := partner.token("read")))
     options = SourceOptions.parse({"relays": partner.grpc, "tokenFile": str(file)})
@@ -238,7 +238,7 @@ def test_a_task_waits_for_a_late_token(relay, tmp_path, state):
     reader = source.reader(source.schema())
     parts = reader.partitions()
 
-    _tokens._shared.cache_clear()  # as in a new Python worker
+    tokens._shared.cache_clear()  # as in a new Python worker
     texts = {"expired": issuer.token(seconds=-60, topics=[SHARED]), "half written": valid[:90]}
     file.write_text(texts.get(state, ""))
     if state == "missing":
@@ -329,7 +329,7 @@ def test_a_read_that_starts_with_a_revoked_token_waits_for_the_next(relay, monke
     expected, file = store([partner], SHARED, [[1]]), Path(token_file(other))
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: file.write_text(renewed))
     renewed = partner.token("read")
-    monkeypatch.setattr(_outage, "time", clock)
+    monkeypatch.setattr(outage, "time", clock)
     options = {"relays": partner.grpc, "tokenFile": str(file), "outageTimeoutMs": "1000"}
 
     assert read(stream=stream, **options) == expected
@@ -365,7 +365,7 @@ def test_a_pattern_does_not_hide_that_new_tokens_lack_a_topic(relay, count):
 
 
 def test_some_topics_that_the_relay_has_forgotten_are_checked_with_each_token(relay, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive.source._relays.token_topics.QUIET_MAX", 1)
+    monkeypatch.setattr("luxrelay.spark.source.relays.token_topics.QUIET_MAX", 1)
     stand = relay()
     options = {"relays": stand.grpc, "tokenFile": token_file(stand, topic_prefixes=["/freight/"])}
     stream = PlannedStream(options | {"subscribePattern": "/freight/**", "outageTimeoutMs": "0"})

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.api.grpc import subscriptions as subscribers
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.subscriptions import gaps as reported_gaps
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, verify_header
 from luxrelay.bus.seq_ranges import ToldGaps
 from luxrelay.client import LaneSigner
 from luxrelay.errors import SyncArgumentError, SyncRemoteError, SyncUnreachableError
+from luxrelay.node.api.grpc import subscriptions as subscribers
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.subscriptions import gaps as reported_gaps
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import (
     Followed,

@@ -14,7 +14,7 @@ import pytest
 
 from luxrelay.bus import SigningKey
 from luxrelay.client import AsyncRelayClient, Client, RelayClient, connect
-from luxrelay.client._io.credentials import _Calls
+from luxrelay.client.io.credentials import _Calls
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientUnreachableError
 
 from . import conftest
@@ -167,7 +167,7 @@ def test_the_pause_after_hung_calls_stays_short_for_most_of_a_day():
 
 
 def test_a_function_that_hangs_is_named_and_called_again(backend, monkeypatch, caplog):
-    monkeypatch.setattr("luxrelay.client._io.credentials._HUNG_S", 0.2)
+    monkeypatch.setattr("luxrelay.client.io.credentials._HUNG_S", 0.2)
     calls, released, returned = [], threading.Event(), threading.Event()
 
     def fetch_token():

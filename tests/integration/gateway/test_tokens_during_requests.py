@@ -4,11 +4,11 @@ import socket
 
 import pytest
 
-from luxrelay._relay.core.access.revocations import user_id
-from luxrelay._relay.core.limits.cpu_account import CpuAccount
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.core.access.revocations import user_id
+from luxrelay.node.core.limits.cpu_account import CpuAccount
 
 from . import conftest
 from .conftest import PARENT, TOPIC, now_ms
@@ -22,7 +22,7 @@ def ending(request, stand_with, tmp_path, monkeypatch):
     """Return a relay, a token, a call that ends the token, and whether that is by expiry."""
     how, ahead_ms, issuer = request.param, [0], Issuer(tmp_path)
     monkeypatch.setattr(conftest, "now_ms", lambda: now_ms() + ahead_ms[0])
-    monkeypatch.setattr("luxrelay._relay.core.access.jwt_key_file.RELOAD_S", 0)
+    monkeypatch.setattr("luxrelay.node.core.access.jwt_key_file.RELOAD_S", 0)
     stand, token = stand_with(**issuer.settings), issuer.token(seconds=60)
     if how.startswith("token"):
         made_ms = now_ms() + 60_000 - 86_400_000

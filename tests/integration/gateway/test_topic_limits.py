@@ -22,7 +22,7 @@ import grpc
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from luxrelay._base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
+from luxrelay.base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
 from luxrelay.bus import (
     CiphertextType,
     Code,
@@ -31,7 +31,7 @@ from luxrelay.bus import (
     TFHECiphertext,
     topic_namespace,
 )
-from luxrelay.bus._seals.seal import DAY_MS
+from luxrelay.bus.seals.seal import DAY_MS
 from luxrelay.client import LaneSigner, Outgoing, RelayClient, Search
 from luxrelay.errors import ClientRefusedError
 from luxrelay.sync.messages import WireMessage

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from luxrelay import Client, Group
-from luxrelay._relay.core.access import lane_file
-from luxrelay._relay.core.access.budgets import UserBudgets
-from luxrelay._relay.core.access.lane_file import LANES_FILE, UserLaneFile
-from luxrelay._relay.core.commit.batch import Batch, Origin
 from luxrelay.bus import Code, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import PublishError
-from luxrelay.store import RelayStoreConfig
+from luxrelay.node.core.access import lane_file
+from luxrelay.node.core.access.budgets import UserBudgets
+from luxrelay.node.core.access.lane_file import LANES_FILE, UserLaneFile
+from luxrelay.node.core.commit.batch import Batch, Origin
+from luxrelay.node.store import RelayStoreConfig
 from luxrelay.sync import PublishItem
 
 from .conftest import PARENT, TOPIC, TTL_MS, now_ms

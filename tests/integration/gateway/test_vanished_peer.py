@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from hanging_ports import HEADERS, SETTINGS, Listener, Taking, h2_frame, opened
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import SigningKey
 from luxrelay.client import LaneSigner
 from luxrelay.errors import LuxRelayError, SyncUnreachableError
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import SubscribeWanted
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import trio
 
-from luxrelay._relay.core.groups import registry
-from luxrelay.node._health.groups import group_problems
-from luxrelay.node._metrics.groups import group_metrics
+from luxrelay.node.core.groups import registry
+from luxrelay.node.health.groups import group_problems
+from luxrelay.node.metrics.groups import group_metrics
 
 from .conftest import TOPIC, TTL_MS, now_ms
 from .end_users import Issuer

@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.core.groups import open_jobs
-from luxrelay._relay.core.groups.exchange import GroupOffer, LaneOffer
-from luxrelay._relay.core.groups.reading import heads_of
-from luxrelay._relay.core.groups.values import FinishedMessage, Totals
-from luxrelay._relay.core.groups.waiting import jobs as waiting
-from luxrelay._relay.core.groups.waiting.table import WaitingTable
 from luxrelay.bus import ContentId, MsgHeader, topic_namespace
-from luxrelay.bus._envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.seq_ranges import of_seqs
 from luxrelay.client import Outgoing
-from luxrelay.node._health.groups import group_problems
+from luxrelay.node.core.groups.jobs import open_jobs
+from luxrelay.node.core.groups.lanes.reading import heads_of
+from luxrelay.node.core.groups.peers.exchange import GroupOffer, LaneOffer
+from luxrelay.node.core.groups.values import FinishedMessage, Totals
+from luxrelay.node.core.groups.waiting import jobs as waiting
+from luxrelay.node.core.groups.waiting.table import WaitingTable
+from luxrelay.node.health.groups import group_problems
 
 from .conftest import TTL_MS, now_ms
 from .end_users import BrowserSocket

@@ -13,8 +13,8 @@ import anyio
 import pytest
 
 from luxrelay import AsyncClient, Client, DeadLetter, Group
-from luxrelay.client import _workers
-from luxrelay.client._core.requests import service as _service
+from luxrelay.client import workers
+from luxrelay.client.core.requests import service as _service
 from luxrelay.errors import ClientArgumentError, RequestFailedError
 
 from .conftest import TOPIC
@@ -323,7 +323,7 @@ def test_a_handler_that_hangs_fails_at_its_time_limit_and_the_worker_goes_on(
 def test_a_stop_that_waits_long_for_a_handler_says_so_once(
     relay, client, eventually, monkeypatch, caplog
 ):
-    monkeypatch.setattr(_workers, "_SLOW_STOP_S", 0)
+    monkeypatch.setattr(workers, "_SLOW_STOP_S", 0)
     relay.publish(b"hangs")
     stop = threading.Event()
 
@@ -337,7 +337,7 @@ def test_a_stop_that_waits_long_for_a_handler_says_so_once(
 
 
 def test_a_worker_ends_when_too_many_handlers_hang(relay, client, monkeypatch):
-    monkeypatch.setattr(_workers, "ABANDONED_MAX", 3)
+    monkeypatch.setattr(workers, "ABANDONED_MAX", 3)
     relay.publish(*orders(10))
     release, begun = threading.Event(), []
 

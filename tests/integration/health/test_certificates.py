@@ -16,12 +16,12 @@ from relay_pages import get, is_ready, problems
 from tests.integration.manual.test_docs_commands import typed
 
 from luxrelay import Client, connect
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect as connect_as_spark
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.node.folder import read_runtime
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.connection import connect as connect_as_spark
 from luxrelay.sync import ClientTls, RelaySyncClient
 
 PAGE = "docs/how-to/certificates.md"

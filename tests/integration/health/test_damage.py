@@ -9,10 +9,10 @@ import pytest
 from relay_pages import PARENT, fill, flip, is_ready, largest, messages, now_ms, problems, whole
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import LuxRelayError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.following import SubscribeWanted

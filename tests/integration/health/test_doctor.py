@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, lane, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
-from luxrelay.store import RelayStore
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.store import RelayStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "troubleshoot.md"

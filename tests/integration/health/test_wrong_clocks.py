@@ -21,9 +21,9 @@ import pytest
 from relay_pages import is_ready
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 

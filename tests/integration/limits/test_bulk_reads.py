@@ -10,11 +10,11 @@ from bare_relay import bare_relay
 from mixed_traffic import busy_senders, signed
 from planned_stream import PlannedStream
 
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.spark.source import LuxRelaySource
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.messages import PageFlow
 from luxrelay.sync.rpc.client import PageCheck
@@ -41,7 +41,7 @@ def delays(monkeypatch):
 @pytest.fixture(autouse=True)
 def _any_delay_is_reported(monkeypatch):
     """A slow machine needs less of its budget a second."""
-    monkeypatch.setattr("luxrelay.archive.source._client.SLOWED_MS", 1)
+    monkeypatch.setattr("luxrelay.spark.source.client.SLOWED_MS", 1)
 
 
 def filled(node, shapes, **sync):
@@ -166,6 +166,6 @@ def test_a_read_that_a_rate_leaves_empty_fails_and_names_the_rate(new_node, tmp_
 
 @pytest.mark.long
 def test_the_planner_waits_for_a_rate_as_long_as_the_timeout(new_node, tmp_path, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive.source._relays.arrivals._WHOLE", PageFlow(silence_s=0.1))
+    monkeypatch.setattr("luxrelay.spark.source.relays.arrivals._WHOLE", PageFlow(silence_s=0.1))
     with beside_empty_relay(new_node, tmp_path, MIB // 2, timeoutMs="60000") as options:
         assert [seq for seq, _ in available_now(options)] == [1, 2]

@@ -24,11 +24,11 @@ import pytest
 from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
-from luxrelay._base.parsing.text import parse_json
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.parsing.text import parse_json
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,

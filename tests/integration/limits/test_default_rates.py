@@ -10,8 +10,8 @@ import urllib.request
 import pytest
 
 from luxrelay import LaneSigner, RelayClient, SigningKey
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import topic_namespace
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"

@@ -14,8 +14,7 @@ import pytest
 import trio
 from libp2p.exceptions import BaseLibp2pError
 
-from luxrelay._base.proto.rpc_pb2 import RPC
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
+from luxrelay.base.proto.rpc_pb2 import RPC
 from luxrelay.bus import (
     MsgHeader,
     SignatureScheme,
@@ -27,6 +26,7 @@ from luxrelay.bus import (
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import topic_for_namespace
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 pytestmark = pytest.mark.usefixtures("open_relays")

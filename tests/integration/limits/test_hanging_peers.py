@@ -19,12 +19,12 @@ import trio
 from hanging_ports import PEERS, PREFACE, SETTINGS, Listener, Taking
 from plain_stream import Subscribe, subscribe
 
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
-from luxrelay._relay.net.reconcile import RECONCILE
-from luxrelay._relay.net.streams import encode_frame
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, Live, RelayClient
 from luxrelay.gossip import topic_for_namespace
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
+from luxrelay.node.net.reconcile import RECONCILE
+from luxrelay.node.net.streams import encode_frame
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import SubscribeWanted
 

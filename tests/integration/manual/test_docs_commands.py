@@ -23,8 +23,6 @@ from typing import Any
 import pytest
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
-from luxrelay._relay.core.topics.directory import TopicDirectory
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -36,8 +34,10 @@ from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.keyfile import read_or_create, read_shared_key
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.folder import peer_id_of, read_runtime
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.testing import signing_key

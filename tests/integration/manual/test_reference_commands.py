@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from luxrelay.bus.policies.policy_json import policy_to_json
 from luxrelay.bus.policy import default_policy
-from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.testing import message_line
 
 from .test_docs_commands import ROOT, Terminal
@@ -31,8 +31,8 @@ ELSEWHERE = {
         "tests/integration/cluster/test_revocations_spread.py",
         "revoke-user",
     ),
-    "node token bans": ("tests/unit/cli/test_node.py", 'token("bans"'),
-    "consortium": ("tests/unit/cli/test_consortium.py", "consortium share"),
+    "node token bans": ("tests/unit/cli/node/test_node.py", 'token("bans"'),
+    "consortium": ("tests/unit/cli/cluster/test_consortium.py", "consortium share"),
     "node erase": ("tests/integration/cluster/test_erasure_spreads.py", '"node", "erase"'),
     "node repair": ("docs/how-to/backup.md", "luxrelay node repair"),  # that page is typed
     "demo": ("tests/integration/cli/test_demo.py", '"demo"'),
@@ -110,7 +110,7 @@ def test_those_that_need_no_node(terminal: Terminal) -> None:
     policy = policy_to_json(default_policy(message.header.namespace_id))
     (folder / "policy.json").write_text(json.dumps(policy))
 
-    # A passphrase is typed at a terminal: tests/unit/cli/test_passphrase.py.
+    # A passphrase is typed at a terminal: tests/unit/cli/common/test_passphrase.py.
     terminal.type(EXAMPLES["keys new"].removesuffix(" --passphrase"))
     terminal.type("luxrelay keys new owner.pem")
     assert terminal.type(EXAMPLES["keys show"])

@@ -23,14 +23,6 @@ from libp2p.peer.id import ID
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from unloaded_clock import UnloadedClock
 
-from luxrelay._relay.net._libp2p.negotiation import NoiseYamuxUpgrader
-from luxrelay._relay.net._libp2p.transport import RelayTcpStream, SocketRegistry
-from luxrelay._relay.net._verdicts import Validator
-from luxrelay._relay.net.bans import BanList, steady_ms
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.driver import GossipDriver
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import (
     DiversityParams,
@@ -42,7 +34,15 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
-from luxrelay.gossip._resign import EnvelopeSigner
+from luxrelay.gossip.resign import EnvelopeSigner
+from luxrelay.node.net.bans import BanList, steady_ms
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.driver import GossipDriver
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.libp2p.negotiation import NoiseYamuxUpgrader
+from luxrelay.node.net.libp2p.transport import RelayTcpStream, SocketRegistry
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
+from luxrelay.node.net.verdicts import Validator
 
 DEADLINE_S = float(os.environ.get("LUXRELAY_NET_DEADLINE_S", "120"))
 """Seconds a test may take before it has failed; hours in long runs."""

@@ -6,10 +6,10 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net._address_updates import MOVED
-from luxrelay._relay.net.addresses import parse_address
-from luxrelay._relay.net.records import check, seal
-from luxrelay._relay.net.streams import encode_frame
+from luxrelay.node.net.address_updates import MOVED
+from luxrelay.node.net.addresses import parse_address
+from luxrelay.node.net.records import check, seal
+from luxrelay.node.net.streams import encode_frame
 
 
 def news(relay: Any) -> Any:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay._relay.cluster.peer_fitness import FITNESS, PeerFitness
+from luxrelay.node.cluster.peer_fitness import FITNESS, PeerFitness
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.exchange import PEERS
-from luxrelay._relay.net.hello import HELLO
 from luxrelay.errors import NetError
+from luxrelay.node.net.exchange import PEERS
+from luxrelay.node.net.hello import HELLO
 
 pytestmark = pytest.mark.slow
 

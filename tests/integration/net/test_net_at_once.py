@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net._libp2p import transport
+from luxrelay.node.net.libp2p import transport
 
 pytestmark = pytest.mark.slow
 

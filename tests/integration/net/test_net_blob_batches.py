@@ -8,14 +8,14 @@ import pytest
 import trio
 from tests.integration.net.test_net_blobs import LARGEST, hold, request, server
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.limits.peer_meter import peer_payer
-from luxrelay._relay.mesh.blobs.batches import BatchFetcher
-from luxrelay._relay.net._blobs.batch import BATCH_BLOBS_MAX, BatchAnswer, ask_batch
-from luxrelay._relay.net._blobs.wire import BLOB_BATCHES, BlobStatus
-from luxrelay._relay.net._stats import BlobCounters
-from luxrelay._relay.net.config import BlobConfig
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.limits.peer_meter import peer_payer
+from luxrelay.node.mesh.blobs.batches import BatchFetcher
+from luxrelay.node.net.blobs.batch import BATCH_BLOBS_MAX, BatchAnswer, ask_batch
+from luxrelay.node.net.blobs.wire import BLOB_BATCHES, BlobStatus
+from luxrelay.node.net.config import BlobConfig
+from luxrelay.node.net.stats import BlobCounters
 
 pytestmark = pytest.mark.slow
 BLOBS = [bytes([number]) * 5_000 for number in range(3)]

@@ -10,21 +10,21 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._relay.net._blobs.response import BlobAnswerStream
-from luxrelay._relay.net._blobs.wire import (
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.errors import FrameError, StoreError
+from luxrelay.node.net.blobs.exchange import BlobExchange
+from luxrelay.node.net.blobs.response import BlobAnswerStream
+from luxrelay.node.net.blobs.wire import (
     BLOB_RANGES,
     BlobRequest,
     BlobStatus,
     CommitmentKind,
 )
-from luxrelay._relay.net.blobs import BlobExchange
-from luxrelay._relay.net.config import BlobConfig
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import RelayStream, encode_frame, read_frame
-from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.errors import FrameError, StoreError
+from luxrelay.node.net.config import BlobConfig
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.sync.rpc.uplink import LATER_MAX_S, LATER_MIN_S, BlobUplink
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.book import Source
+from luxrelay.node.net.book import Source
 
 QUICK = {"clash_interval_s": 0.05, "outbound_target": 0, "handshakes_per_s": 1000.0}
 

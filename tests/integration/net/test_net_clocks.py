@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from luxrelay._relay.net.hello import Hello
+from luxrelay.node.net.hello import Hello
 
 AHEAD_MS = 300_000
 

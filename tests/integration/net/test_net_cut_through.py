@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net._blobs.response import BlobAnswerStream
-from luxrelay._relay.net._blobs.wire import BLOB_CUT_THROUGH, BlobRequest, BlobStatus
-from luxrelay._relay.net.blobs import BlobExchange
-from luxrelay._relay.net.host import RelayHost
 from luxrelay.errors import FrameError
+from luxrelay.node.net.blobs.exchange import BlobExchange
+from luxrelay.node.net.blobs.response import BlobAnswerStream
+from luxrelay.node.net.blobs.wire import BLOB_CUT_THROUGH, BlobRequest, BlobStatus
+from luxrelay.node.net.host import RelayHost
 from luxrelay.sync.rpc.uplink import BlobUplink
 
 pytestmark = pytest.mark.slow
@@ -109,7 +109,7 @@ async def test_what_is_not_the_blob_never_comes_whole(
     world: Any, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     """A whole answer is the relay's word, so the source's lie must not become its own."""
-    monkeypatch.setattr("luxrelay._relay.net._blobs.cut_through.CHECK_S", 0.05)
+    monkeypatch.setattr("luxrelay.node.net.blobs.cut_through.CHECK_S", 0.05)
     async with trio.open_nursery() as nursery:
         source, middle, last = await line(nursery, world, bytes(8) + BLOB[8:])
         first = await middle.open(source)

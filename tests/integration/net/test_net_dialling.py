@@ -16,12 +16,12 @@ from libp2p.network.exceptions import SwarmException
 from libp2p.peer.id import ID
 from ports import held_port  # in tests/support
 
-from luxrelay._relay.net.addresses import parse_peer_address
-from luxrelay._relay.net.config import MESHSUB
-from luxrelay._relay.net.hello import HELLO
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import RelayStream
 from luxrelay.errors import AddressError, NetError
+from luxrelay.node.net.addresses import parse_peer_address
+from luxrelay.node.net.config import MESHSUB
+from luxrelay.node.net.hello import HELLO
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.streams import RelayStream
 
 pytestmark = pytest.mark.regression
 ABSENT = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"

@@ -10,16 +10,16 @@ import pytest
 import trio
 from ports import held_port  # in tests/support
 
-from luxrelay._base.proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
-from luxrelay._relay.net.streams import encode_frame
+from luxrelay.base.proto.rpc_pb2 import RPC, Message
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.errors import AddressError, NetError, TopicError
 from luxrelay.gossip import Disconnect, GossipParams, RelayMessage, Validate
-from luxrelay.gossip._batch import sign_batch
-from luxrelay.gossip._resign import EnvelopeSigner
+from luxrelay.gossip.batch import sign_batch
+from luxrelay.gossip.resign import EnvelopeSigner
 from luxrelay.gossip.rpc import decode_rpc
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
+from luxrelay.node.net.streams import encode_frame
 from luxrelay.testing.messages import signing_key
 
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._base.proto.rpc_pb2 import RPC, ControlIHave, ControlMessage, Message
-from luxrelay._relay.core.clock import wall_ms
+from luxrelay.base.proto.rpc_pb2 import RPC, ControlIHave, ControlMessage, Message
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
 from luxrelay.gossip import RelayMessage, topic_for_namespace
 from luxrelay.gossip.envelope import relay_message_id
+from luxrelay.node.core.clock import wall_ms
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 

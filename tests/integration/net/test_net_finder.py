@@ -8,8 +8,8 @@ import pytest
 import trio
 from libp2p.kad_dht.pb.kademlia_pb2 import Message
 
-from luxrelay._relay.net.records import check, seal
-from luxrelay._relay.net.streams import encode_frame, read_frame
+from luxrelay.node.net.records import check, seal
+from luxrelay.node.net.streams import encode_frame, read_frame
 
 pytestmark = pytest.mark.slow
 PROTOCOL = "/lux/devnet/kad/1.0.0"

@@ -25,14 +25,14 @@ from libp2p.peer.peerinfo import PeerInfo
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
 from multiaddr import Multiaddr
 
-from luxrelay._relay.net._address_updates import MOVED
-from luxrelay._relay.net.config import MESHSUB
-from luxrelay._relay.net.exchange import PEERS
-from luxrelay._relay.net.hello import HELLO
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.records import check
-from luxrelay._relay.net.streams import RelayStream, read_frame
 from luxrelay.errors import AddressError, NetError
+from luxrelay.node.net.address_updates import MOVED
+from luxrelay.node.net.config import MESHSUB
+from luxrelay.node.net.exchange import PEERS
+from luxrelay.node.net.hello import HELLO
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.records import check
+from luxrelay.node.net.streams import RelayStream, read_frame
 
 ECHO = "/test/echo/1.0.0"
 ANY_PORT = Multiaddr("/ip4/127.0.0.1/tcp/0")
@@ -677,8 +677,8 @@ async def test_forget_departed_peers(world: Any) -> None:
 QUIET_PROGRAM = """
 import logging, trio
 from luxrelay.errors import NetError
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
 
 async def main():
     config = NetConfig(listen=("/ip4/127.0.0.1/tcp/0",))

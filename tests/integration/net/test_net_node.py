@@ -15,29 +15,30 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from luxrelay._base.proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.core.clock import wall_ms
-from luxrelay._relay.core.commit.tracing import Traces
-from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net._blobs.server import BlobServer
-from luxrelay._relay.net.addresses import peer_text
-from luxrelay._relay.net.guarded import Faults
-from luxrelay.bus import SignatureScheme, SigningKey, _ed25519, sha3_commitment, topic_namespace
+from luxrelay.base.proto.rpc_pb2 import RPC, Message
+from luxrelay.bus import SignatureScheme, SigningKey, sha3_commitment, topic_namespace
+from luxrelay.bus.crypto import ed25519
 from luxrelay.bus.policy import default_policy
 from luxrelay.client import LaneSigner
 from luxrelay.gossip import MessageType, PeerId, RelayMessage, topic_for_namespace
-from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import ANNOUNCE_TAG, BlobAvailabilityHint, BlockAnnouncement
 from luxrelay.gossip.envelope import SIGNATURE_TAG
+from luxrelay.gossip.peer_ids import peer_id_of
 from luxrelay.gossip.roles import validator_proof
-from luxrelay.node._parts.store import store_config_of
+from luxrelay.gossip.topics import TopicKind, global_topic
 from luxrelay.node.assembly import Parts, assemble
-from luxrelay.node.config import NodeConfig, parse_config
+from luxrelay.node.config.loading import NodeConfig, parse_config
+from luxrelay.node.core.clock import wall_ms
+from luxrelay.node.core.commit.tracing import Traces
+from luxrelay.node.core.rounds import Rounds
 from luxrelay.node.folder import RuntimeInfo
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.blobs.server import BlobServer
+from luxrelay.node.net.guarded import Faults
 from luxrelay.node.node import Node
+from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.policies import CurrentPolicies
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 if TYPE_CHECKING:
@@ -321,7 +322,7 @@ async def test_a_batch_costs_one_relay_signature_from_end_to_end(
     signer, count = LaneSigner(SigningKey.generate(), PARENT), 64
     made: list[bytes] = []
     verified: list[bytes] = []
-    sign, verify = SigningKey.sign, _ed25519.verify_batch
+    sign, verify = SigningKey.sign, ed25519.verify_batch
 
     def kinds(messages: list[bytes]) -> list[int]:
         """Count header hashes, envelopes and single announcements; connections sign too."""
@@ -342,7 +343,7 @@ async def test_a_batch_costs_one_relay_signature_from_end_to_end(
         items = [PublishItem(header=s.header, blob=s.blob, parent_id=PARENT) for s in signed]
         monkeypatch.setattr(SigningKey, "sign", lambda key, m: made.append(m) or sign(key, m))
         monkeypatch.setattr(
-            _ed25519, "verify_batch", lambda b: verified.extend(m for _, m, _ in b) or verify(b)
+            ed25519, "verify_batch", lambda b: verified.extend(m for _, m, _ in b) or verify(b)
         )
 
         with RelaySyncClient(line[0].sync) as client:

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.bans import BanList
-from luxrelay._relay.net.exchange import PEERS
-from luxrelay._relay.net.hello import HELLO, Hello
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.records import seal
-from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.errors import NetError
+from luxrelay.node.net.bans import BanList
+from luxrelay.node.net.exchange import PEERS
+from luxrelay.node.net.hello import HELLO, Hello
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.records import seal
+from luxrelay.node.net.streams import encode_frame, read_frame
 
 pytestmark = pytest.mark.slow
 
@@ -415,7 +415,7 @@ async def test_answer_hurried_askers_once(world: Any) -> None:
 
 def test_record_is_ours_only_when_it_can_be_dialled() -> None:
     """Without an address that others can dial there is no record; a configured one is enough."""
-    from luxrelay._relay.net.config import NetConfig
+    from luxrelay.node.net.config import NetConfig
 
     silent = RelayHost(b"\x01" * 32, NetConfig(), bans=BanList(1))
     silent.addresses = (f"/ip4/0.0.0.0/tcp/9640/p2p/{silent.peer_text}",)

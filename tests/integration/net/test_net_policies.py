@@ -5,15 +5,15 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from luxrelay._base.limits.peer_meter import PeerMeter
-from luxrelay._base.parsing.wire import varint
-from luxrelay._relay.cluster.policies import PEER_STREAMS_MAX, PolicyStreams
-from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import encode_frame, read_frame
+from luxrelay.base.limits.peer_meter import PeerMeter
+from luxrelay.base.parsing.wire import varint
 from luxrelay.errors import FrameError, NetError
-from luxrelay.sync._policy_exchange import FRAME_BYTES_MAX, POLICIES, encode
+from luxrelay.node.cluster.policies import PEER_STREAMS_MAX, PolicyStreams
+from luxrelay.node.core.topics.policy_store import PolicyStore
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.streams import encode_frame, read_frame
+from luxrelay.sync.policy_exchange import FRAME_BYTES_MAX, POLICIES, encode
 
 EMPTY = encode_frame(encode(()))
 

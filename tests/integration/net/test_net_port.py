@@ -14,17 +14,17 @@ import pytest
 import trio
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 
-from luxrelay._relay.net._libp2p.identify import IDENTIFY, IDENTIFY_PUSH
-from luxrelay._relay.net.exchange import PEERS
-from luxrelay._relay.net.hello import HELLO, HELLO_MAX
-from luxrelay._relay.net.streams import encode_frame
 from luxrelay.errors import NetError
+from luxrelay.node.net.exchange import PEERS
+from luxrelay.node.net.hello import HELLO, HELLO_MAX
+from luxrelay.node.net.libp2p.identify import IDENTIFY, IDENTIFY_PUSH
+from luxrelay.node.net.streams import encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from luxrelay._relay.net.host import RelayHost
-    from luxrelay._relay.net.streams import RelayStream
+    from luxrelay.node.net.host import RelayHost
+    from luxrelay.node.net.streams import RelayStream
 
 pytestmark = [pytest.mark.regression, pytest.mark.slow]
 MULTISTREAM, NOISE, NA = b"\x13/multistream/1.0.0\n", b"\x07/noise\n", b"\x03na\n"

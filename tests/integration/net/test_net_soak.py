@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.config import MESHSUB
+from luxrelay.node.net.config import MESHSUB
 
 pytestmark = pytest.mark.slow
 MESSAGES = int(os.environ.get("LUXRELAY_SOAK_NET_MESSAGES", "3000"))

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._relay.net.host import RelayHost
 from luxrelay.errors import NetError
+from luxrelay.node.net.host import RelayHost
 
 pytestmark = pytest.mark.slow
 GREETING = b"\x13/multistream/1.0.0\n\x07/noise\n"

@@ -14,28 +14,8 @@ import pytest
 import trio
 import trio.testing
 
-from luxrelay._base.limits.cost import UNKNOWN, CostConfig, Payer
-from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.cluster.replicas import replicas as collecting
-from luxrelay._relay.cluster.replicas import storage_signer as signing
-from luxrelay._relay.cluster.replicas.links import StorageLinks
-from luxrelay._relay.cluster.replicas.replicas import ReplicaCollector
-from luxrelay._relay.cluster.replicas.storage_signer import CopyIntake, StorageSigner
-from luxrelay._relay.cluster.replicas.wire import (
-    ANSWER_BYTES_MAX,
-    ASK_BYTES_MAX,
-    STORAGE,
-    Answer,
-    Ask,
-    Copy,
-    FrameSource,
-    Holding,
-)
-from luxrelay._relay.core.commit.batch import Batch, Commit, Origin
-from luxrelay._relay.core.commit.request import PublishRequest, await_answer
-from luxrelay._relay.core.fitness.monitor import FitnessMonitor
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.streams import RelayStream, encode_frame
+from luxrelay.base.limits.cost import UNKNOWN, CostConfig, Payer
+from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
 from luxrelay.bus import (
     CiphertextType,
     MsgHeader,
@@ -45,11 +25,31 @@ from luxrelay.bus import (
     Verdict,
     attach_sidecar,
 )
-from luxrelay.bus._storage_receipt import ReplicaRequest, ReplicatedAnswer
+from luxrelay.bus.proofs.storage_receipt import ReplicaRequest, ReplicatedAnswer
 from luxrelay.bus.verdict import ACCEPTED, Receipt
 from luxrelay.errors import GatewayError, NetError
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
-from luxrelay.store.config import Durability
+from luxrelay.node.cluster.replicas import replicas as collecting
+from luxrelay.node.cluster.replicas import storage_signer as signing
+from luxrelay.node.cluster.replicas.links import StorageLinks
+from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
+from luxrelay.node.cluster.replicas.storage_signer import CopyIntake, StorageSigner
+from luxrelay.node.cluster.replicas.wire import (
+    ANSWER_BYTES_MAX,
+    ASK_BYTES_MAX,
+    STORAGE,
+    Answer,
+    Ask,
+    Copy,
+    FrameSource,
+    Holding,
+)
+from luxrelay.node.core.commit.batch import Batch, Commit, Origin
+from luxrelay.node.core.commit.request import PublishRequest, await_answer
+from luxrelay.node.core.fitness.monitor import FitnessMonitor
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.streams import RelayStream, encode_frame
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store.config import Durability
 from luxrelay.sync import PublishItem
 from luxrelay.sync.messages import WireMessage
 from luxrelay.testing.messages import NAMESPACE, message_line

@@ -13,11 +13,11 @@ from relay_pages import get, problems
 from tests.integration.node.test_blocks import metric
 
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.blobs.missing import SENDER_MAX
-from luxrelay._relay.mesh.only_copies.keeper import DELAY_MAX_S
 from luxrelay.cli.main import main
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.blobs.missing import SENDER_MAX
 from luxrelay.node.folder import DataFolder
+from luxrelay.node.mesh.only_copies.keeper import DELAY_MAX_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 TOPIC = "/chat/1/room"

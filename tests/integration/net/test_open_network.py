@@ -6,11 +6,11 @@ import time
 import pytest
 from relay_pages import get
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner
 from luxrelay.gossip.announcements import INLINE_BLOB_MAX
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

@@ -14,11 +14,11 @@ from tests.integration.manual.test_docs_commands import blocks
 from tests.integration.node.test_blocks import Relay, mesh, metric, refusal
 
 from luxrelay import Client, connect
-from luxrelay._relay.net.streams import encode_frame, read_frame
 from luxrelay.bus import sha3_commitment
 from luxrelay.client import RelayClient
 from luxrelay.errors import FrameError
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.net.streams import encode_frame, read_frame
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 HEADERS, HINTS = "/lux/test/relay/headers/global", "/lux/test/relay/blobs/available"
@@ -91,7 +91,7 @@ async def test_a_provider_is_no_outbound_peer_and_needs_a_record(
     world: Any, monkeypatch: Any
 ) -> None:
     """An id that no peer has a record for is not dialled, nor a banned peer."""
-    monkeypatch.setattr("luxrelay._relay.net._temporary.LOOKUP_PAUSE_S", 0)
+    monkeypatch.setattr("luxrelay.node.net.temporary.LOOKUP_PAUSE_S", 0)
     async with trio.open_nursery() as nursery:
         provider, unknown = [await world.relay(nursery, x) for x in ("provider", "unknown")]
         hub = await world.relay(nursery, "hub", outbound_target=0, exchange=False)

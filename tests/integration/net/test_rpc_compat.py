@@ -7,7 +7,7 @@ import random
 import pytest
 from libp2p.pubsub.pb import rpc_pb2 as theirs
 
-from luxrelay._base.proto import rpc_pb2 as ours
+from luxrelay.base.proto import rpc_pb2 as ours
 from luxrelay.bus import MessageId, NamespaceId, VerdictKind
 from luxrelay.gossip import (
     GossipParams,

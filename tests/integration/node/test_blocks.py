@@ -17,8 +17,6 @@ from forked import run_command  # in tests/support
 from tests.integration.manual.test_docs_commands import Terminal, blocks, typed
 
 from luxrelay import connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.core.clock import wall_ms
 from luxrelay.bus import SigningKey
 from luxrelay.client import (
     NO_RETRY,
@@ -30,8 +28,10 @@ from luxrelay.client import (
 )
 from luxrelay.client.calls import Call
 from luxrelay.errors import ClientRefusedError
-from luxrelay.gossip._peer_ids import peer_id_of
+from luxrelay.gossip.peer_ids import peer_id_of
 from luxrelay.gossip.roles import validator_proof
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.core.clock import wall_ms
 from luxrelay.node.folder import DataFolder
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

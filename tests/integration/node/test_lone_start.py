@@ -3,7 +3,7 @@
 import pytest
 
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
 
 

@@ -6,9 +6,9 @@ import time
 import pytest
 
 from luxrelay import Client
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import SigningKey
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ import pytest
 from forked import run_command  # in tests/support
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import Code, sender_address
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import read_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = pytest.mark.slow
 TOPIC = "/shop/1/orders"

@@ -6,7 +6,7 @@ import urllib.request
 import pytest
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.node.core.access.tokens import TokenFile
 
 TOPIC = "/chat/1/room"
 

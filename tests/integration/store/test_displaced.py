@@ -5,7 +5,7 @@ from collections import Counter
 from luxrelay.bus import MsgHeader, SigningKey, sender_address, topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.client import LaneSigner
-from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 
 NOW = 1_800_000_000_000
 PARENT = topic_namespace("/chat/1/room")

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from luxrelay.errors import StoreError
-from luxrelay.store import RelayStore, RelayStoreConfig, layout
-from luxrelay.store.durability.folder import MARKER
-from luxrelay.store.durability.marks import MARK
-from luxrelay.store.rocks import Database
+from luxrelay.node.store import RelayStore, RelayStoreConfig, layout
+from luxrelay.node.store.durability.folder import MARKER
+from luxrelay.node.store.durability.marks import MARK
+from luxrelay.node.store.rocks import Database
 
 SMALL = RelayStoreConfig.small()
 
@@ -22,7 +22,7 @@ TRY_TO_OPEN = """
 import sys
 from pathlib import Path
 from luxrelay.errors import StoreError
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 try:
     RelayStore.open(Path(sys.argv[1]), now_ms=1_764_000_000_000).close()
     print("opened")
@@ -32,7 +32,7 @@ except StoreError as error:
 HOLD_OPEN = """
 import sys
 from pathlib import Path
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 store = RelayStore.open(Path(sys.argv[1]), now_ms=1_764_000_000_000)
 print("open", flush=True)
 sys.stdin.read()
@@ -43,7 +43,7 @@ import os
 import sys
 from pathlib import Path
 from luxrelay.errors import StoreError
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 os.chdir(sys.argv[1])  # relative from here: the folders above need not be open to everybody
 if os.geteuid() == 0:
     os.setuid(65534)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay.store import Durability, NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store import Durability, NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
 
 SMALL = RelayStoreConfig.small()
 

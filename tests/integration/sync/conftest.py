@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import (
     MsgHeader,
     NamespaceId,
@@ -20,12 +19,13 @@ from luxrelay.bus import (
     topic_namespace,
     verify_header,
 )
-from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.sync.backing import Handoff, PublishDoor, SyncStore
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.report import AcceptResult, Outcome
-from luxrelay.sync.rpc.backing import Handoff, PublishDoor, SyncStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 PARENT = topic_namespace("/test/1/chat/proto")

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from luxrelay.bus import sha3_commitment
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
+from luxrelay.node.sync.blob_driver import BlobFetcher
 from luxrelay.sync.fetch import AskBlob, Blame, FetchConfig, WantedRange
 from luxrelay.sync.messages import BlobAnswer
-from luxrelay.sync.rpc.blob_driver import BlobFetcher
 from luxrelay.sync.rpc.scope import CallScope
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ import pytest
 
 from luxrelay.bus import sha3_commitment
 from luxrelay.errors import StoreError, SyncArgumentError
+from luxrelay.node.sync.catchup_driver import run_catchup
 from luxrelay.sync import SeqRange, SyncClientConfig
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.report import AcceptResult, CatchUpProgress, CatchUpReport
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 

@@ -5,10 +5,10 @@ from bare_relay import bare_relay
 
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError
-from luxrelay.store._head_log import HeadLog
+from luxrelay.node.store.head_log import HeadLog
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.messages import Watermark
-from luxrelay.sync.rpc._head_mirror import HeadMirror
+from luxrelay.sync.rpc.head_mirror import HeadMirror
 
 LANES = [NamespaceId(number.to_bytes(20, "big")) for number in range(1, 3_001)]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from luxrelay.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.sync.catchup_driver import run_catchup
 from luxrelay.sync.params import CatchUpConfig
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 
 SIZES = CatchUpConfig(page_messages=16, backoff_s=0.01, backoff_max_s=0.05)
 COUNT, BLOB = 60, b"hello"

@@ -16,14 +16,14 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._base.limits.acceptor import GrpcAcceptor, name_of, place_of
-from luxrelay._base.limits.connection_table import ConnectionTableConfig
-from luxrelay._base.limits.cost import CostConfig, Price
-from luxrelay._base.limits.listening import AcceptPace
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.base.limits.acceptor import GrpcAcceptor, name_of, place_of
+from luxrelay.base.limits.connection_table import ConnectionTableConfig
+from luxrelay.base.limits.cost import CostConfig, Price
+from luxrelay.base.limits.listening import AcceptPace
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"

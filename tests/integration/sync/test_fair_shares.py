@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.limits.fairness import FairnessConfig
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.rpc.config import SyncServerConfig

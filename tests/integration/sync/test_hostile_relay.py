@@ -19,18 +19,18 @@ from typing import Any, Final
 import pytest
 from google.protobuf.descriptor import FieldDescriptor as Field
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import LuxRelayError, SyncUnreachableError
-from luxrelay.node.config import load_config
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.config.loading import load_config
 from luxrelay.node.offline import OfflineNode, offline_node
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.sync.catchup_driver import run_catchup
+from luxrelay.node.sync.stream_answers import AnsweringStream
 from luxrelay.sync import SyncClientConfig
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.stream_answers import AnsweringStream
 from luxrelay.sync.rpc.stream_calls import CarrierError, StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, StreamKind
 

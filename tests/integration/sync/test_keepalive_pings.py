@@ -4,7 +4,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 

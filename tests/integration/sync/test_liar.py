@@ -8,13 +8,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay.store import IncomingMessage, NamespaceQuery, QueryPage, RelayStore, StoredMessage
+from luxrelay.base.limits.fairness import FairnessConfig
+from luxrelay.node.store import (
+    IncomingMessage,
+    NamespaceQuery,
+    QueryPage,
+    RelayStore,
+    StoredMessage,
+)
+from luxrelay.node.sync.catchup_driver import run_catchup
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.params import CatchUpConfig
 from luxrelay.sync.report import AcceptResult, CatchUpReport, Outcome
-from luxrelay.sync.rpc.catchup_driver import run_catchup
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 if TYPE_CHECKING:

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay._relay.core.blobs.missing import WantedBlobs
-from luxrelay._relay.mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
 from luxrelay.bus import Code, NamespaceId, Verdict, sha3_commitment
 from luxrelay.bus.verdict import ACCEPTED, ignore
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.core.blobs.missing import WantedBlobs
+from luxrelay.node.mesh.blobs.fetching import CALLERS_MAX, MissingBlobs
+from luxrelay.node.store import IncomingMessage, RelayStore
 from luxrelay.sync.fetch import Blame, FetchConfig
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.report import Outcome

@@ -16,31 +16,31 @@ import grpc
 import pytest
 from tests.support.ingest import IngestPaths, plain_validator
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.cluster.link.table import LinkTable
-from luxrelay._relay.core.commit.startup import StartupBarrier
-from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
-from luxrelay._relay.mesh.blobs.fetching import FETCHING
-from luxrelay._relay.mesh.catch_up.blobs import BlobCatchUp
-from luxrelay._relay.mesh.catch_up.context import CatchUpContext, heads_max_of
-from luxrelay._relay.mesh.catch_up.driver import CatchUpLoop
-from luxrelay._relay.mesh.catch_up.linked_peers import LATE_MS, LinkedPeers
-from luxrelay._relay.mesh.catch_up.reconciler import Reconciler
-from luxrelay._relay.mesh.catch_up.side import CatchUpSide
-from luxrelay._relay.mesh.catch_up.sink import StoreSink
-from luxrelay._relay.mesh.catch_up.state import CatchUpState
-from luxrelay._relay.mesh.catch_up.sync_peers import SyncPeers
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
-from luxrelay.store._queues import Releasable
+from luxrelay.node.cluster.link.table import LinkTable
+from luxrelay.node.core.commit.startup import StartupBarrier
+from luxrelay.node.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay.node.mesh.blobs.fetching import FETCHING
+from luxrelay.node.mesh.catch_up.blobs import BlobCatchUp
+from luxrelay.node.mesh.catch_up.context import CatchUpContext, heads_max_of
+from luxrelay.node.mesh.catch_up.driver import CatchUpLoop
+from luxrelay.node.mesh.catch_up.linked_peers import LATE_MS, LinkedPeers
+from luxrelay.node.mesh.catch_up.reconciler import Reconciler
+from luxrelay.node.mesh.catch_up.side import CatchUpSide
+from luxrelay.node.mesh.catch_up.sink import StoreSink
+from luxrelay.node.mesh.catch_up.state import CatchUpState
+from luxrelay.node.mesh.catch_up.sync_peers import SyncPeers
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig, WhenFull
+from luxrelay.node.store.queues import Releasable
+from luxrelay.node.sync.backing import SyncStore
+from luxrelay.node.sync.reconcile_driver import ContentTurns, ReconcilePlan
 from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.handover import GossipHandover
 from luxrelay.sync.postponed import PostponedMessages
 from luxrelay.sync.report import PeerReport
-from luxrelay.sync.rpc.backing import SyncStore
 from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.reconcile_driver import ContentTurns, ReconcilePlan
 from luxrelay.sync.rpc.stream_calls import StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, refusal
 
@@ -632,8 +632,8 @@ def test_the_newest_missing_blobs_are_asked_for_after_a_restart(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """J7: more lack than the list holds, in three slices; the oldest is beyond the search."""
-    monkeypatch.setattr("luxrelay._relay.mesh.catch_up.blobs.LOOK_BACK_MAX", 4)
-    monkeypatch.setattr("luxrelay._relay.mesh.catch_up.blobs._ROWS_READ", 2)
+    monkeypatch.setattr("luxrelay.node.mesh.catch_up.blobs.LOOK_BACK_MAX", 4)
+    monkeypatch.setattr("luxrelay.node.mesh.catch_up.blobs._ROWS_READ", 2)
     sender, node = Sender(), OwnNode(tmp_path / "own", [])
     nodes.append(node)
     node.wanted._max = 2

@@ -9,10 +9,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from mixed_traffic import SIZES, Pack, busy_senders, signed
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay.archive.source import LuxRelaySource
+from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.bus import message_id
-from luxrelay.bus._pack import ENDS_AT, PACK_MARKER, rows_of
+from luxrelay.bus.records.pack import ENDS_AT, PACK_MARKER, rows_of
+from luxrelay.spark.source import LuxRelaySource
 from luxrelay.sync import SyncClientConfig
 from luxrelay.sync.messages import LaneRange, PageFlow
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -13,15 +13,15 @@ import pytest
 import trio
 from unloaded_clock import UnloadedClock
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
-from luxrelay._relay.net.reconcile import RECONCILE, ReconcileStreamConfig, ReconcileStreams
-from luxrelay._relay.net.streams import FrameDecoder, RelayStream, encode_frame
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.errors import NetError, SyncRemoteError, SyncUnreachableError
-from luxrelay.store import RelayStore
-from luxrelay.sync.rpc.catchup_driver import run_catchup
-from luxrelay.sync.rpc.reconcile_driver import ReconcileReport, reconcile_with
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.reconcile import RECONCILE, ReconcileStreamConfig, ReconcileStreams
+from luxrelay.node.net.streams import FrameDecoder, RelayStream, encode_frame
+from luxrelay.node.store import RelayStore
+from luxrelay.node.sync.catchup_driver import run_catchup
+from luxrelay.node.sync.reconcile_driver import ReconcileReport, reconcile_with
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, StreamKind
 
 if TYPE_CHECKING:

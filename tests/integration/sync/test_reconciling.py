@@ -9,20 +9,20 @@ import pytest
 
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.store import RelayStore
-from luxrelay.sync import RelaySyncClient, SyncClientConfig
-from luxrelay.sync.negentropy import Initiator
-from luxrelay.sync.reconcile import TreeInitiator
-from luxrelay.sync.rpc.catchup_driver import run_catchup
-from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.reconcile_driver import (
+from luxrelay.node.store import RelayStore
+from luxrelay.node.sync.catchup_driver import run_catchup
+from luxrelay.node.sync.reconcile_driver import (
     ContentPart,
     ContentTurns,
     ReconcilePlan,
     ReconcileReport,
     reconcile_with,
 )
-from luxrelay.sync.rpc.reconciling import StoreTree, ids_of
+from luxrelay.node.sync.reconciling import StoreTree, ids_of
+from luxrelay.sync import RelaySyncClient, SyncClientConfig
+from luxrelay.sync.negentropy import Initiator
+from luxrelay.sync.reconcile import TreeInitiator
+from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.transfer import LinkWindow, TransferConfig
 
 if TYPE_CHECKING:

@@ -20,11 +20,10 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import message_id
 from luxrelay.errors import (
     StoreError,
@@ -32,6 +31,7 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
+from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.sync import PublishItem, RelaySyncClient, SeqRange, SyncClientConfig
 from luxrelay.sync.messages import PublishReceipt, SyncPage
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -13,10 +13,10 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
-from luxrelay._base.limits.callers import key_fingerprint
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.sync.callers import key_fingerprint
 from luxrelay.sync import ClientTls, RelaySyncClient, SyncClientConfig
 from luxrelay.sync.rpc.config import SyncServerConfig
 from luxrelay.sync.rpc.tls import ServerTls

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.limits.acceptor import GrpcAcceptor
-from luxrelay._base.limits.connection_table import ConnectionTableConfig
-from luxrelay._base.limits.socket_folder import REFRESH_S, SocketFolder
+from luxrelay.base.limits.acceptor import GrpcAcceptor
+from luxrelay.base.limits.connection_table import ConnectionTableConfig
+from luxrelay.base.limits.socket_folder import REFRESH_S, SocketFolder
 
 
 def test_the_folder_of_a_port_is_locked_until_it_closes():

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from hanging_ports import Taking
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.cli.main import main
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.sync import SyncClientConfig
 from luxrelay.sync.rpc import connection
 from luxrelay.sync.rpc.config import SyncServerConfig

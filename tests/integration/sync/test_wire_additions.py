@@ -9,7 +9,7 @@ import pytest
 
 from luxrelay.bus import NamespaceId, sha3_commitment
 from luxrelay.errors import SyncArgumentError, SyncRemoteError
-from luxrelay.store import RelayStore
+from luxrelay.node.store import RelayStore
 from luxrelay.sync import RelaySyncClient, SeqRange, SyncClientConfig
 from luxrelay.sync.messages import LaneRange, Watermark
 from luxrelay.sync.rpc.config import LANES_MAX, WATERMARKS_MAX, SyncServerConfig

@@ -9,10 +9,10 @@ from typing import Any
 import grpc
 import pytest
 
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import topic_namespace
 
 PARENT = topic_namespace("/chat/1/room")
@@ -22,7 +22,7 @@ HIDDEN = "of another caller"
 FAULT = f"""
 import sys
 if "run" in sys.argv or sys.argv[0] == "-m":
-    from luxrelay.store.relay_store import RelayStore
+    from luxrelay.node.store.relay_store import RelayStore
 
     def broken(name):
         whole = getattr(RelayStore, name)

@@ -24,18 +24,15 @@ from deltalake import write_deltalake
 from plain_stream import Subscribe, subscribe
 from publishing import over_sync_port
 
-from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.api.grpc.search_service import SearchRpcServer
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.archive.query.store_query import StoreQueryServer, StoreQueryService
-from luxrelay.archive.rows.schema import ERASED, MAX_I64, PASSED, RETIRED
-from luxrelay.archive.source.offsets import end_offsets, union_reach
+from luxrelay.archive.rows.schema import ERASED, PASSED, RETIRED
 from luxrelay.archive.tables.folder import open_folder
+from luxrelay.base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.cli.main import main
@@ -52,8 +49,12 @@ from luxrelay.client import (
 )
 from luxrelay.client.calls import described
 from luxrelay.errors import SyncRemoteError
+from luxrelay.node.api.grpc.search_service import SearchRpcServer
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, RuntimeInfo
-from luxrelay.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.offsets import end_offsets, union_reach
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, FollowedGap, FollowedLive, SubscribeWanted
 from luxrelay.sync.messages import WireMessage

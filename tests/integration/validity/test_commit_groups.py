@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.sync import RelaySyncClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

@@ -20,17 +20,17 @@ from tests.conftest import NodeProcess, eventually
 from tests.interop.test_last_release import meshed
 
 from luxrelay import Client, connect
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
-from luxrelay._relay.core.access.tokens import TokenFile
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import Code, MsgHeader, SigningKey, lane, topic_namespace
-from luxrelay.bus._kzg_blob import attach_proofs
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_BLOB_BYTES, MAX_WIRE_BLOB_BYTES
+from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.client import Connection, LaneSigner, Message, RelayClient
-from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.client._core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.client.core.lanes.queued import QueuedMessage
 from luxrelay.errors import PublishError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.messages import WireMessage

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, lane, message_id, topic_namespace
-from luxrelay.bus.vouching import TLS_PROOF_MAX
+from luxrelay.bus.crypto.vouching import TLS_PROOF_MAX
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.errors import ConfigError, LuxRelayError, SyncArgumentError
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import RuntimeInfo
 from luxrelay.sync import ClientTls
 from luxrelay.testing.certificates import TestAuthority

@@ -9,14 +9,14 @@ from planned_stream import PlannedStream, rows
 from ports import held_port
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive.source import LuxRelaySource
 from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import DeadLetter, Refused
 from luxrelay.errors import ClientRefusedError, LuxRelayError, RequestTimeoutError
-from luxrelay.testing.cases._owners import JOINS, OUTSIDER, OWNER, STAYS, address
-from luxrelay.testing.cases._validity import listing
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.testing.cases.owners import JOINS, OUTSIDER, OWNER, STAYS, address
+from luxrelay.testing.cases.validity import listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_policy_spread import TOPIC, Relay, now_ms

@@ -14,26 +14,26 @@ from archives import archive_of
 from ports import held_port
 
 from luxrelay import connect
-from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
+from luxrelay.base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import Code
 from luxrelay.bus.policy import WritersMode
 from luxrelay.cli.main import main
 from luxrelay.client import Client, LaneSigner, RelayClient
 from luxrelay.errors import ClientRefusedError, SyncUnreachableError
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync import PublishItem, RelaySyncClient
-from luxrelay.sync._policy_exchange import encode
 from luxrelay.sync.messages import WireMessage
-from luxrelay.testing.cases._policy_sync import offer, version
+from luxrelay.sync.policy_exchange import encode
+from luxrelay.testing.cases.policy_sync import offer, version
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

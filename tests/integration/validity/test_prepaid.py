@@ -20,16 +20,16 @@ from forked import run_command
 from plain_stream import PublishStream
 from publishing import gateway_of, with_gateway
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
-from luxrelay.bus.fee import FeeProof
+from luxrelay.bus.fees.fee import FeeProof
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
 from luxrelay.channel.runtime.remote import RemoteMessaging
+from luxrelay.cli.common.quotas import read_quotas
 from luxrelay.cli.main import main
-from luxrelay.cli.quotas import read_quotas
 from luxrelay.client import AsyncRelayClient, Client, LaneSigner, Outgoing, RelayClient, connect
 from luxrelay.errors import LuxRelayError, MessagingError, PublishError, QuotaError
 from luxrelay.keyfile import read_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.sync import PublishItem, RelaySyncClient
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from forked import run_command
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, lane, topic_namespace
 from luxrelay.bus.namespace import (
     Intent,
@@ -27,6 +26,7 @@ from luxrelay.bus.namespace import (
 from luxrelay.cli.main import main
 from luxrelay.client import Outgoing, RelayClient
 from luxrelay.errors import LuxRelayError
+from luxrelay.node.core.access.tokens import TokenFile
 
 if TYPE_CHECKING:
     from tests.conftest import NodeProcess

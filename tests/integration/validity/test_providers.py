@@ -17,8 +17,6 @@ import pytest
 from forked import run_command
 
 from luxrelay import Client, connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive.rows.rules import GOOD, ArchiveRules
 from luxrelay.bus import (
     Code,
     FeePayer,
@@ -29,12 +27,14 @@ from luxrelay.bus import (
     lane,
     topic_namespace,
 )
-from luxrelay.bus.authorization import key_address
-from luxrelay.bus.fee import stake_leaf, stake_node
+from luxrelay.bus.fees.fee import stake_leaf, stake_node
+from luxrelay.bus.policies.authorization import key_address
 from luxrelay.client import LaneSigner, Query, Receipt, RelayClient
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
+from luxrelay.spark.rows.rules import GOOD, ArchiveRules
 from luxrelay.testing.messages import signing_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("open_relays")]

@@ -12,12 +12,12 @@ import pytest
 import trio
 
 from luxrelay import AsyncChannel, connect
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.channel import Counting, MessageReceived, RateLimitConfig, create_reliable_channel
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.channel.wire import HistoryEntry, SdsMessage
 from luxrelay.client import AsyncRelayClient
 from luxrelay.node import load_config
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
 from luxrelay.node.node import Node
 from luxrelay.testing.messages import signing_key

@@ -11,22 +11,24 @@ from archives import archive_of
 from planned_stream import rows
 
 from luxrelay import Client, connect
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source import LuxRelaySource
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
-from luxrelay.bus import _id_list, lane
-from luxrelay.cli import _policy_close, _policy_replace
+from luxrelay.bus import lane
+from luxrelay.bus.proofs import id_list
 from luxrelay.cli.main import main
+from luxrelay.cli.policy import close as _policy_close
+from luxrelay.cli.policy import replace as _policy_replace
 from luxrelay.client import LaneSigner, Query
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.messages import WireMessage
-from luxrelay.testing.cases._owners import JOINS, OUTSIDER, OWNER, STAYS, address
-from luxrelay.testing.cases._validity import listing
+from luxrelay.testing.cases.owners import JOINS, OUTSIDER, OWNER, STAYS, address
+from luxrelay.testing.cases.validity import listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_owners import publish
@@ -124,7 +126,7 @@ def test_a_packed_job_of_a_retired_key_is_retried(firm, tmp_path):
 def test_a_long_past_counts_everywhere_and_a_new_content_for_an_old_slot_nowhere(
     firm, new_node, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr(_id_list, "ENTRIES_MAX", 3)  # four levels
+    monkeypatch.setattr(id_list, "ENTRIES_MAX", 3)  # four levels
     texts = [f"order {number:02}" for number in range(40)]
     with Client(firm.connection, key=signing_key(number=STAYS)) as client:
         for each in texts:
@@ -225,7 +227,7 @@ def test_an_interrupted_run_can_be_repeated(firm, monkeypatch):
 
 
 def test_what_does_not_fit_is_not_begun(firm, monkeypatch, capsys):
-    monkeypatch.setattr("luxrelay.bus._closure.ENTRIES_MAX", 2)
+    monkeypatch.setattr("luxrelay.bus.policies.closure.ENTRIES_MAX", 2)
     monkeypatch.setattr(_policy_replace, "_RESERVED_PARTS", 254)
     firm.publish(STAYS, "a", "b", "c")
     firm.publish(OUTSIDER, "d")

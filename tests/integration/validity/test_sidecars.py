@@ -19,9 +19,7 @@ import trio
 from plain_stream import PublishStream, Subscribe, subscribe
 from publishing import gateway_of, with_gateway
 
-from luxrelay._base.proto.rpc_pb2 import RPC, Message
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay._relay.net.raw_peer import raw_pubsub_peer
+from luxrelay.base.proto.rpc_pb2 import RPC, Message
 from luxrelay.bus import (
     CiphertextType,
     Code,
@@ -35,13 +33,15 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.cli.main import main
 from luxrelay.client import NO_RETRY, Checks, LaneSigner, Outgoing, Query, RelayClient
 from luxrelay.client import Message as ClientMessage
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
 from luxrelay.gossip.announcements import encode_header_with_blob
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.net.raw_peer import raw_pubsub_peer
 from luxrelay.sync import PublishItem, RelaySyncClient
 from luxrelay.sync.following import Followed, SubscribeWanted
 

@@ -12,22 +12,22 @@ from archives import archive_of
 from forked import run_command
 
 from luxrelay import Client, Group, connect
-from luxrelay._relay.core.access.tokens import TokenFile
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
 from luxrelay.bus import topic_namespace
 from luxrelay.client import Query, RelayClient
 from luxrelay.errors import ClientRefusedError
 from luxrelay.keyfile import create_key_file
-from luxrelay.node._deployment.can_stop import can_stop
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.core.access.tokens import TokenFile
+from luxrelay.node.deployment.can_stop import can_stop
 from luxrelay.node.folder import PEERS_FILE
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.messages import WireMessage
-from luxrelay.testing.cases._validity import LEAVES, OUTSIDER, STAYS, header, listing
+from luxrelay.testing.cases.validity import LEAVES, OUTSIDER, STAYS, header, listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_policy_spread import FIRST, TOPIC, Relay, link, now_ms

@@ -6,7 +6,7 @@ It waits for the client's own import, so a process that has no client loads noth
 import sys
 from importlib.machinery import PathFinder
 
-MODULE = "luxrelay.client._sender"
+MODULE = "luxrelay.client.sender"
 
 
 class Finder:

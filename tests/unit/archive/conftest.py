@@ -214,7 +214,7 @@ class MemoryClient:
 def memory_relays(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRelays]:
     """Relays in memory in place of the gRPC client; every client must be closed in the end."""
     relays = MemoryRelays()
-    monkeypatch.setattr("luxrelay.archive.source.relays.SourceClient", relays.client)
+    monkeypatch.setattr("luxrelay.spark.source.connection.SourceClient", relays.client)
     yield relays
     if relays.open_clients:
         gc.collect()  # a stream's reader keeps its connections for as long as it exists

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from luxrelay.archive._batch_reports import BatchReports, ReportingTables, read_counts
+from luxrelay.archive.batch_reports import BatchReports, ReportingTables, read_counts
 from luxrelay.archive.tables.batches import BatchCounts, BatchReport, BatchTables, BatchWriter
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.errors import ArchiveError

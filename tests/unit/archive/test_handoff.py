@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive._handoff import released, watermarks
+from luxrelay.archive.handoff import released, watermarks
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.tables.folder import committed_offsets
 from luxrelay.bus import NamespaceId

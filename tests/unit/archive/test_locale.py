@@ -16,7 +16,7 @@ from luxrelay.errors import ArchiveArgumentError
 
 CHILD = """
 import os
-from luxrelay.archive._locale import jvm_locale
+from luxrelay.archive.locale import jvm_locale
 with jvm_locale():
     print(os.environ["LC_ALL"])
 print(os.environ["LC_ALL"])

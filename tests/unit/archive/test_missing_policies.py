@@ -7,21 +7,21 @@ import grpc
 import pyarrow as pa
 import pytest
 
-from luxrelay._base.proto import relay_node_pb2 as pb
-from luxrelay._relay.core.topics.policy_store import PolicyStore
-from luxrelay.archive._policies import current_rules
-from luxrelay.archive.jvm_errors import recover
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.tables.batches import BatchTables
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
+from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.bus import Code, MsgHeader
-from luxrelay.bus._policy_chain import Version
+from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
-from luxrelay.testing.cases._policy_sync import version
+from luxrelay.node.core.topics.policy_store import PolicyStore
+from luxrelay.spark.jvm_errors import recover
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.testing.cases.policy_sync import version
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from luxrelay.archive._paced import PacedReader
-from luxrelay.archive.source._planning.stream_reader import RelayStreamReader
-from luxrelay.archive.source.options import SourceOptions
+from luxrelay.archive.paced import PacedReader
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.planning.stream_reader import RelayStreamReader
 from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20

@@ -10,11 +10,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from luxrelay.archive.pipeline import IngestReport
 from luxrelay.archive.progress import ArchiveProgress, MetricsServer
-from luxrelay.archive.source.offsets import RelayStanding
-from luxrelay.archive.source.options import RELAYS_MAX
 from luxrelay.archive.tables.batches import BatchReport
 from luxrelay.archive.tables.derived import RefreshReport
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.source.offsets import RelayStanding
+from luxrelay.spark.source.options import RELAYS_MAX
 
 
 def _counted() -> ArchiveProgress:

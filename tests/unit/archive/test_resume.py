@@ -14,13 +14,14 @@ import pytest
 from deltalake import CommitProperties, Transaction, write_deltalake
 from planned_stream import lanes_of
 
-from luxrelay.archive._resume import resume, resume_offsets
-from luxrelay.archive.rows.schema import MAX_I64, PASSED
-from luxrelay.archive.source.offsets import Reach
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._checkpoint import GENERATION, clear_if_damaged
+from luxrelay.archive.resume import resume, resume_offsets
+from luxrelay.archive.rows.schema import PASSED
+from luxrelay.archive.tables.checkpoint import GENERATION, clear_if_damaged
 from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.offsets import Reach
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20

@@ -9,7 +9,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from luxrelay.archive._spark_home import unzipped_home
+from luxrelay.archive.spark_home import unzipped_home
 
 
 def test_the_zip_on_their_path_is_the_installed_package(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay.archive.source._relays.spellings import sync_addresses
+from luxrelay.spark.source.relays.spellings import sync_addresses
 
 ONE, TWO, THREE = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 

@@ -2,7 +2,7 @@
 
 import time
 
-from luxrelay.archive._steps import LONG_S, long_step, step
+from luxrelay.archive.steps import LONG_S, long_step, step
 
 
 def test_the_innermost_step_of_long_work_is_named() -> None:

@@ -1,6 +1,6 @@
 """When the periodic jobs of a standing ingest are due."""
 
-from luxrelay.archive._timers import Timers
+from luxrelay.archive.timers import Timers
 
 
 def test_a_slow_job_leaves_its_interval_free_and_starves_no_other() -> None:

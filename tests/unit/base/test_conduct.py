@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay._base.conduct import Cause
+from luxrelay.base.conduct import Cause
 
 FAULTS_OF_THE_NETWORK = [
     "ANSWER_DAMAGED",

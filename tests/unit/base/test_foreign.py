@@ -7,11 +7,11 @@ from urllib.error import HTTPError
 
 import pytest
 
-from luxrelay._base.foreign import describe, describe_at
-from luxrelay._relay.core.provider.config import ProviderConfig
+from luxrelay.base.foreign import describe, describe_at
 from luxrelay.errors import ConfigError
-from luxrelay.node._parts.provider_loading import load_provider
+from luxrelay.node.core.provider.config import ProviderConfig
 from luxrelay.node.logs import FieldFormatter
+from luxrelay.node.parts.provider_loading import load_provider
 
 
 def caught(error, cause=None):

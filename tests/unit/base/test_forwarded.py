@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.forwarded import HOPS_MAX, Proxies
+from luxrelay.base.forwarded import HOPS_MAX, Proxies
 
 pytestmark = pytest.mark.regression
 PROXY = "10.0.0.1"

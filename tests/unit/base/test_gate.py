@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay._base.gate import BrowserGate, host_name
+from luxrelay.base.gate import BrowserGate, host_name
 
 GATE = BrowserGate(("relay.example.org",), ("https://chat.example.org",))
 

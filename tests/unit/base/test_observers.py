@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay._base.observers import Observers
+from luxrelay.base.observers import Observers
 
 
 def test_a_task_that_is_restarted_leaves_no_subscription_behind():

@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.pause import doubled, jittered
+from luxrelay.base.pause import doubled, jittered
 
 
 def test_a_pause_doubles_up_to_its_bound() -> None:

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from luxrelay._base.times import parse_time_ms
+from luxrelay.base.times import parse_time_ms
 
 NOW = datetime(2026, 12, 24, 23, 30, tzinfo=UTC)
 

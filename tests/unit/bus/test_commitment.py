@@ -12,12 +12,12 @@ from luxrelay.bus import (
     MsgHeader,
     VerdictKind,
     check_blob,
-    kzg,
     kzg_available,
     kzg_commit,
     sha3_commitment,
 )
 from luxrelay.bus.constants import FLAG_KZG_COMMITMENT
+from luxrelay.bus.crypto import kzg
 from luxrelay.errors import KzgUnavailableError
 
 needs_extra = pytest.mark.skipif(not kzg_available(), reason="luxrelay[kzg] is not installed")

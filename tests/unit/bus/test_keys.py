@@ -14,8 +14,8 @@ from luxrelay.bus import (
     sender_address,
     verify_header,
 )
+from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.keys import ALGORITHMS, SECP256K1_ORDER, SIGNING_SCHEMES
-from luxrelay.bus.schemes import SCHEMES
 from luxrelay.errors import BusArgumentError, KeyFormatError
 
 EVERY = list(SignatureScheme)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.bus._envelope import (
+from luxrelay.bus.records.envelope import (
     ATTRIBUTES_MAX,
     DELAY_MS_MAX,
     ENVELOPE_BYTES_MAX,

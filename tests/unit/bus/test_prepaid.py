@@ -23,10 +23,10 @@ from luxrelay.bus import (
     sha3_commitment,
     verify_header,
 )
-from luxrelay.bus.authorization import key_address
-from luxrelay.bus.bound import sign_header_bound, verify_header_bound
-from luxrelay.bus.fee import Prepaid
-from luxrelay.bus.fee_verifiers import PrepaidVerifier
+from luxrelay.bus.crypto.bound import sign_header_bound, verify_header_bound
+from luxrelay.bus.fees.fee import Prepaid
+from luxrelay.bus.fees.fee_verifiers import PrepaidVerifier
+from luxrelay.bus.policies.authorization import key_address
 from luxrelay.bus.prepaid import TAG_QUOTA_FILE, UNSETTLED_MAX, PrepaidPayer, SignedQuota
 from luxrelay.client import LaneSigner, Receipt
 from luxrelay.errors import BusArgumentError, FeeError, QuotaError

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from luxrelay.bus.structure import FIXED_RULES, SPAN_RULES
-from luxrelay.bus.structure_batch import TWINS, first_broken_rules, read_block, window
+from luxrelay.bus.rules.structure import FIXED_RULES, SPAN_RULES
+from luxrelay.bus.rules.structure_batch import TWINS, first_broken_rules, read_block, window
 from luxrelay.testing import message_line
 from luxrelay.testing.messages import breakages
 

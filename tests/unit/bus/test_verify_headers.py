@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey, verify_header, verify_headers
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.keys import ALGORITHMS
 from luxrelay.errors import BusArgumentError
 from luxrelay.testing import message_line

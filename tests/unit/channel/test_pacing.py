@@ -6,9 +6,9 @@ import hashlib
 
 import pytest
 
-from luxrelay.channel._providers import Quota
 from luxrelay.channel.pacing import Pacer, Slot
 from luxrelay.channel.params import Counting, RateLimitConfig
+from luxrelay.channel.providers import Quota
 from luxrelay.channel.state import StateJournal
 from luxrelay.errors import ChannelArgumentError
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay.channel._proof_frame import MARKER, OVERHEAD_BYTES_MAX, attach_proof, detach_proof
+from luxrelay.channel.proof_frame import MARKER, OVERHEAD_BYTES_MAX, attach_proof, detach_proof
 from luxrelay.channel.wire import SdsMessage
 from luxrelay.errors import MessagingError
 

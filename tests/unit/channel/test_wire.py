@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from luxrelay._base.parsing.wire import varint
+from luxrelay.base.parsing.wire import varint
 from luxrelay.channel.wire import (
     HISTORY_MAX,
     ID_BYTES_MAX,

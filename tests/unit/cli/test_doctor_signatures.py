@@ -6,9 +6,10 @@ import sys
 import pytest
 from nacl import bindings
 
-from luxrelay.bus import _ed25519, verify_headers
-from luxrelay.cli import doctor
+from luxrelay.bus import verify_headers
+from luxrelay.bus.crypto import ed25519
 from luxrelay.cli.main import main
+from luxrelay.cli.node import doctor
 from luxrelay.testing import message_line
 
 WORKING = "def verify_batch(batch): return ['speedups'] * len(batch)"
@@ -27,10 +28,10 @@ def install(tmp_path, monkeypatch):
 
     monkeypatch.setitem(sys.modules, "luxrelay_speedups", None)
     monkeypatch.setattr(doctor, "_CHECKS", set(doctor._CHECKS) & {doctor._signatures})
-    _ed25519.backend.cache_clear()
+    ed25519.backend.cache_clear()
     yield replace
     sys.modules.setdefault("luxrelay_speedups", None)  # for monkeypatch to restore
-    _ed25519.backend.cache_clear()
+    ed25519.backend.cache_clear()
 
 
 @pytest.mark.parametrize(

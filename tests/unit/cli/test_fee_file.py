@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.client._fee_file import read_fee
+from luxrelay.client.fee_file import read_fee
 from luxrelay.errors import InputError
 from luxrelay.testing.messages import signing_key
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from luxrelay._base.os.installation import install_command
+from luxrelay.base.os.installation import install_command
 from luxrelay.cli import installed
 from luxrelay.cli.main import main
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.bus import SigningKey, VerifyKey, sender_address, sha3_commitment
-from luxrelay.bus._files.keystore import COST_MIN
+from luxrelay.bus.files.keystore import COST_MIN
 from luxrelay.cli.keys import SCHEMES
 from luxrelay.cli.main import main
 from luxrelay.errors import KeyFileError

@@ -11,7 +11,7 @@ import pytest
 import seal_vectors
 from sealed_exports import CARRIER, DAY, SHIPPER, flags, peer
 
-from luxrelay.bus._seals.seal import SealPeriod, read_seal
+from luxrelay.bus.seals.seal import SealPeriod, read_seal
 from luxrelay.cli.main import main
 
 ROOT = seal_vectors.ROOT

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.cli.store import _write_lines
+from luxrelay.cli.node.store import _write_lines
 from luxrelay.errors import InputError, StoreError
 
 

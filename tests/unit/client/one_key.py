@@ -13,22 +13,22 @@ from unittest.mock import patch
 import trio
 from ingest import IngestPaths, plain_validator  # in tests/support
 
-from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
-from luxrelay._relay.core.commit.validate import StoreKnowledge, ValidatorConfig
 from luxrelay.bus import Code, MsgHeader, SignatureScheme, SigningKey, VerdictKind, topic_namespace
-from luxrelay.bus._model.publishing import PublishItem
-from luxrelay.bus._pack import rows_of
+from luxrelay.bus.model.publishing import PublishItem
 from luxrelay.bus.policy import default_policy_hash
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import Message, PublisherConfig
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes import courier, signing_queue
-from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._sender import make_sender
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes import courier, signing_queue
+from luxrelay.client.core.lanes.table import PublishLaneTable
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.sender import make_sender
 from luxrelay.errors import ClientUnreachableError, PublishError
-from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.store.displaced import limits
+from luxrelay.node.core.commit.shared_lanes import ContestedLanes
+from luxrelay.node.core.commit.validate import StoreKnowledge, ValidatorConfig
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store.displaced import limits
 from luxrelay.sync.messages import WireMessage
 
 from .virtual import EPOCH_MS, MemoryRelay, VirtualRuntime, in_virtual_time, true_ms

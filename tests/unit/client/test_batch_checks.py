@@ -7,10 +7,11 @@ import pytest
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage
 
-from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, _ed25519
+from luxrelay.bus import MsgHeader, NamespaceId, SigningKey
+from luxrelay.bus.crypto import ed25519
 from luxrelay.client import Checks, LaneSigner
-from luxrelay.client._wire.events import EventDecoder
-from luxrelay.client._wire.websocket import WebSocketFrames
+from luxrelay.client.wire.events import EventDecoder
+from luxrelay.client.wire.websocket import WebSocketFrames
 from luxrelay.errors import ClientRemoteError
 
 PARENT = NamespaceId(b"\x21" * 20)
@@ -38,10 +39,8 @@ def frames(messages):
 
 
 def test_one_read_is_one_batch(signed, monkeypatch):
-    real, sizes = _ed25519.verify_batch, []
-    monkeypatch.setattr(
-        _ed25519, "verify_batch", lambda each: sizes.append(len(each)) or real(each)
-    )
+    real, sizes = ed25519.verify_batch, []
+    monkeypatch.setattr(ed25519, "verify_batch", lambda each: sizes.append(len(each)) or real(each))
     assert len(decoded(frames(signed), Checks())) == 5
     assert sizes == [5]
 

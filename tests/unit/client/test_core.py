@@ -12,12 +12,12 @@ import trio
 
 from luxrelay.bus import Code, VerdictKind, sender_address
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.lanes import table
-from luxrelay.client._core.requests.caller import Callers
-from luxrelay.client._core.requests.reply_topic import ReplyTopic
-from luxrelay.client._core.requests.service import RequestService
-from luxrelay.client._core.topics import Topics
+from luxrelay.client.core.activity import Receiving
+from luxrelay.client.core.lanes import table
+from luxrelay.client.core.requests.caller import Callers
+from luxrelay.client.core.requests.reply_topic import ReplyTopic
+from luxrelay.client.core.requests.service import RequestService
+from luxrelay.client.core.topics import Topics
 from luxrelay.client.subscriber import _reader
 from luxrelay.errors import ClientRefusedError, PublishError, ReplicationError, RequestTimeoutError
 
@@ -295,7 +295,7 @@ async def test_a_request_is_finished_by_its_reply_or_its_deadline():
 @virtual
 async def test_lanes_sign_only_when_their_batch_may_leave(monkeypatch):
     """Else those at the end of a long queue would be refused for their timestamps."""
-    monkeypatch.setattr("luxrelay.client._core.client._BATCHES_MAX", 2)
+    monkeypatch.setattr("luxrelay.client.core.client._BATCHES_MAX", 2)
     _, lanes = await opened(relay := MemoryRelay())
     for n in range(10):
         await lanes.lane(f"/core/1/{n}").send(b"x")

@@ -2,10 +2,10 @@
 
 import pytest
 
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.ports import Limits
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.ports import Limits
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.io.runtime import AnyioRuntime
 
 PEERS = {"replicaRelays": ["a", "b"]}
 

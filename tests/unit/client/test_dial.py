@@ -26,7 +26,7 @@ def resolves_to(monkeypatch):
 
         def arrange(*kinds):
             found = [port(each) for each in kinds]
-            monkeypatch.setattr("luxrelay.client._io.transport.addresses_of", lambda *_: found)
+            monkeypatch.setattr("luxrelay.client.io.transport.addresses_of", lambda *_: found)
 
         yield arrange
 

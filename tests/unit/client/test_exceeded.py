@@ -5,15 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._relay.api.http.problem import problem
-from luxrelay._relay.core.access.auth import Caller
-from luxrelay._relay.core.config import GatewayConfig
-from luxrelay._relay.core.limits.client_rates import Rates
-from luxrelay.bus._model.rates import Exceeded
-from luxrelay.client._core.relay_choice import is_over_budget
-from luxrelay.client._wire.refusals import exceeded
+from luxrelay.bus.model.rates import Exceeded
 from luxrelay.client.calls import GatewayResponse, refused
+from luxrelay.client.core.relay_choice import is_over_budget
+from luxrelay.client.wire.refusals import exceeded
 from luxrelay.errors import GatewayError
+from luxrelay.node.api.http.problem import problem
+from luxrelay.node.core.access.auth import Caller
+from luxrelay.node.core.config import GatewayConfig
+from luxrelay.node.core.limits.client_rates import Rates
 
 CALLER = Caller(key=b"k", scopes=frozenset(), name="k", requests_per_s=1, publish_bytes_per_s=1000)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay.client._core.relay_choice import RelayChoice, Round
+from luxrelay.client.core.relay_choice import RelayChoice, Round
 from luxrelay.errors import ClientRefusedError
 
 

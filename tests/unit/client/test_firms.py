@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._relay.core.membership import Firm, PeerMembership
-from luxrelay._relay.core.reports import firm_report
-from luxrelay.client._core.firms import FRESH_S, ListedFirms
-from luxrelay.client._io.no_loop import result_of
-from luxrelay.client._state import known_relays, used_topics
-from luxrelay.client._state.known_relays import KnownRelays
-from luxrelay.client._state.used_topics import UsedTopics
+from luxrelay.client.core.firms import FRESH_S, ListedFirms
+from luxrelay.client.io.no_loop import result_of
+from luxrelay.client.state import known_relays, used_topics
+from luxrelay.client.state.known_relays import KnownRelays
+from luxrelay.client.state.used_topics import UsedTopics
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
+from luxrelay.node.core.membership import Firm, PeerMembership
+from luxrelay.node.core.reports import firm_report
 
 ORDERS = "/freight/north/orders"
 LIMIT = {"pattern": "/freight/north/**", "members": ["north", "shipper"]}

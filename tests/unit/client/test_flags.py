@@ -6,7 +6,7 @@ import math
 import anyio
 import pytest
 
-from luxrelay.client._io.flags import new_flag, share_loop
+from luxrelay.client.io.flags import new_flag, share_loop
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

@@ -11,16 +11,16 @@ import pytest
 import trio
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.events import EarlierLoss, Progress
+from luxrelay.bus.model.events import EarlierLoss, Progress
 from luxrelay.client import Beyond, Gap, Head, LaneSigner, Live, Message, Missed
-from luxrelay.client._core.event_log import LINES_MAX, EventLog
-from luxrelay.client._core.patterns import Patterns
-from luxrelay.client._core.reader.sweeps import Sweeps
-from luxrelay.client._core.subscriptions.place import Place
-from luxrelay.client._core.subscriptions.start import StoredStart
-from luxrelay.client._core.topics import Topics
-from luxrelay.client._wire.events import Began, TopicNamed
+from luxrelay.client.core.event_log import LINES_MAX, EventLog
+from luxrelay.client.core.patterns import Patterns
+from luxrelay.client.core.reader.sweeps import Sweeps
+from luxrelay.client.core.subscriptions.place import Place
+from luxrelay.client.core.subscriptions.start import StoredStart
+from luxrelay.client.core.topics import Topics
 from luxrelay.client.subscriber import _reader
+from luxrelay.client.wire.events import Began, TopicNamed
 
 from .test_core import take, virtual
 from .virtual import EPOCH_MS, MemoryRelay, _Stream, opened

@@ -17,11 +17,11 @@ from luxrelay.bus import MessageId, NamespaceId, SigningKey
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner, calls
-from luxrelay.client._wire.events import EventDecoder
-from luxrelay.client._wire.websocket import WebSocketFrames
 from luxrelay.client.calls import Call, GatewayResponse, Query
 from luxrelay.client.exchange import Endpoint, Exchanges
 from luxrelay.client.values import Checks, decode_records
+from luxrelay.client.wire.events import EventDecoder
+from luxrelay.client.wire.websocket import WebSocketFrames
 from luxrelay.errors import (
     ClientArgumentError,
     ClientRefusedError,

@@ -8,13 +8,13 @@ from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, VerdictKind
 from luxrelay.bus.answers import Head
 from luxrelay.bus.verdict import Code
 from luxrelay.client import PublisherConfig
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.inline import InlineLane, PlainRelay
-from luxrelay.client._core.lanes.sender import SenderContext
-from luxrelay.client._core.ports import LaneStatus, Limits
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._state.recorder import Recorder
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.inline import InlineLane, PlainRelay
+from luxrelay.client.core.lanes.sender import SenderContext
+from luxrelay.client.core.ports import LaneStatus, Limits
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.io.runtime import AnyioRuntime
+from luxrelay.client.state.recorder import Recorder
 from luxrelay.sync.messages import PublishReceipt
 
 NOW_MS = 1_764_000_000_000

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from luxrelay.client._state.lane_mark import LaneMark
+from luxrelay.client.state.lane_mark import LaneMark
 
 LANE, OTHER = b"\x01" * 20, b"\x02" * 20
 

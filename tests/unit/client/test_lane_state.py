@@ -7,7 +7,7 @@ import trio
 
 from luxrelay.bus import Code, VerdictKind
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client._core.lanes.table import PublishLaneTable
+from luxrelay.client.core.lanes.table import PublishLaneTable
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PublishError
 
 from .test_core import TOPIC, stored, virtual

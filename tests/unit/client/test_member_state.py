@@ -4,7 +4,7 @@ from itertools import groupby
 
 import trio
 
-from luxrelay.client._core.activity import Receiving
+from luxrelay.client.core.activity import Receiving
 
 from .test_core import TOPIC, reading, take, virtual
 from .virtual import MemoryRelay, opened

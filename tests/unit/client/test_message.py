@@ -9,16 +9,16 @@ from types import SimpleNamespace
 import pytest
 from tests.support.packed import signed_pack
 
-from luxrelay._relay.api.http.dashboard.state import previews_json
-from luxrelay._relay.core.feed import RECENT_MAX, Preview
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._model.history import cursor_of
-from luxrelay.bus._pack import encode_attributes, pack, record_id
 from luxrelay.bus.inclusion import MessageProof
+from luxrelay.bus.model.history import cursor_of
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import encode_attributes, pack, record_id
 from luxrelay.client import LaneSigner, TopicMessage
-from luxrelay.client._core.message import MessageSource
+from luxrelay.client.core.message import MessageSource
 from luxrelay.errors import ProofError
+from luxrelay.node.api.http.dashboard.state import previews_json
+from luxrelay.node.core.feed import RECENT_MAX, Preview
 
 TOPIC = "/shop/1/orders"
 ROWS = [(b"first", b""), (b"second", encode_attributes({"a": "1"})), (b"third", b"")]

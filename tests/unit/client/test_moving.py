@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.fitness import Service
+from luxrelay.bus.model.fitness import Service
 from luxrelay.client import LaneSigner, Message
-from luxrelay.client._core.history import read_history
-from luxrelay.client._wire.fitness import impairments_of
+from luxrelay.client.core.history import read_history
+from luxrelay.client.wire.fitness import impairments_of
 from luxrelay.errors import ClientUnreachableError
 
 from .test_core import TOPIC, reading, take, virtual

@@ -8,8 +8,8 @@ import pytest
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, TextMessage
 
-from luxrelay.client._wire import multiplexing
-from luxrelay.client._wire.multiplexing import CREDIT_BYTES, Multiplexer, PendingRequest
+from luxrelay.client.wire import multiplexing
+from luxrelay.client.wire.multiplexing import CREDIT_BYTES, Multiplexer, PendingRequest
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 

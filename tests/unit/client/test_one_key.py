@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 import trio
 
-from luxrelay._relay.core.commit import shared_lanes
-from luxrelay._relay.core.commit.batch import Batch
-from luxrelay._relay.core.commit.shared_lanes import ContestedLanes
 from luxrelay.bus import Code, SignatureScheme, SigningKey
 from luxrelay.client import LaneSigner
-from luxrelay.client._core.lanes import backlog
-from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.store import RelayStore
+from luxrelay.client.core.lanes import backlog
+from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.node.core.commit import shared_lanes
+from luxrelay.node.core.commit.batch import Batch
+from luxrelay.node.core.commit.shared_lanes import ContestedLanes
+from luxrelay.node.store import RelayStore
 
 from .one_key import PARENT, History, Link, Plan, Relay, item, open_stores, payloads_of, process
 from .virtual import in_virtual_time, true_ms

@@ -14,22 +14,22 @@ import pytest
 import trio
 
 from luxrelay.bus import MsgHeader, SigningKey
-from luxrelay.bus._closure import ENTRIES_MAX, Closure
-from luxrelay.bus._policy_chain import PolicyChain, Version
-from luxrelay.bus._policy_pages import PAGES_MAX, PolicyPage, page_of
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.policies.closure import ENTRIES_MAX, Closure
+from luxrelay.bus.policies.policy_chain import PolicyChain, Version
+from luxrelay.bus.policies.policy_pages import PAGES_MAX, PolicyPage, page_of
 from luxrelay.client import LaneSigner, Message, Refused, Withheld
-from luxrelay.client._core.history import read_history
-from luxrelay.client._core.owners import check
-from luxrelay.client._core.owners.values import checked_owners
-from luxrelay.client._core.owners.watch import PolicyWatch
-from luxrelay.client._core.topics import Topics
-from luxrelay.client._state import position_log, state_file
+from luxrelay.client.core.history import read_history
+from luxrelay.client.core.owners import check
+from luxrelay.client.core.owners.values import checked_owners
+from luxrelay.client.core.owners.watch import PolicyWatch
+from luxrelay.client.core.topics import Topics
+from luxrelay.client.state import position_log, state_file
 from luxrelay.client.subscriber import _reader
 from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, PolicyError
-from luxrelay.testing.cases._owners import JOINS, LEAVES, OUTSIDER, OWNER, STAYS, address, closing
-from luxrelay.testing.cases._policy_sync import version
-from luxrelay.testing.cases._validity import listing
+from luxrelay.testing.cases.owners import JOINS, LEAVES, OUTSIDER, OWNER, STAYS, address, closing
+from luxrelay.testing.cases.policy_sync import version
+from luxrelay.testing.cases.validity import listing
 from luxrelay.testing.messages import NAMESPACE, signing_key
 
 from .test_core import take, virtual

@@ -6,14 +6,14 @@ import pytest
 import trio
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, sha3_commitment, topic_namespace
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes
 from luxrelay.bus.answers import Head
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner
-from luxrelay.client._core.envelope import PayloadWrapper
-from luxrelay.client._core.lanes.backlog import PublishBacklog
-from luxrelay.client._core.message import MessageSource
+from luxrelay.client.core.envelope import PayloadWrapper
+from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.client.core.message import MessageSource
 from luxrelay.errors import PublishError
 
 from .test_core import TOPIC, virtual

@@ -9,9 +9,9 @@ from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, topic_namespa
 from luxrelay.bus.verdict import Receipt
 from luxrelay.channel.runtime.lanes import _not_stored
 from luxrelay.client import LaneSigner
-from luxrelay.client._core.lanes.inline import InlineLane
-from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.network import ChosenChecks
+from luxrelay.client.core.lanes.inline import InlineLane
+from luxrelay.client.core.lanes.table import PublishLaneTable
+from luxrelay.client.core.network import ChosenChecks
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, PublishError
 
 from .test_core import TOPIC, virtual

@@ -5,14 +5,14 @@ import json
 from typing import ClassVar
 
 from luxrelay.bus import SigningKey, VerdictKind, topic_namespace
-from luxrelay.bus._storage_receipt import StorageReceipt, content_ids, peer_text
+from luxrelay.bus.proofs.storage_receipt import StorageReceipt, content_ids, peer_text
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner
-from luxrelay.client._core.ports import ReplicaRequirement
-from luxrelay.client._io.publish_frames import LaneBatch, PublishFrames
-from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._wire.multiplexing import PendingRequest
 from luxrelay.client.calls import GatewayResponse
+from luxrelay.client.core.ports import ReplicaRequirement
+from luxrelay.client.io.publish_frames import LaneBatch, PublishFrames
+from luxrelay.client.io.runtime import AnyioRuntime
+from luxrelay.client.wire.multiplexing import PendingRequest
 from luxrelay.errors import ClientUnreachableError, ReplicationError
 
 STORED = Receipt(verdict=VerdictKind.ACCEPT, stored=True, digest=bytes(32)).to_json()

@@ -8,11 +8,11 @@ import trio
 import trio.lowlevel
 
 from luxrelay.channel.runtime import lanes as channel_lanes
-from luxrelay.client._core.lanes import table
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._state import lane_mark, outbox
-from luxrelay.client._state.lane_mark import LaneMark
+from luxrelay.client.core.lanes import table
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.state import lane_mark, outbox
+from luxrelay.client.state.lane_mark import LaneMark
 
 from .test_core import TOPIC, virtual
 from .virtual import EPOCH_MS, MemoryRelay, opened

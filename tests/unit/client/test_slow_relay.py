@@ -15,12 +15,12 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import Ping, TextMessage
 
 from luxrelay import connect
-from luxrelay.client._core.lanes.uplink import Uplink
-from luxrelay.client._io.flags import AsyncioFlag
-from luxrelay.client._io.multiplexed_socket import MultiplexedSocket
-from luxrelay.client._io.transport import AsyncLine
-from luxrelay.client._io.waiting import Patience, StallLimit
-from luxrelay.client._io.websocket import Upgraded
+from luxrelay.client.core.lanes.uplink import Uplink
+from luxrelay.client.io.flags import AsyncioFlag
+from luxrelay.client.io.multiplexed_socket import MultiplexedSocket
+from luxrelay.client.io.transport import AsyncLine
+from luxrelay.client.io.waiting import Patience, StallLimit
+from luxrelay.client.io.websocket import Upgraded
 from luxrelay.errors import ClientUnreachableError
 
 from .virtual import VirtualRuntime

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from luxrelay.client._io import credentials as credentials_module
-from luxrelay.client._io.credentials import ClientCredentials
-from luxrelay.client._io.socket_token import SocketToken
+from luxrelay.client.io import credentials as credentials_module
+from luxrelay.client.io.credentials import ClientCredentials
+from luxrelay.client.io.socket_token import SocketToken
 
 from .virtual import VirtualRuntime, in_virtual_time
 

@@ -8,10 +8,10 @@ import trio
 from luxrelay.bus import Code, SigningKey, VerdictKind
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import PublisherConfig
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._sender import make_sender
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.table import PublishLaneTable
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.sender import make_sender
 from luxrelay.errors import PublishError
 
 from .virtual import MemoryRelay, VirtualRuntime, in_virtual_time, opened, true_ms

@@ -1,7 +1,7 @@
 """The header in which a client names its topics."""
 
-from luxrelay._relay.core.access.topic_limit import topics_in
 from luxrelay.client import RelayClient
+from luxrelay.node.core.access.topic_limit import topics_in
 
 
 def test_a_relay_reads_the_newest_of_many_short_names():

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from luxrelay._relay.core.commit.payload_limit import PayloadLimit
 from luxrelay.bus import Code
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import encode_attributes, pack, record_count, rows_of
-from luxrelay.client._core.envelope import PayloadWrapper, arguments_of
-from luxrelay.client._core.lanes.packing import PACKING_FROM
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import encode_attributes, pack, record_count, rows_of
+from luxrelay.client.core.envelope import PayloadWrapper, arguments_of
+from luxrelay.client.core.lanes.packing import PACKING_FROM
 from luxrelay.errors import PublishError
+from luxrelay.node.core.commit.payload_limit import PayloadLimit
 
 from . import one_key
 from .test_core import TOPIC, virtual

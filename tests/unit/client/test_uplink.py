@@ -2,9 +2,9 @@
 
 import asyncio
 
-from luxrelay.bus._model.pacing import FIRST_BYTES, LEAST_BYTES, FairOrder, SendWindow
-from luxrelay.client._core.lanes.uplink import Uplink
-from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.bus.model.pacing import FIRST_BYTES, LEAST_BYTES, FairOrder, SendWindow
+from luxrelay.client.core.lanes.uplink import Uplink
+from luxrelay.client.io.runtime import AnyioRuntime
 
 MIB = 1024 * 1024
 

@@ -7,7 +7,7 @@ import pytest
 from ports import held_port  # in tests/support
 
 from luxrelay.client import RelayClient, Retry, subscribe_blocks
-from luxrelay.client._io.waiting import (
+from luxrelay.client.io.waiting import (
     BYTES_PER_S,
     LOOKUPS_MAX,
     PAID_BYTES_MAX,

@@ -6,10 +6,10 @@ import pytest
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, TextMessage
 
-from luxrelay._relay.api.http.event_json import json_text, subscribed_json
-from luxrelay.bus._model.requests import PATTERN_LANES_MAX
-from luxrelay.client._wire.websocket import MESSAGE_BYTES_MAX, WebSocketFrames
+from luxrelay.bus.model.requests import PATTERN_LANES_MAX
+from luxrelay.client.wire.websocket import MESSAGE_BYTES_MAX, WebSocketFrames
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError
+from luxrelay.node.api.http.event_json import json_text, subscribed_json
 
 
 @pytest.mark.parametrize("size", [0, 1, 125, 126, 2047, 2048, 2049, 65_535, 65_536, 300_003])

@@ -2,7 +2,7 @@
 
 import trio
 
-from luxrelay.bus._pack import pack, record_id
+from luxrelay.bus.records.pack import pack, record_id
 
 from .test_core import take, virtual
 from .test_moving import members, message, put

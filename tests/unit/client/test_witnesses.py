@@ -14,17 +14,17 @@ import pytest
 import trio
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.events import Progress, Waiting
-from luxrelay.bus._model.fitness import Service
-from luxrelay.bus._model.tokens import REVOKED_USER
-from luxrelay.bus._model.topics import ReportedHead
 from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.model.events import Progress, Waiting
+from luxrelay.bus.model.fitness import Service
+from luxrelay.bus.model.tokens import REVOKED_USER
+from luxrelay.bus.model.topics import ReportedHead
 from luxrelay.client import LaneSigner, Message, SubscriberConfig, Withheld
-from luxrelay.client._core.history import read_history
-from luxrelay.client._core.subscriptions.start import StoredStart
-from luxrelay.client._core.topics import Topics
-from luxrelay.client._wire.events import Began, GroupEvent, HeadsReported
+from luxrelay.client.core.history import read_history
+from luxrelay.client.core.subscriptions.start import StoredStart
+from luxrelay.client.core.topics import Topics
 from luxrelay.client.subscriber import _reader
+from luxrelay.client.wire.events import Began, GroupEvent, HeadsReported
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 from .test_core import TOPIC, take, virtual

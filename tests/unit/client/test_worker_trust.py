@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 import pytest
 import trio
 
-from luxrelay.bus._pack import pack
-from luxrelay.client._wire.groups import JobDelivered
+from luxrelay.bus.records.pack import pack
+from luxrelay.client.wire.groups import JobDelivered
 from luxrelay.errors import ClientRefusedError, ClientRemoteError
 
 from .test_core import TOPIC, reading, take, virtual

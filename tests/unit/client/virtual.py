@@ -9,21 +9,21 @@ import trio
 import trio.testing
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind
-from luxrelay.bus._model.events import Live
-from luxrelay.bus._model.history import cursor_of
-from luxrelay.bus._model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus.answers import Head
+from luxrelay.bus.model.events import Live
+from luxrelay.bus.model.history import cursor_of
+from luxrelay.bus.model.topics import ChangedLanes, ReportedHead
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import Checks, Message, Page, PublisherConfig
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.table import PublishLaneTable
-from luxrelay.client._core.ports import LaneStatus, Limits
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.runtime import AnyioRuntime
-from luxrelay.client._sender import make_sender
-from luxrelay.client._wire.events import Began, HeadsReported
-from luxrelay.client._wire.groups import JobDelivered, Joined, Saved
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.table import PublishLaneTable
+from luxrelay.client.core.ports import LaneStatus, Limits
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.io.runtime import AnyioRuntime
+from luxrelay.client.sender import make_sender
+from luxrelay.client.wire.events import Began, HeadsReported
+from luxrelay.client.wire.groups import JobDelivered, Joined, Saved
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 EPOCH_MS = 1_800_000_000_000

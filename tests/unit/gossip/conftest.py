@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from luxrelay._base.proto.rpc_pb2 import (
+from luxrelay.base.location import PlaceResolver
+from luxrelay.base.proto.rpc_pb2 import (
     RPC,
     ControlGraft,
     ControlIDontWant,
@@ -36,11 +37,10 @@ from luxrelay.gossip import (
     Validate,
     topic_for_namespace,
 )
-from luxrelay.gossip._resign import EnvelopeSigner
 from luxrelay.gossip.actions import Dial, Discover, Echo
 from luxrelay.gossip.announcements import encode_header_with_blob
 from luxrelay.gossip.envelope import relay_message_id
-from luxrelay.gossip.location import PlaceResolver
+from luxrelay.gossip.resign import EnvelopeSigner
 from luxrelay.gossip.rpc import Rpc, decode_rpc
 
 PROTOCOL = "/meshsub/1.1.0"

@@ -21,9 +21,9 @@ from luxrelay.gossip import (
     RelayMessage,
     Validate,
 )
-from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import BlobAvailabilityHint, judge_hint
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 Kit = Any
 

@@ -18,12 +18,12 @@ from luxrelay.gossip import (
     RelayMessage,
     topic_for_namespace,
 )
-from luxrelay.gossip._batch import ENTRIES_MAX, Entry, HeaderBatch, is_batch, sign_batch, split
-from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.gossip._resign import EnvelopeSigner
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import decode_header_with_blob, header_envelope, parent_named
+from luxrelay.gossip.batch import ENTRIES_MAX, Entry, HeaderBatch, is_batch, sign_batch, split
 from luxrelay.gossip.envelope import header_message_id
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.gossip.resign import EnvelopeSigner
+from luxrelay.gossip.topics import TopicKind, global_topic
 from luxrelay.testing.messages import signing_key
 
 if TYPE_CHECKING:

@@ -9,8 +9,6 @@ import pytest
 from luxrelay.bus import Code, SignatureScheme, SigningKey, VerdictKind
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip import MessageType, PeerId, RelayMessage
-from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
@@ -18,6 +16,8 @@ from luxrelay.gossip.announcements import (
     judge_block,
     judge_hint,
 )
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 NOW = 1_700_000_000_000
 KEYS = [SigningKey.from_seed(SignatureScheme.ED25519, bytes([n]) * 32) for n in range(1, 5)]

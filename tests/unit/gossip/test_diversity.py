@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from luxrelay.base.location import PeerLocation, PlaceTable
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip import DiversityParams, GossipParams, PeerId
 from luxrelay.gossip.diversity import Diversity
-from luxrelay.gossip.location import PeerLocation, PlaceTable
 
 Kit = Any
 

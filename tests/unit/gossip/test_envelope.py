@@ -10,13 +10,13 @@ import pytest
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 from luxrelay.errors import EnvelopeError, GossipArgumentError
 from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage
-from luxrelay.gossip._peer_ids import peer_id_of
 from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
     encode_header_with_blob,
 )
 from luxrelay.gossip.envelope import ENVELOPE_MAX, PAYLOAD_MAX, relay_message_id
+from luxrelay.gossip.peer_ids import peer_id_of
 
 TOPIC = "/lux/mainnet/relay/headers/global"
 MESSAGE = RelayMessage(type=MessageType.BLOCK, topic=TOPIC, payload=b"payload", signature=b"s" * 64)

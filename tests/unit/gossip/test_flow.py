@@ -10,8 +10,8 @@ import pytest
 from luxrelay.bus import VerdictKind
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip import GossipParams, MessageType, RelayMessage
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import BlobAvailabilityHint
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 Kit = Any
 GLOBAL = global_topic("testnet", TopicKind.HEADERS_GLOBAL)

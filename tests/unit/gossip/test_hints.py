@@ -9,10 +9,10 @@ import pytest
 
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip import GossipParams, MessageType, RelayMessage
-from luxrelay.gossip._message_keys import EnvelopeDigest, Slot
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.announcements import BlobAvailabilityHint
+from luxrelay.gossip.message_keys import EnvelopeDigest, Slot
 from luxrelay.gossip.seen import HintSet
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 Kit = Any
 TOPIC = global_topic("testnet", TopicKind.BLOBS_AVAILABLE)

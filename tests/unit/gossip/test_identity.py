@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.gossip._peer_ids import peer_id_of, verify_by_peer
+from luxrelay.gossip.peer_ids import peer_id_of, verify_by_peer
 
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, bytes(range(32)))
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from luxrelay.bus import MessageId
 from luxrelay.gossip import GossipParams, MessageType, PeerId
-from luxrelay.gossip._message_keys import EnvelopeDigest
-from luxrelay.gossip._pending import PendingMessage, PendingTable
+from luxrelay.gossip.message_keys import EnvelopeDigest
+from luxrelay.gossip.pending import PendingMessage, PendingTable
 
 P, Q = PeerId(b"p"), PeerId(b"q")
 SLOT = ("/a", MessageId(b"i" * 32))

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
-from luxrelay.bus.vouching import PROOF_MAX
+from luxrelay.bus.crypto.vouching import PROOF_MAX
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip import PeerId, topic_for_namespace
 from luxrelay.gossip.roles import NodeRole, proves_validator, role_topics, validator_proof

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay._base.proto.rpc_pb2 import RPC, ControlGraft, ControlMessage, Message
+from luxrelay.base.proto.rpc_pb2 import RPC, ControlGraft, ControlMessage, Message
 from luxrelay.bus import MessageId
 from luxrelay.errors import RpcError
 from luxrelay.gossip import GossipParams

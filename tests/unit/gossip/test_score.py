@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.proto.rpc_pb2 import RPC, Message
+from luxrelay.base.proto.rpc_pb2 import RPC, Message
 from luxrelay.bus import NamespaceId, VerdictKind
 from luxrelay.gossip import PeerId, ScoreParams, topic_for_namespace
-from luxrelay.gossip._message_keys import EnvelopeDigest
-from luxrelay.gossip._topics import TopicKind, global_topic
+from luxrelay.gossip.message_keys import EnvelopeDigest
 from luxrelay.gossip.score import UNREADABLE, PeerLedger, Scores
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 Kit = Any
 

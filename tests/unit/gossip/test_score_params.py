@@ -6,7 +6,7 @@ import pytest
 
 from luxrelay.errors import GossipArgumentError
 from luxrelay.gossip import ScoreParams, TopicScoreParams
-from luxrelay.gossip._topics import TopicKind
+from luxrelay.gossip.topics import TopicKind
 
 
 def test_the_defaults_are_those_of_the_decisions() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip import GossipParams, MessageType
-from luxrelay.gossip._message_keys import EnvelopeDigest
+from luxrelay.gossip.message_keys import EnvelopeDigest
 from luxrelay.gossip.seen import Memory
 
 SLOT = ("/a", MessageId(b"i" * 32))

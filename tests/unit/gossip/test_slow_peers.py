@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from luxrelay.bus import VerdictKind
-from luxrelay.gossip._topics import TopicKind, global_topic
 from luxrelay.gossip.envelope import RelayMessage, relay_message_id
 from luxrelay.gossip.rpc import RpcPacker, decode_rpc, encode_prune
 from luxrelay.gossip.score_params import ScoreParams
+from luxrelay.gossip.topics import TopicKind, global_topic
 
 BIG = 12_000
 """Bytes of a message that a slow link feels."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import GossipArgumentError, TopicError
 from luxrelay.gossip import topic_for_namespace
-from luxrelay.gossip._topics import TopicKind, fold_topic, global_topic, parse_topic
+from luxrelay.gossip.topics import TopicKind, fold_topic, global_topic, parse_topic
 
 HEX = "0123456789abcdef0123456789abcdef01234567"
 

@@ -10,9 +10,9 @@ from tests.unit.gossip.conftest import READER, Desk, World, envelope, frame, pee
 
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import MessageType, RelayMessage, ScoreParams
-from luxrelay.gossip._topics import TopicKind, global_topic, parse_topic
 from luxrelay.gossip.announcements import for_headers_global, parent_named
 from luxrelay.gossip.rpc import decode_rpc
+from luxrelay.gossip.topics import TopicKind, global_topic, parse_topic
 
 GLOBAL = global_topic("testnet", TopicKind.HEADERS_GLOBAL)
 ROOM = topic_of(1)

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from luxrelay.cli.main import main
-from luxrelay.node._certificates.validity import certificates_in, hosts_of
-from luxrelay.node.config import load_config, problems_of
+from luxrelay.node.certificates.validity import certificates_in, hosts_of
+from luxrelay.node.config.loading import load_config, problems_of
 
 CONTAINERFILE = (Path(__file__).parents[3] / "deploy/container/Containerfile").read_text()
 INIT = "cluster init --queue /jobs/1/a=g --out ."

@@ -13,10 +13,10 @@ from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, la
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
 from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node import finality
-from luxrelay.node._parts.message_limits import make_guards
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
 from luxrelay.node.finality import CUT_LINE_S, REFUSAL_SHOWN_S, FinalityFile
-from luxrelay.store import IncomingMessage, NamespaceQuery, RelayStore, RelayStoreConfig
+from luxrelay.node.parts.message_limits import make_guards
+from luxrelay.node.store import IncomingMessage, NamespaceQuery, RelayStore, RelayStoreConfig
 
 NOW = 1_764_000_000_000
 

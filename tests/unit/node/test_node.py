@@ -4,10 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from luxrelay._relay.net.config import NetConfig
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.parts.peering import diversity_of, gossip_params_of, net_config_of
 
 PEER = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
 VALIDATOR = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32)).public_field
@@ -91,7 +91,7 @@ def test_a_node_s_process_is_prompt() -> None:
     """What the start made is out of the collector's rounds, and the lock changes hands soon."""
     code = (
         "import gc, sys, luxrelay.node.node; "
-        "from luxrelay.node._lifecycle.process import SWITCH_S, be_prompt; be_prompt(); "
+        "from luxrelay.node.lifecycle.process import SWITCH_S, be_prompt; be_prompt(); "
         "assert gc.get_freeze_count() > 100_000; assert sys.getswitchinterval() < 2 * SWITCH_S"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._relay.core.topics.hosted import HostedNamespaces
 from luxrelay.bus import (
     Identity,
     IdentityType,
@@ -15,7 +14,8 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.errors import ConfigError
-from luxrelay.node.config import parse_config
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.policies import (
     DOCUMENTS_MAX,
     FILE_BYTES_MAX,

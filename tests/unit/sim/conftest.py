@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.sim._plans import NetworkPlan, RecoveryPlan
 from luxrelay.sim.faults import SimFault
 from luxrelay.sim.network import Network
+from luxrelay.sim.plans import NetworkPlan, RecoveryPlan
 from luxrelay.sim.recovery import catch_up
 from luxrelay.sim.scenario import Expectation, MeasurePlan, Scenario
 from luxrelay.sim.traffic import TrafficPlan

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from luxrelay.sim import simulate
-from luxrelay.sim._plans import NetworkPlan
-from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.faults import KINDS, Censorship, Churn, Crash, Eclipse, Flood, Partition, Sybil
+from luxrelay.sim.plans import NetworkPlan
 from luxrelay.sim.scenario import Scenario
+from luxrelay.sim.simulation import SimRun
 
 Small = Callable[..., Scenario]
 

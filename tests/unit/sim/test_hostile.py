@@ -3,7 +3,7 @@
 from luxrelay.bus import VerdictKind
 from luxrelay.gossip import RelayMessage, Validate
 from luxrelay.gossip.rpc import decode_rpc
-from luxrelay.sim._attackers import Censor, Flooder
+from luxrelay.sim.attackers import Censor, Flooder
 from luxrelay.sim.network import Conduct, Network
 from luxrelay.sim.node import Role
 from luxrelay.sim.traffic import TOPIC, Author, twisted

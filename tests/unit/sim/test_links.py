@@ -5,10 +5,10 @@ from statistics import median
 
 import pytest
 
-from luxrelay.sim._plans import LinkPlan
 from luxrelay.sim.links import FRAME_OVERHEAD, Weather
 from luxrelay.sim.network import Network
 from luxrelay.sim.node import SimLink
+from luxrelay.sim.plans import LinkPlan
 
 STILL = LinkPlan(latency_sigma=0, jitter_sigma=0, bandwidth_bytes_s=0)
 

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from luxrelay.sim._simulation import SimPublished, SimRun
 from luxrelay.sim.measures import MEANINGS, measure, quantiles
 from luxrelay.sim.node import Life
 from luxrelay.sim.scenario import Scenario
+from luxrelay.sim.simulation import SimPublished, SimRun
 
 Small = Callable[..., Scenario]
 

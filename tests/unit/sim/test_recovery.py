@@ -1,8 +1,8 @@
 """Stores of lanes and the catch-up between them."""
 
-from luxrelay.sim._store import LaneStore
 from luxrelay.sim.network import Network
 from luxrelay.sim.recovery import SimRecovery
+from luxrelay.sim.store import LaneStore
 from luxrelay.sim.traffic import NAMESPACE, Author
 from luxrelay.sync.actions import AskPage
 from luxrelay.sync.heads import SeqRange

@@ -19,7 +19,7 @@ Small = Callable[..., Scenario]
 @pytest.fixture(scope="module")
 def report() -> SimReport:
     """Return a report with one expectation that holds and one that does not."""
-    from luxrelay.sim._plans import NetworkPlan
+    from luxrelay.sim.plans import NetworkPlan
     from luxrelay.sim.scenario import MeasurePlan
     from luxrelay.sim.traffic import TrafficPlan
 

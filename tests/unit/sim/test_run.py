@@ -10,10 +10,10 @@ import pytest
 
 from luxrelay.errors import ScenarioError
 from luxrelay.sim import simulate
-from luxrelay.sim._simulation import SimRun
 from luxrelay.sim.faults import Churn, Eclipse, Sybil
 from luxrelay.sim.node import Role
 from luxrelay.sim.scenario import Scenario
+from luxrelay.sim.simulation import SimRun
 
 Small = Callable[..., Scenario]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from luxrelay.errors import ScenarioError
-from luxrelay.sim._plans import NODES_MAX
 from luxrelay.sim.faults import Crash, Flood
+from luxrelay.sim.plans import NODES_MAX
 from luxrelay.sim.scenario import (
     FILE_BYTES_MAX,
     Expectation,

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from luxrelay._base.settings.field import setting
+from luxrelay.base.settings.field import setting
 from luxrelay.errors import ScenarioError
 from luxrelay.sim.settings import check_fields, read_table
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from luxrelay.bus._merkle import MerkleTree, bucket_of
+from luxrelay.bus.proofs.merkle import MerkleTree, bucket_of
 from luxrelay.errors import ReconcileError, SyncArgumentError
 from luxrelay.sync.reconcile import NODE_BYTES, TreeConfig, TreeInitiator, TreeResponder
 

@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._base.limits.cost import CostConfig, Payer
-from luxrelay._base.limits.metering import SharedMeter
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay.sync.rpc._listing_answers import ListingAnswers
-from luxrelay.sync.rpc._listing_frames import listing_entries
-from luxrelay.sync.rpc.calls import ServedCall
+from luxrelay.base.limits.cost import CostConfig, Payer
+from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.node.sync.calls import ServedCall
+from luxrelay.node.sync.listing_answers import ListingAnswers
+from luxrelay.node.sync.stats import SyncCounters
 from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.stats import SyncCounters
+from luxrelay.sync.rpc.listing_frames import listing_entries
 
 IDS = [n.to_bytes(20) for n in range(1, 2_501)]
 PAYER = Payer.at("192.0.2.1")

@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from luxrelay.bus import Code, SignatureScheme, check_blob, validate_structure, verify_header
-from luxrelay.bus.structure import REASONS
+from luxrelay.bus.rules.structure import REASONS
 from luxrelay.testing import message_line, signing_key
 from luxrelay.testing.messages import breakages, shaped_header
 

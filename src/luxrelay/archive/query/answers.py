@@ -14,9 +14,9 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._envelope import MessageEnvelope, unwrap
-from luxrelay.bus._model.stored_records import rows_by_index
-from luxrelay.bus._pack import Row, decode_attributes, record_id
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
+from luxrelay.bus.records.pack import Row, decode_attributes, record_id
+from luxrelay.bus.records.stored_records import rows_by_index
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.messages import WireMessage
 

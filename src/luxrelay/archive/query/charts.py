@@ -18,8 +18,8 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
-from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
+from luxrelay.base.settings.units import rounded_duration_text
 
 WIDE: Final = (1040, 330)
 """Width and height in CSS pixels: fits a page of 1,200 pixels."""

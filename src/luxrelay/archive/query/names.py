@@ -20,10 +20,8 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
-from luxrelay._base.parsing.text import is_text
-from luxrelay._base.parsing.wire import from_hex
-from luxrelay.archive.query._views import VIEWS_IN_SPARK
-from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS, Row, Table
+from luxrelay.archive.query.views import VIEWS_IN_SPARK
+from luxrelay.archive.rows.schema import PEOPLE, TABLES, TOPICS
 from luxrelay.archive.tables.commits import read_table
 from luxrelay.archive.tables.delta import (
     all_rows,
@@ -37,9 +35,12 @@ from luxrelay.archive.tables.delta import (
 )
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import Root
+from luxrelay.base.parsing.text import is_text
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import VerifyKey, sender_address, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.errors import ArchiveArgumentError, KeyFormatError
+from luxrelay.spark.rows.schema import Row, Table
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

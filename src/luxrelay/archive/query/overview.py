@@ -17,21 +17,22 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay._base.settings.units import size_text
-from luxrelay._base.times import time_text
-from luxrelay.archive.query._labels import namespace_labels, sender_labels
 from luxrelay.archive.query.chart_data import Series
+from luxrelay.archive.query.labels import namespace_labels, sender_labels
 from luxrelay.archive.query.reporting import ROWS_SHOWN, ReportTable, RunReport, Tile
-from luxrelay.archive.rows.schema import MESSAGES, MINUTES, NAMESPACES, SENDERS, Table
-from luxrelay.archive.tables._account import gap_rows
-from luxrelay.archive.tables._minutes import minutes_of
-from luxrelay.archive.tables._record_counts import packs_of
+from luxrelay.archive.rows.schema import MESSAGES, MINUTES, NAMESPACES, SENDERS
+from luxrelay.archive.tables.account import gap_rows
 from luxrelay.archive.tables.delta import file_counts, open_table, table_rows
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder
+from luxrelay.archive.tables.minutes import minutes_of
+from luxrelay.archive.tables.record_counts import packs_of
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.upkeep.completeness import AuditReport
 from luxrelay.archive.upkeep.maintenance import KEEP_DAYS
+from luxrelay.base.settings.units import size_text
+from luxrelay.base.times import time_text
 from luxrelay.bus.policy import RetentionClass
+from luxrelay.spark.rows.schema import Table
 
 TOP: Final = 15
 """Namespaces and senders listed."""

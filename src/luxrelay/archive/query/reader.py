@@ -27,32 +27,25 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.query._proofs import PageProver
-from luxrelay.archive.query._records import cursor_after, in_portions, records_behind, split_cursor
-from luxrelay.archive.query._sender_order import first_in_lanes
-from luxrelay.archive.query._sql import answer
 from luxrelay.archive.query.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
-from luxrelay.archive.rows.schema import (
-    MAX_I64,
-    MAX_TIMESTAMP_MS,
-    MS_PER_DAY,
-    SERVED,
-    TOPICS,
-    Table,
-    prune_key,
-)
-from luxrelay.archive.tables._account import superseded
+from luxrelay.archive.query.proofs import PageProver
+from luxrelay.archive.query.records import cursor_after, in_portions, records_behind, split_cursor
+from luxrelay.archive.query.sender_order import first_in_lanes
+from luxrelay.archive.query.sql import answer
+from luxrelay.archive.rows.schema import SERVED, TOPICS
+from luxrelay.archive.tables.account import superseded
 from luxrelay.archive.tables.delta import all_rows, erased_senders, retired, table_rows
 from luxrelay.archive.tables.folder import committed_offsets, open_folder
 from luxrelay.archive.tables.missing_reasons import passed_spans
 from luxrelay.archive.tables.root import Root
 from luxrelay.archive.tables.snapshot import TableSnapshot
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import INDEX_BYTES
-from luxrelay.bus._slots import SlotCandidate, settle
 from luxrelay.bus.header import ContentId, MsgHeader
 from luxrelay.bus.inclusion import InclusionProof, MessageProof, ServedCopy
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import INDEX_BYTES
+from luxrelay.bus.rules.slots import SlotCandidate, settle
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, ProofError
+from luxrelay.spark.rows.schema import MAX_I64, MAX_TIMESTAMP_MS, MS_PER_DAY, Table, prune_key
 
 if TYPE_CHECKING:
     from pyarrow.dataset import Expression

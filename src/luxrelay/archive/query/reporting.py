@@ -14,16 +14,16 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from luxrelay._base.os.files import write_whole
-from luxrelay._base.os.installation import install_command
-from luxrelay._base.parsing.text import clean
-from luxrelay._base.times import period_text
 from luxrelay.archive.query.chart_data import Chart, OutageSpan, Series
+from luxrelay.base.os.files import write_whole
+from luxrelay.base.os.installation import install_command
+from luxrelay.base.parsing.text import clean
+from luxrelay.base.times import period_text
 from luxrelay.bus import Code
 
 if TYPE_CHECKING:
-    from luxrelay.archive.upkeep._day_audit import DayAudit
     from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport
+    from luxrelay.archive.upkeep.day_audit import DayAudit
 
 ROWS_SHOWN: Final = 50
 """Rows of a table before it is cut."""

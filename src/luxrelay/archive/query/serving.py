@@ -21,15 +21,15 @@ from typing import Final, NoReturn
 
 from luxrelay.archive.query.answers import AnswerPlace, ArchivedMessage, ArchivePage, NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.tables.root import Root
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.header import ContentId, MessageId
 from luxrelay.errors import SyncArgumentError
-from luxrelay.store.messages import StoredMessage
-from luxrelay.store.reading.descending import DescendingGaps
-from luxrelay.store.reading.indexes import IndexPage, SenderQuery, TimeQuery
-from luxrelay.store.reading.query import CURSOR_BYTES, NamespaceQuery
+from luxrelay.node.store.messages import StoredMessage
+from luxrelay.node.store.reading.descending import DescendingGaps
+from luxrelay.node.store.reading.indexes import IndexPage, SenderQuery, TimeQuery
+from luxrelay.node.store.reading.query import CURSOR_BYTES, NamespaceQuery
+from luxrelay.spark.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 
 PAGE_MAX: Final = 1_000
 """Messages of one page."""

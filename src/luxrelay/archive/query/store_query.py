@@ -25,16 +25,16 @@ from functools import lru_cache, partial
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from luxrelay._base.http.pages import Page
-from luxrelay._base.parsing.wire import from_hex
 from luxrelay.archive.loopback import LoopbackServer
 from luxrelay.archive.query.answers import PLACE_BYTES, ArchivedMessage, ArchivePage
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.archive.tables.root import Root
+from luxrelay.base.http.pages import Page
+from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._excerpt import Excerpt
+from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.errors import ArchiveArgumentError, LuxRelayError, SyncArgumentError
+from luxrelay.spark.rows.schema import MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.sync.cursors import CursorSeal
 
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024

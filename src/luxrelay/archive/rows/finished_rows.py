@@ -17,10 +17,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY, REJECTS, SERVED, SKIPPED, Table
-from luxrelay.archive.source.offsets import Span
+from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
+from luxrelay.spark.rows.decode import only
+from luxrelay.spark.rows.schema import MS_PER_DAY, SKIPPED, Table
+from luxrelay.spark.source.offsets import Span
 
 AHEAD_MAX_MS: Final = 366 * MS_PER_DAY
 """A relay's time of receipt is kept only up to this far ahead of the archive's clock."""
@@ -87,11 +89,6 @@ def _joined(good: pa.RecordBatch, ids: np.ndarray) -> tuple[pa.RecordBatch, dict
     made = {name: times[f"{name}_{how}"].combine_chunks() for name, how in ends}
     made["relays"] = pa.ListArray.from_arrays(starts, served["relay"].combine_chunks())
     return good.take(best), made
-
-
-def only(rows: pa.RecordBatch, wanted: pa.Array) -> pa.RecordBatch:
-    """Return some rows; if all are wanted, without copying their payloads."""
-    return rows if wanted.true_count == len(rows) else rows.filter(wanted)
 
 
 def served_of(checked: pa.RecordBatch) -> pa.RecordBatch:

@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from luxrelay.archive.source.offsets import LEAP_MAX, Span
 from luxrelay.bus.seq_ranges import minus, union, within
+from luxrelay.spark.source.offsets import LEAP_MAX, Span
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -20,8 +20,9 @@ from typing import Any, Final
 import pyarrow as pa
 
 from luxrelay.archive.rows.proofs import GrowingTree
-from luxrelay.archive.rows.schema import NAMESPACES, Column, ColumnKind, Row
-from luxrelay.archive.source.offsets import Span
+from luxrelay.archive.rows.schema import NAMESPACES
+from luxrelay.spark.rows.schema import Column, ColumnKind, Row
+from luxrelay.spark.source.offsets import Span
 
 FOLDED: Final = (
     "date", "namespace_id", "seq", "content_id", "sender_pub_key", "sender_address", "timestamp",

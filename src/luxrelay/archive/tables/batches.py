@@ -27,26 +27,27 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from luxrelay.archive._own_session import release_rdds
-from luxrelay.archive._policies import current_rules, require_versions
-from luxrelay.archive._settings import WRITING, bounded, configured
-from luxrelay.archive._steps import step
-from luxrelay.archive.jvm_errors import carry
-from luxrelay.archive.rows.decode import checker
-from luxrelay.archive.rows.rules import CODE_EPHEMERAL, CODE_ERASED, ArchiveRules
-from luxrelay.archive.rows.schema import CODE_UNREAD, MESSAGES
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.task_source import Check, delivers_tasks
-from luxrelay.archive.tables._checkpoint import may_repeat, sync_checkpoint
-from luxrelay.archive.tables._copies import merge_messages, without_copies
-from luxrelay.archive.tables._staging import Note, StagingTask, notes_in, stage_of
+from luxrelay.archive.own_session import release_rdds
+from luxrelay.archive.policies import current_rules, require_versions
+from luxrelay.archive.rows.schema import MESSAGES
+from luxrelay.archive.settings import WRITING, bounded, configured
+from luxrelay.archive.steps import step
+from luxrelay.archive.tables.checkpoint import may_repeat, sync_checkpoint
 from luxrelay.archive.tables.commits import Txn, append, spark_errors
+from luxrelay.archive.tables.copies import merge_messages, without_copies
 from luxrelay.archive.tables.delta import erased_senders, erasures, txn_version
 from luxrelay.archive.tables.folder import ArchiveFolder, reaching
 from luxrelay.archive.tables.root import names_in, remove_folder
+from luxrelay.archive.tables.staging import Note, StagingTask, notes_in, stage_of
 from luxrelay.bus import Code
 from luxrelay.errors import LuxRelayError
+from luxrelay.spark.jvm_errors import carry
+from luxrelay.spark.rows.decode import checker
+from luxrelay.spark.rows.rules import CODE_EPHEMERAL, CODE_ERASED, ArchiveRules
+from luxrelay.spark.rows.schema import CODE_UNREAD
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.task_source import Check, delivers_tasks
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

@@ -29,12 +29,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pyarrow as pa
 
 from luxrelay import __version__
-from luxrelay.archive._locale import require_nameable
-from luxrelay.archive._own_session import own_session
-from luxrelay.archive._settings import FEW_ROWS, TXN, bounded, configured
-from luxrelay.archive._steps import step
-from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.rows.schema import ACCOUNT, DAYS, DERIVED, RUNS, SEALS, TABLES, Row, Table
+from luxrelay.archive.locale import require_nameable
+from luxrelay.archive.own_session import own_session
+from luxrelay.archive.rows.schema import ACCOUNT, DAYS, DERIVED, RUNS, SEALS, TABLES
+from luxrelay.archive.settings import FEW_ROWS, TXN, bounded, configured
+from luxrelay.archive.steps import step
 from luxrelay.archive.tables.delta import (
     _append_rows,
     changing,
@@ -46,6 +45,8 @@ from luxrelay.archive.tables.delta import (
 )
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import Root, locate, spark_path
+from luxrelay.spark.jvm_errors import failure
+from luxrelay.spark.rows.schema import Row, Table
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

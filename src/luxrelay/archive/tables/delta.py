@@ -18,25 +18,16 @@ from typing import TYPE_CHECKING, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive._secrets import without_secrets
-from luxrelay.archive.rows.schema import (
-    ERASED,
-    ERASED_SENDERS,
-    ERASURES,
-    MESSAGES,
-    RETIRED,
-    TABLES,
-    ColumnKind,
-    Row,
-    Table,
-)
-from luxrelay.archive.tables._committer import Committer
-from luxrelay.archive.tables._scan import TableScan
+from luxrelay.archive.rows.schema import ERASED, ERASED_SENDERS, ERASURES, MESSAGES, RETIRED, TABLES
+from luxrelay.archive.tables.committer import Committer
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.root import S3Path, delta_options, remedy
-from luxrelay.bus._erasure import Erasures, Order, OrderScope
+from luxrelay.archive.tables.scan import TableScan
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import ColumnKind, Row, Table
+from luxrelay.spark.secrets import without_secrets
 
 if TYPE_CHECKING:
     from deltalake import CommitProperties, DeltaTable, Field

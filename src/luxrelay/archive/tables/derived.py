@@ -31,20 +31,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive._steps import step
 from luxrelay.archive.rows.schema import (
     CONTENTION,
     DERIVED,
-    MAX_I64,
     MESSAGES,
     NAMESPACES,
     REJECTS,
     ROOTS,
     RUNS,
     SENDERS,
-    Row,
-    Table,
-    prune_key,
 )
 from luxrelay.archive.rows.summaries import (
     FOLDED,
@@ -56,12 +51,8 @@ from luxrelay.archive.rows.summaries import (
     roots_of,
     senders_of,
 )
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.tables._account import open_gaps, recount, restarts_of
-from luxrelay.archive.tables._drain import drain
-from luxrelay.archive.tables._finality import reconcile_states
-from luxrelay.archive.tables._minutes import settle_minutes
-from luxrelay.archive.tables._record_counts import with_records
+from luxrelay.archive.steps import step
+from luxrelay.archive.tables.account import open_gaps, recount, restarts_of
 from luxrelay.archive.tables.commits import (
     Run,
     Txn,
@@ -78,14 +69,20 @@ from luxrelay.archive.tables.delta import (
     table_rows,
     txn_version,
 )
+from luxrelay.archive.tables.drain import drain
+from luxrelay.archive.tables.finality import reconcile_states
 from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.archive.tables.minutes import settle_minutes
+from luxrelay.archive.tables.record_counts import with_records
 from luxrelay.archive.tables.root import spark_path
 from luxrelay.archive.tables.snapshot import TableSnapshot
-from luxrelay.bus._slots import SlotCandidate
-from luxrelay.bus._slots import settle as settle_slot
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.header import ContentId
+from luxrelay.bus.rules.slots import SlotCandidate
+from luxrelay.bus.rules.slots import settle as settle_slot
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import MAX_I64, Row, Table, prune_key
+from luxrelay.spark.source.offsets import Span
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

@@ -25,14 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.formats import check_version
-from luxrelay.archive.rows.schema import Table
-from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source.offsets import Offsets
-from luxrelay.archive.tables._durability import begin_commit, end_commit, recover
-from luxrelay.archive.tables._turns import LOCK as LOCK  # noqa: PLC0414  # public here
-from luxrelay.archive.tables._turns import Pause, claim, turn
+from luxrelay.archive.tables.durability import begin_commit, end_commit, recover
 from luxrelay.archive.tables.lease import require_epoch
 from luxrelay.archive.tables.root import (
     Location,
@@ -44,7 +37,14 @@ from luxrelay.archive.tables.root import (
     remedy,
     write_whole,
 )
+from luxrelay.archive.tables.turns import LOCK as LOCK  # noqa: PLC0414  # public here
+from luxrelay.archive.tables.turns import Pause, claim, turn
+from luxrelay.base.os import fs
+from luxrelay.base.os.formats import check_version
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.rows.schema import Table
+from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.offsets import Offsets
 
 MARKER: Final = "luxrelay-archive.json"
 FORMAT: Final = "luxrelay-archive"

@@ -24,13 +24,14 @@ from typing import Final
 
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import MAX_I64, PASSED, REJECTS
-from luxrelay.archive.source._ledger.facts import SKEW_MS
-from luxrelay.archive.source.offsets import Span, beside, joined
+from luxrelay.archive.rows.schema import PASSED, REJECTS
 from luxrelay.archive.tables.delta import is_in, rows_of, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import constants as c
-from luxrelay.bus._seals.erased import DatedErasure, DatedErasures
+from luxrelay.bus.seals.erased import DatedErasure, DatedErasures
+from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.ledger.facts import SKEW_MS
+from luxrelay.spark.source.offsets import Span, beside, joined
 
 _SEQ_BYTES: Final = 8
 

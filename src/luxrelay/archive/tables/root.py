@@ -20,10 +20,10 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from luxrelay._base.os import files, fs
-from luxrelay.archive._secrets import without_secrets
-from luxrelay.archive.tables import _aws
+from luxrelay.archive.tables import aws
+from luxrelay.base.os import files, fs
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.secrets import without_secrets
 
 if TYPE_CHECKING:
     from obstore.store import BackoffConfig, S3Config, S3Store
@@ -138,18 +138,6 @@ def locate(root: Root) -> Location:
     return Path(root)
 
 
-def require_local(path: Path | str) -> Path:
-    """Return the path of segments or a report.
-
-    Raises:
-        ArchiveArgumentError: it is a URI.
-
-    """
-    if fault := files.uri_fault(path):
-        raise ArchiveArgumentError(fault, where=without_secrets(str(path)))
-    return Path(path)
-
-
 def names_in(folder: Location) -> set[str]:
     """Return the names of the files and folders in a folder; none when it is absent."""
     if isinstance(folder, Path):
@@ -256,8 +244,8 @@ def delta_options(place: Location) -> dict[str, str] | None:
     """Return the storage options of delta-rs for a location."""
     if isinstance(place, Path):
         return None
-    own = {"aws_conditional_put": "etag", "allow_http": str(_aws.in_clear(os.environ)).lower()}
-    return _aws.client_settings(os.environ) | own
+    own = {"aws_conditional_put": "etag", "allow_http": str(aws.in_clear(os.environ)).lower()}
+    return aws.client_settings(os.environ) | own
 
 
 def s3a_settings(environ: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -274,9 +262,9 @@ def s3a_settings(environ: Mapping[str, str]) -> list[tuple[str, str]]:
     }
     # This session may never use S3. If it does, opening the archive reports the same error first.
     with suppress(ArchiveArgumentError):
-        if region := _aws.region(environ):
+        if region := aws.region(environ):
             settings["endpoint.region"] = region
-        if endpoint := _aws.endpoint(environ):
+        if endpoint := aws.endpoint(environ):
             settings |= {"endpoint": endpoint, "path.style.access": "true"}
     return [(f"spark.hadoop.fs.s3a.{name}", value) for name, value in settings.items()]
 
@@ -289,9 +277,9 @@ def _bucket(path: S3Path) -> Iterator[S3Store]:
         raise ArchiveError(
             "Python package obstore is not installed", hint="pip install 'luxrelay[delta]'"
         ) from None
-    settings = frozenset(_aws.client_settings(os.environ).items())
+    settings = frozenset(aws.client_settings(os.environ).items())
     try:
-        yield _client(path.bucket, settings, in_clear=_aws.in_clear(os.environ))
+        yield _client(path.bucket, settings, in_clear=aws.in_clear(os.environ))
     except exceptions.AlreadyExistsError, exceptions.PreconditionError:
         raise FileExistsError(0, "another process has written it", str(path)) from None
     except (FileNotFoundError, exceptions.BaseError) as error:

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive.rows.schema import ADDED_COLUMNS, FINALITY, MAX_I64, MESSAGES
-from luxrelay.archive.tables._scan import TableScan
+from luxrelay.archive.rows.schema import FINALITY, MESSAGES
 from luxrelay.archive.tables.delta import is_in, open_table, reading
 from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.archive.tables.scan import TableScan
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import ADDED_COLUMNS, MAX_I64
 
 if TYPE_CHECKING:
     from pyarrow.dataset import Expression

@@ -21,7 +21,7 @@ on purpose, what a class or a rule keeps out of the archive, what is past its ti
 *Bounds*: the constants below, those of `expected_contents`, and those of the client.
 
 *No proof*: an attacker who chooses content ids can make two sets look equal
-(`luxrelay.bus._merkle`), and a relay can lie about itself. A relay that hides a message looks like
+(`luxrelay.bus.proofs.merkle`), and a relay can lie about itself. A relay that hides a message looks like
 one that lacks it. What a relay serves is checked as in `ingest` before it counts as missing here.
 
 *What else to change when you change this*: `expected_contents`, `verification`.
@@ -40,12 +40,6 @@ import pyarrow.compute as pc
 
 from luxrelay.archive.query.answers import NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64, RAW
-from luxrelay.archive.source._relays.contests import content_of
-from luxrelay.archive.source.offsets import Span, joined
-from luxrelay.archive.source.relays import CONTENTS_MAX, PAGE_BYTES
 from luxrelay.archive.upkeep.expected_contents import (
     Spans,
     archived_rows,
@@ -55,6 +49,12 @@ from luxrelay.archive.upkeep.expected_contents import (
 )
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MAX_I64, RAW
+from luxrelay.spark.source.offsets import Span, joined
+from luxrelay.spark.source.connection import CONTENTS_MAX, PAGE_BYTES
+from luxrelay.spark.source.relays.contests import content_of
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.held import BLOCK_SEQS, HeldLane
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage

@@ -23,32 +23,15 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
-from luxrelay.archive._own_session import own_session
-from luxrelay.archive._policies import current_rules
-from luxrelay.archive._seals.audit import KnownLosses, audit_seals
-from luxrelay.archive._settings import bounded
-from luxrelay.archive.rows._days import day_of
+from luxrelay.archive.own_session import own_session
+from luxrelay.archive.policies import current_rules
+from luxrelay.archive.rows.days import day_of
 from luxrelay.archive.rows.gaps import GapRow, above
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64, MESSAGES, REJECTS, RUNS, Row
+from luxrelay.archive.rows.schema import MESSAGES, REJECTS, RUNS
+from luxrelay.archive.seals.audit import KnownLosses, audit_seals
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source._checkpoint.position import Position, Restart
-from luxrelay.archive.source._relays.asking import ask_each
-from luxrelay.archive.source._relays.contests import Contests
-from luxrelay.archive.source._relays.restarts import as_planned, current
-from luxrelay.archive.source._relays.survey import Survey, Surveyor
-from luxrelay.archive.source.aliases import forked_lanes
-from luxrelay.archive.source.offsets import (
-    Span,
-    beside,
-    expired_spans,
-    head_seq,
-    joined,
-    lost_spans,
-    overlap,
-)
-from luxrelay.archive.source.options import SourceOptions, raw_options
-from luxrelay.archive.tables._account import (
+from luxrelay.archive.settings import bounded
+from luxrelay.archive.tables.account import (
     Count,
     counted,
     dates_of,
@@ -58,24 +41,42 @@ from luxrelay.archive.tables._account import (
     open_gaps,
     restarts_of,
 )
-from luxrelay.archive.tables._drain import drain
-from luxrelay.archive.tables._staging import staged
 from luxrelay.archive.tables.commits import read_table, running, spark_errors
 from luxrelay.archive.tables.delta import all_rows, retired
+from luxrelay.archive.tables.drain import drain
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position, open_folder
 from luxrelay.archive.tables.missing_reasons import rejected_codes
 from luxrelay.archive.tables.root import Root
-from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
-from luxrelay.archive.upkeep._closing import saved_days
-from luxrelay.archive.upkeep._contested import unarchived
-from luxrelay.archive.upkeep._day_audit import DayAudit, audit_days, late_counts, with_seals
-from luxrelay.archive.upkeep._denied import TokenTopics, accept_denied, denied_topics
-from luxrelay.bus._model.resolution import PossibleLoss
-from luxrelay.bus._patterns import TopicPattern
-from luxrelay.bus._seals.seal import SealPeriod
+from luxrelay.archive.tables.staging import staged
+from luxrelay.archive.upkeep.accepted import KIND, Accepted, record
+from luxrelay.archive.upkeep.closing import saved_days
+from luxrelay.archive.upkeep.contested import unarchived
+from luxrelay.archive.upkeep.day_audit import DayAudit, audit_days, late_counts, with_seals
+from luxrelay.archive.upkeep.denied import TokenTopics, accept_denied, denied_topics
+from luxrelay.bus.model.resolution import PossibleLoss
+from luxrelay.bus.seals.seal import SealPeriod
+from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MAX_I64, Row
+from luxrelay.spark.source.aliases import forked_lanes
+from luxrelay.spark.source.checkpoint.position import Position, Restart
+from luxrelay.spark.source.offsets import (
+    Span,
+    beside,
+    expired_spans,
+    head_seq,
+    joined,
+    lost_spans,
+    overlap,
+)
+from luxrelay.spark.source.options import SourceOptions, raw_options
+from luxrelay.spark.source.relays.asking import ask_each
+from luxrelay.spark.source.relays.contests import Contests
+from luxrelay.spark.source.relays.restarts import as_planned, current
+from luxrelay.spark.source.relays.survey import Survey, Surveyor
 from luxrelay.sync.heads import PeerHead
-from luxrelay.sync.rpc._readiness import is_unready
+from luxrelay.sync.rpc.readiness import is_unready
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

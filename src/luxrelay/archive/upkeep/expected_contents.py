@@ -23,12 +23,12 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import prune_key
-from luxrelay.archive.tables._account import superseded
-from luxrelay.bus._merkle import MerkleTree
-from luxrelay.bus._slots import SlotCandidate, settle
+from luxrelay.archive.tables.account import superseded
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.header import ContentId
+from luxrelay.bus.proofs.merkle import MerkleTree
+from luxrelay.bus.rules.slots import SlotCandidate, settle
+from luxrelay.spark.rows.schema import prune_key
 from luxrelay.sync.heads import SeqRange
 
 if TYPE_CHECKING:

@@ -33,10 +33,6 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow.compute as pc
 
-from luxrelay.archive._seals.pruning import erase_seals, retain_seals
-from luxrelay.archive._settings import configured
-from luxrelay.archive._steps import step
-from luxrelay.archive.rows.decode import KEY_BYTES_MAX, key_address
 from luxrelay.archive.rows.finished_rows import NAMED
 from luxrelay.archive.rows.schema import (
     ACCOUNT,
@@ -46,9 +42,7 @@ from luxrelay.archive.rows.schema import (
     ERASURES,
     FINALITY,
     GAPS,
-    MAX_I64,
     MESSAGES,
-    MS_PER_DAY,
     PASSED,
     PEOPLE,
     REJECTS,
@@ -59,14 +53,12 @@ from luxrelay.archive.rows.schema import (
     TABLES,
     TOPICS,
     WRITTEN,
-    Table,
 )
+from luxrelay.archive.seals.pruning import erase_seals, retain_seals
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source.aliases import with_aliases
-from luxrelay.archive.tables._account import note_passed, restarts_of, settle_account, with_restart
-from luxrelay.archive.tables._drain import drain
-from luxrelay.archive.tables._fence import fence
-from luxrelay.archive.tables._finality import reconcile_states
+from luxrelay.archive.settings import configured
+from luxrelay.archive.steps import step
+from luxrelay.archive.tables.account import note_passed, restarts_of, settle_account, with_restart
 from luxrelay.archive.tables.commits import (
     Run,
     change_rows,
@@ -90,16 +82,22 @@ from luxrelay.archive.tables.delta import (
     rows_of,
 )
 from luxrelay.archive.tables.derived import refresh
+from luxrelay.archive.tables.drain import drain
+from luxrelay.archive.tables.fence import fence
+from luxrelay.archive.tables.finality import reconcile_states
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Location, Root
-from luxrelay.archive.upkeep._closing import erase_names
-from luxrelay.archive.upkeep._erased_records import RecordErasure
-from luxrelay.archive.upkeep._erased_rows import ErasedRows, signed_orders
-from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
-from luxrelay.bus._erasure import Erasures, Order, OrderScope
+from luxrelay.archive.upkeep.closing import erase_names
+from luxrelay.archive.upkeep.erased_records import RecordErasure
+from luxrelay.archive.upkeep.erased_rows import ErasedRows, signed_orders
+from luxrelay.archive.upkeep.old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark.rows.decode import KEY_BYTES_MAX, key_address
+from luxrelay.spark.rows.schema import MAX_I64, MS_PER_DAY, Table
+from luxrelay.spark.source.aliases import with_aliases
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

@@ -15,24 +15,24 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from luxrelay._base.settings.units import YEAR_MS
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.tables._account import restarts_of
-from luxrelay.archive.tables._scan import BATCH_BYTES
+from luxrelay.archive.tables.account import restarts_of
+from luxrelay.archive.tables.scan import BATCH_BYTES
 from luxrelay.archive.upkeep.verification import valid_messages
+from luxrelay.base.settings.units import YEAR_MS
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._merkle import MerkleTree
-from luxrelay.store.messages import IncomingMessage, PutOutcome
+from luxrelay.bus.proofs.merkle import MerkleTree
+from luxrelay.node.store.messages import IncomingMessage, PutOutcome
+from luxrelay.spark.rows.rules import ArchiveRules
 
 PAGE: Final = 1_000
 """Messages that are read and stored at a time."""
 
 
 class RestoreTarget(Protocol):
-    """What is restored into; `luxrelay.store.RelayStore` fits."""
+    """What is restored into; `luxrelay.node.store.RelayStore` fits."""
 
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> Sequence[PutOutcome]:
         """Store messages, and say what became of each."""

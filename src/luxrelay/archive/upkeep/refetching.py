@@ -21,21 +21,10 @@ from typing import Final
 
 import pyarrow as pa
 
-from luxrelay.archive._steps import step
 from luxrelay.archive.rows.gaps import GapRow
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._relays.arrivals import ArrivalFinder, Arrivals
-from luxrelay.archive.source._relays.contests import Contests, Offer
-from luxrelay.archive.source._relays.forks import ForkFinder
-from luxrelay.archive.source._relays.survey import Survey, Surveyor, survey_of
-from luxrelay.archive.source._tasks.reading import Window
-from luxrelay.archive.source.offsets import Span, beside, expired_spans, joined, lost_spans, split
-from luxrelay.archive.source.options import SourceOptions, raw_options
-from luxrelay.archive.source.task_source import deliver
-from luxrelay.archive.tables._account import (
+from luxrelay.archive.steps import step
+from luxrelay.archive.tables.account import (
     fillable_gaps,
     late_starts,
     note_causes,
@@ -46,17 +35,28 @@ from luxrelay.archive.tables._account import (
     restarts_of,
     settle_account,
 )
-from luxrelay.archive.tables._drain import drain
 from luxrelay.archive.tables.batches import BatchWriter
 from luxrelay.archive.tables.commits import Run, running
 from luxrelay.archive.tables.delta import erased
 from luxrelay.archive.tables.derived import refresh
+from luxrelay.archive.tables.drain import drain
 from luxrelay.archive.tables.folder import ArchiveFolder, _committed_position
 from luxrelay.archive.tables.missing_reasons import rejected_spans
 from luxrelay.archive.tables.root import Root
-from luxrelay.archive.upkeep._contested import unarchived
-from luxrelay.archive.upkeep._ordered_gaps import excerpted, ordered
+from luxrelay.archive.upkeep.contested import unarchived
+from luxrelay.archive.upkeep.ordered_gaps import excerpted, ordered
 from luxrelay.errors import ArchiveError, LuxRelayError, SyncUnreachableError
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.offsets import Span, beside, expired_spans, joined, lost_spans, split
+from luxrelay.spark.source.options import SourceOptions, raw_options
+from luxrelay.spark.source.relays.arrivals import ArrivalFinder, Arrivals
+from luxrelay.spark.source.relays.contests import Contests, Offer
+from luxrelay.spark.source.relays.forks import ForkFinder
+from luxrelay.spark.source.relays.survey import Survey, Surveyor, survey_of
+from luxrelay.spark.source.task_source import deliver
+from luxrelay.spark.source.tasks.reading import Window
 
 SEQUENCES_MAX: Final = 100_000
 """Most sequences in one query of a relay, and in one merge."""
@@ -296,8 +296,8 @@ class _RangeReader:
     ) -> None:
         """Merge what some tasks read, which do not ask the relays in ``others``."""
         # These import PySpark.
-        from luxrelay.archive.source._planning.division import with_real_lanes  # noqa: PLC0415
-        from luxrelay.archive.source._tasks import partitions  # noqa: PLC0415
+        from luxrelay.spark.source.planning.division import with_real_lanes  # noqa: PLC0415
+        from luxrelay.spark.source.tasks import partitions  # noqa: PLC0415
 
         if self.writer.stopped.is_set():
             return

@@ -29,26 +29,18 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from luxrelay.archive._steps import step
-from luxrelay.archive.rows.schema import (
-    CONTENTION,
-    FINALITY,
-    MAX_I64,
-    MESSAGES,
-    NAMESPACES,
-    RUNS,
-    Row,
-    Table,
-)
+from luxrelay.archive.rows.schema import CONTENTION, FINALITY, MESSAGES, NAMESPACES, RUNS
 from luxrelay.archive.session import ArchiveSession
-from luxrelay.archive.tables._finality import write_states
+from luxrelay.archive.steps import step
 from luxrelay.archive.tables.commits import Run, on_days, read_table, running
 from luxrelay.archive.tables.delta import all_rows, is_in, table_rows
 from luxrelay.archive.tables.derived import refresh, settle_contention, skipped_by_refresh
+from luxrelay.archive.tables.finality import write_states
 from luxrelay.archive.tables.root import Root
-from luxrelay.bus._files.statements import StatementFile
+from luxrelay.bus.files.statements import StatementFile
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement, StatementOracle
 from luxrelay.errors import ArchiveArgumentError, FinalityError
+from luxrelay.spark.rows.schema import MAX_I64, Row, Table
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _KEY: Final = ("namespace_id", "seq", "header_hash")

@@ -20,19 +20,19 @@ from typing import Final
 
 import pyarrow as pa
 
-from luxrelay.archive._policies import current_rules
+from luxrelay.archive.policies import current_rules
 from luxrelay.archive.query.answers import ArchivedMessage, NamespaceReach
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.decode import check_batch
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import EXCERPT, RAW
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import raw_options
-from luxrelay.archive.source.relays import connect
 from luxrelay.archive.tables.delta import erasures
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import EXCERPT, RAW
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import raw_options
+from luxrelay.spark.source.connection import connect
 
 SAMPLE_MAX: Final = 100_000
 FINDINGS_MAX: Final = 100

@@ -19,8 +19,8 @@ from luxrelay.channel.events import (
     ReliableSendId,
 )
 from luxrelay.channel.runtime.channel import ReliableChannel
-from luxrelay.client._core.activity import LOG, Activity, Receiving, interrupted
-from luxrelay.client._core.client import ClientCore
+from luxrelay.client.core.activity import LOG, Activity, Receiving, interrupted
+from luxrelay.client.core.client import ClientCore
 from luxrelay.errors import MessagingError, PublishError
 
 

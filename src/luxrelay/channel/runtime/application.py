@@ -17,25 +17,25 @@ from typing import Any, Self
 
 from luxrelay.bus import FeePayer, SigningKey, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.channel._proof_frame import attach_proof
 from luxrelay.channel.encryption import Encryption
 from luxrelay.channel.events import MessageReceived
 from luxrelay.channel.params import RateLimitConfig, SdsConfig
+from luxrelay.channel.proof_frame import attach_proof
 from luxrelay.channel.runtime.activity import ChannelActivity
 from luxrelay.channel.runtime.messaging import ChannelReceipt, Subscription
 from luxrelay.channel.runtime.opening import create_reliable_channel
 from luxrelay.channel.runtime.receiving import subscription
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.client import AsyncClient, AsyncRelayClient, PublisherConfig
-from luxrelay.client._arguments import as_bytes
-from luxrelay.client._blocking.form import BlockingForm
-from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.backoff import WAIT_S
-from luxrelay.client._core.topics import namespace_of
-from luxrelay.client._io.connected_core import ConnectedCore
-from luxrelay.client._sender import sender_key
+from luxrelay.client.arguments import as_bytes
+from luxrelay.client.blocking.form import BlockingForm
 from luxrelay.client.connection import Connection
+from luxrelay.client.core.activity import Receiving
+from luxrelay.client.core.backoff import WAIT_S
+from luxrelay.client.core.topics import namespace_of
+from luxrelay.client.io.connected_core import ConnectedCore
 from luxrelay.client.running import AsyncForm, stop_async_iteration, stop_iteration
+from luxrelay.client.sender import sender_key
 from luxrelay.errors import MessagingError, PublishError
 
 

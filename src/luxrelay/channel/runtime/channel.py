@@ -24,7 +24,7 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup, TaskStatus
 
-from luxrelay._base.foreign import describe, describe_at
+from luxrelay.base.foreign import describe, describe_at
 from luxrelay.channel.actions import Fetch
 from luxrelay.channel.announcing import Announce
 from luxrelay.channel.events import ChannelEvent, ReliableSendId, SenderClash
@@ -39,8 +39,8 @@ from luxrelay.channel.runtime.state_network import bind_state
 from luxrelay.channel.runtime.unreadable import UnreadableWarnings
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import RowStore
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.client._io.runtime import in_worker
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.client.io.runtime import in_worker
 from luxrelay.errors import ChannelError, LuxRelayError, MessagingError
 
 _LOG: Final = logging.getLogger("luxrelay.channel")

@@ -16,13 +16,13 @@ import anyio
 from luxrelay.bus import VerdictKind, sha3_commitment, topic_namespace
 from luxrelay.bus.verdict import Receipt
 from luxrelay.channel.runtime.messaging import ChannelReceipt
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.lanes.inline import InlineLane
-from luxrelay.client._core.lanes.queued import QueuedMessage
-from luxrelay.client._core.lanes.sender import SenderContext
-from luxrelay.client._core.ports import LaneRelay, Runtime
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._io.runtime import AnyioRuntime
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.inline import InlineLane
+from luxrelay.client.core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.sender import SenderContext
+from luxrelay.client.core.ports import LaneRelay, Runtime
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.io.runtime import AnyioRuntime
 from luxrelay.errors import (
     ClientRefusedError,
     ClientUnreachableError,

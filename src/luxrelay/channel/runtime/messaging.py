@@ -29,7 +29,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
 
-from luxrelay.channel._proof_frame import detach_proof
+from luxrelay.channel.proof_frame import detach_proof
 
 PAYLOAD_BYTES_MAX: Final = 256 * 1024
 """Largest payload of a transport over a relay: a default segment with all its framing.

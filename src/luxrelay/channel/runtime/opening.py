@@ -36,9 +36,9 @@ from luxrelay.channel.runtime.state_network import saved_network
 from luxrelay.channel.session import ChannelSession
 from luxrelay.channel.state import ChannelScope, Persistence, Row, RowStore
 from luxrelay.channel.wire import ID_BYTES_MAX
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.client._io.runtime import in_worker
-from luxrelay.client._io.tasks import spawn
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.client.io.runtime import in_worker
+from luxrelay.client.io.tasks import spawn
 from luxrelay.errors import ChannelArgumentError, ChannelError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Final
 from luxrelay.channel.runtime.lanes import failed
 from luxrelay.channel.runtime.messaging import Envelope, OwnEnvelope, Subscription, envelope_of
 from luxrelay.client import AsyncClient, TopicMessage
-from luxrelay.client._core.subscriptions.start import Start
+from luxrelay.client.core.subscriptions.start import Start
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, ClientUnreachableError
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from luxrelay.bus import FeePayer, SigningKey, sha3_commitment
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.channel._proof_frame import OVERHEAD_BYTES_MAX, attach_proof
+from luxrelay.channel.proof_frame import OVERHEAD_BYTES_MAX, attach_proof
 from luxrelay.channel.runtime.lanes import ChannelLanes, failed
 from luxrelay.channel.runtime.messaging import (
     PAYLOAD_BYTES_MAX,
@@ -27,12 +27,12 @@ from luxrelay.channel.runtime.messaging import (
 )
 from luxrelay.channel.runtime.receiving import subscription
 from luxrelay.client import AsyncClient, AsyncRelayClient, PublisherConfig
-from luxrelay.client._core.lanes.sender import SenderContext
-from luxrelay.client._core.network import NetworkIdentity
-from luxrelay.client._io.failover import relays_of
-from luxrelay.client._io.http_relay import HttpRelay
-from luxrelay.client._state.recorder import Recorder
 from luxrelay.client.connection import CONNECT_S, Connection
+from luxrelay.client.core.lanes.sender import SenderContext
+from luxrelay.client.core.network import NetworkIdentity
+from luxrelay.client.io.failover import relays_of
+from luxrelay.client.io.http_relay import HttpRelay
+from luxrelay.client.state.recorder import Recorder
 from luxrelay.errors import (
     ClientRefusedError,
     ClientRemoteError,

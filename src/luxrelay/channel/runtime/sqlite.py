@@ -15,8 +15,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from luxrelay._base.os import fs
-from luxrelay._base.os.files import uri_fault
+from luxrelay.base.os import fs
+from luxrelay.base.os.files import uri_fault
 from luxrelay.channel.state import ChannelScope, Row, RowStore, StateTable
 from luxrelay.errors import ChannelArgumentError, ChannelError
 

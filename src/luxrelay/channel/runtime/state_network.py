@@ -10,7 +10,7 @@ import json
 from typing import Final
 
 from luxrelay.channel.state import Row, RowStore, StateTable
-from luxrelay.client._core.network import NetworkIdentity
+from luxrelay.client.core.network import NetworkIdentity
 from luxrelay.errors import ChannelError
 
 _KEY: Final = b"network"

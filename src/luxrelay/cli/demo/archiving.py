@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from luxrelay._base.os.installation import install_command
+from luxrelay.base.os.installation import install_command
+from luxrelay.cli.common.output import ProgressDisplay
 from luxrelay.cli.demo.outcome import ArchiveOutcome
-from luxrelay.cli.output import ProgressDisplay
 
 if TYPE_CHECKING:
     from luxrelay.archive.upkeep.completeness import AuditReport

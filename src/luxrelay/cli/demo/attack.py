@@ -18,13 +18,13 @@ from typing import Any, Final
 
 import trio
 
-from luxrelay._relay.net.addresses import peer_text
-from luxrelay._relay.net.raw_peer import RawPubsubPeer, raw_pubsub_peer
 from luxrelay.cli.demo.outcome import KindOutcome
 from luxrelay.cli.demo.patience import DemoPatience
 from luxrelay.cli.demo.rogue import CODES, MALFORMED, Corrupt, Rogue
 from luxrelay.errors import LuxRelayError
 from luxrelay.gossip.rpc import encode_message
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.raw_peer import RawPubsubPeer, raw_pubsub_peer
 
 UNHEARD: Final = "unheard"
 """The relay's counter of messages that it ignored because of the sender's score."""

@@ -19,8 +19,8 @@ from luxrelay.bus import (
     topic_namespace,
     unpack_stamp,
 )
-from luxrelay.bus._pack import record_count
 from luxrelay.bus.policy import default_policy
+from luxrelay.bus.records.pack import record_count
 from luxrelay.cli.demo.traffic import DemoMessage
 from luxrelay.errors import DemoError
 from luxrelay.sync import PublishItem, RelaySyncClient

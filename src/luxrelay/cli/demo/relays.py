@@ -16,9 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from luxrelay._relay.core.access.tokens import TokenFile
 from luxrelay.cli.demo.patience import DemoPatience
 from luxrelay.errors import DemoError
+from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, RuntimeInfo, read_runtime
 
 START_IDLE_S: Final = 120.0

@@ -6,8 +6,8 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from luxrelay.bus._pack import pack
 from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.bus.records.pack import pack
 from luxrelay.sim.workload import ChatMessage, generate_chat
 
 MIXED_MIN: Final = 1_000

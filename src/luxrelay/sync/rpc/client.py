@@ -19,10 +19,10 @@ from typing import Final
 
 import grpc
 
-from luxrelay._base.proto import relay_gateway_pb2 as gateway_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.proto import relay_gateway_pb2 as gateway_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_gateway_pb2_grpc import RelayGatewayStub
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import MessageId, MsgHeader, NamespaceId, message_id
 from luxrelay.bus.seq_ranges import ToldGaps
@@ -44,12 +44,7 @@ from luxrelay.sync.messages import (
     SyncPage,
     WireMessage,
 )
-from luxrelay.sync.rpc._changed_heads_calls import ChangedHeadsCalls
-from luxrelay.sync.rpc._deadlines import with_idle_timeout
-from luxrelay.sync.rpc._displaced_calls import DisplacedCalls
-from luxrelay.sync.rpc._listing_frames import listing_entries
-from luxrelay.sync.rpc._resolved_calls import ResolvedCalls
-from luxrelay.sync.rpc._topic_calls import TopicCalls
+from luxrelay.sync.rpc.changed_heads_calls import ChangedHeadsCalls
 from luxrelay.sync.rpc.config import (
     IDS_MAX,
     LANES_MAX,
@@ -60,15 +55,20 @@ from luxrelay.sync.rpc.config import (
     require_id,
 )
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
+from luxrelay.sync.rpc.deadlines import with_idle_timeout
+from luxrelay.sync.rpc.displaced_calls import DisplacedCalls
 from luxrelay.sync.rpc.frames import (
     PageCheck,
     read_page_frame,
     to_head,
     to_message,
 )
+from luxrelay.sync.rpc.listing_frames import listing_entries
 from luxrelay.sync.rpc.node_calls import NodeCalls
+from luxrelay.sync.rpc.resolved_calls import ResolvedCalls
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.set_calls import SetCalls
+from luxrelay.sync.rpc.topic_calls import TopicCalls
 
 _SYNC_NAMESPACE: Final = "/lux.relay.v1.RelaySync/SyncNamespace"
 """Called without the stub, which would create a protobuf object for each message."""

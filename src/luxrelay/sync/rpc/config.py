@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from luxrelay._base.limits.fairness import FairnessConfig
-from luxrelay._base.settings.checks import list_of, match
-from luxrelay._base.settings.field import SECONDS, setting
+from luxrelay.base.limits.fairness import FairnessConfig
+from luxrelay.base.settings.checks import list_of, match
+from luxrelay.base.settings.field import SECONDS, setting
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import SyncArgumentError

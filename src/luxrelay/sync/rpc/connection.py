@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import grpc
 
-from luxrelay._base.gate import is_address, is_loopback
-from luxrelay._base.limits.certificates import PROOF_METADATA
+from luxrelay.base.gate import is_address, is_loopback
+from luxrelay.base.limits.certificates import PROOF_METADATA
 from luxrelay.errors import (
     LuxRelayError,
     SyncArgumentError,
@@ -24,10 +24,10 @@ from luxrelay.errors import (
     SyncRemoteError,
     SyncUnreachableError,
 )
-from luxrelay.sync.rpc._deadlines import DeadlineChannel, MinimumRate
-from luxrelay.sync.rpc._identity_proof import IDENTITY_METADATA
 from luxrelay.sync.rpc.config import SyncClientConfig
+from luxrelay.sync.rpc.deadlines import DeadlineChannel, MinimumRate
 from luxrelay.sync.rpc.faults import is_unauthenticated, translated, unreachable
+from luxrelay.sync.rpc.identity_proof import IDENTITY_METADATA
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.tls import ClientTls
 

@@ -10,16 +10,14 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 import grpc
 
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto.relay_node_pb2_grpc import RelayNodeStub
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeStub
 from luxrelay.bus import constants as c
-from luxrelay.bus._storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
+from luxrelay.bus.proofs.storage_receipt import TIMEOUT_MS, ReplicaRequest, replica_request
 from luxrelay.errors import ReplicationError, SyncArgumentError
-from luxrelay.sync._policy_exchange import ROUNDS_MAX
 from luxrelay.sync.following import FollowEvent, SubscribeWanted
 from luxrelay.sync.messages import PublishItem, PublishReceipt, QuotaUse, Watermark
-from luxrelay.sync.rpc._deadlines import with_idle_timeout
-from luxrelay.sync.rpc._replica_frames import from_replica_request, to_replicated
+from luxrelay.sync.policy_exchange import ROUNDS_MAX
 from luxrelay.sync.rpc.config import (
     FRAME_BYTES_MAX,
     QUOTAS_MAX,
@@ -29,7 +27,9 @@ from luxrelay.sync.rpc.config import (
     require_id,
 )
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
+from luxrelay.sync.rpc.deadlines import with_idle_timeout
 from luxrelay.sync.rpc.frames import publish_frames, to_quota, to_receipt, to_watermark
+from luxrelay.sync.rpc.replica_frames import from_replica_request, to_replicated
 from luxrelay.sync.rpc.subscription_frames import from_wanted, to_events
 
 

@@ -1,3 +1,3 @@
 """Where code that protoc generates from ``relay_gateway.proto`` imports this module from."""
 
-from luxrelay._base.proto.relay_gateway_pb2 import *  # noqa: F403
+from luxrelay.base.proto.relay_gateway_pb2 import *  # noqa: F403

@@ -1,3 +1,3 @@
 """Where code that protoc generates from ``relay_node.proto`` imports this module from."""
 
-from luxrelay._base.proto.relay_node_pb2_grpc import *  # noqa: F403
+from luxrelay.base.proto.relay_node_pb2_grpc import *  # noqa: F403

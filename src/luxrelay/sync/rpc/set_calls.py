@@ -15,8 +15,8 @@ from typing import Final
 
 import grpc
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._base.proto.relay_sync_pb2_grpc import RelaySyncStub
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto.relay_sync_pb2_grpc import RelaySyncStub
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import ContentId, NamespaceId
 from luxrelay.errors import ReconcileError, SyncUnreachableError
@@ -24,11 +24,11 @@ from luxrelay.sync.held import HeldLane, from_steps
 from luxrelay.sync.messages import BlobAnswer, LaneRange, PageFlow, WireMessage
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.reconcile import TreeInitiator
-from luxrelay.sync.rpc._deadlines import with_idle_timeout
-from luxrelay.sync.rpc._listing_frames import listing_entries
 from luxrelay.sync.rpc.config import IDS_MAX, require, require_id
 from luxrelay.sync.rpc.connection import RelayConnection, Streaming
+from luxrelay.sync.rpc.deadlines import with_idle_timeout
 from luxrelay.sync.rpc.frames import to_message
+from luxrelay.sync.rpc.listing_frames import listing_entries
 from luxrelay.sync.rpc.scope import CallScope
 from luxrelay.sync.rpc.uplink import LATER_MAX_S
 

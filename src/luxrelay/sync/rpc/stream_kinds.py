@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import grpc
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
 
 
 class StreamKind(IntEnum):

@@ -9,11 +9,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Final
 
-from luxrelay._base.parsing.text import clean
-from luxrelay._base.proto import relay_node_pb2 as pb
+from luxrelay.base.parsing.text import clean
+from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus._model.events import Missed
+from luxrelay.bus.model.events import Missed
 from luxrelay.sync.following import (
     Followed,
     FollowedBeyond,

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from luxrelay._base.limits.certificates import key_fingerprint
-from luxrelay._base.parsing.textfile import read_utf8
-from luxrelay.bus.vouching import TAG_TLS, TLS_PROOF_MAX, vouches, who_vouches
+from luxrelay.base.limits.certificates import key_fingerprint
+from luxrelay.base.parsing.textfile import read_utf8
+from luxrelay.bus.crypto.vouching import TAG_TLS, TLS_PROOF_MAX, vouches, who_vouches
 from luxrelay.errors import SyncArgumentError
 
 PEM_BYTES_MAX: Final = 1024 * 1024

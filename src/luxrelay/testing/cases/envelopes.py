@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader
 from luxrelay.errors import EnvelopeError, HeaderError
 from luxrelay.gossip import HeaderAnnouncement, MessageType, RelayMessage, topic_for_namespace
-from luxrelay.gossip._peer_ids import PeerId, peer_id_of
 from luxrelay.gossip.announcements import (
     BlobAvailabilityHint,
     BlockAnnouncement,
@@ -20,7 +19,8 @@ from luxrelay.gossip.announcements import (
     encode_header_with_blob,
 )
 from luxrelay.gossip.envelope import relay_message_id
-from luxrelay.testing.cases import _batches as batches
+from luxrelay.gossip.peer_ids import PeerId, peer_id_of
+from luxrelay.testing.cases import batches
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import BEGIN_MS, NAMESPACE, SampleMessage, message_line, signing_key
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, sha3_commitment
-from luxrelay.bus.fee import (
+from luxrelay.bus.fees.fee import (
     FeeBody,
     FeeProof,
     OnChain,

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import (
     Code,
     MsgHeader,
@@ -27,7 +27,7 @@ from luxrelay.bus import (
     verify_header,
 )
 from luxrelay.bus import constants as c
-from luxrelay.bus.schemes import SCHEMES, SIGNATURE_FLAGS
+from luxrelay.bus.crypto.schemes import SCHEMES, SIGNATURE_FLAGS
 from luxrelay.errors import BusArgumentError, HeaderError
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.cases.fees import fee_bodies, paid

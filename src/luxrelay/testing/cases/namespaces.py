@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import NamespaceId, SignatureScheme, namespace
 from luxrelay.bus.namespace import Intent, Naming
 from luxrelay.errors import BusArgumentError

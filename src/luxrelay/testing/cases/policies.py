@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import SignatureScheme
+from luxrelay.bus.policies.policy_json import policy_to_json
 from luxrelay.bus.policy import (
     EncryptionMode,
     Identity,
@@ -24,7 +25,6 @@ from luxrelay.bus.policy import (
     default_policy,
     encode_custom,
 )
-from luxrelay.bus.policy_json import policy_to_json
 from luxrelay.errors import PolicyError
 from luxrelay.testing.cases.case import Case, Json
 from luxrelay.testing.messages import signing_key

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import replace
 
-from luxrelay._base.parsing.wire import from_hex, to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus import constants as c
 from luxrelay.bus.sidecar import CiphertextType, TFHESidecar, check_sidecar, header_binding

@@ -6,10 +6,11 @@ from archives import archive_of
 from deltalake import DeltaTable, TableFeatures
 
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.schema import MESSAGES, MS_PER_DAY
-from luxrelay.archive.tables._scan import BATCH_BYTES, ENGINE_ROWS
+from luxrelay.archive.rows.schema import MESSAGES
 from luxrelay.archive.tables.delta import table_batches
 from luxrelay.archive.tables.folder import open_folder
+from luxrelay.archive.tables.scan import BATCH_BYTES, ENGINE_ROWS
+from luxrelay.spark.rows.schema import MS_PER_DAY
 
 pytestmark = pytest.mark.slow
 MIB, FIRST_MS = 2**20, 1_704_067_200_000

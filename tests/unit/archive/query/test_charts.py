@@ -7,7 +7,6 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
-from luxrelay._base.settings.units import rounded_duration_text
 from luxrelay.archive.query.charts import (
     NARROW,
     WIDE,
@@ -17,6 +16,7 @@ from luxrelay.archive.query.charts import (
     distribution_chart,
     lines_chart,
 )
+from luxrelay.base.settings.units import rounded_duration_text
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import random
 
 import pyarrow as pa
 
-from luxrelay.archive.query._sender_order import first_in_lanes
 from luxrelay.archive.query.answers import AnswerPlace
-from luxrelay.archive.rows.schema import MAX_I64
+from luxrelay.archive.query.sender_order import first_in_lanes
+from luxrelay.spark.rows.schema import MAX_I64
 
 PLACES = [
     AnswerPlace(1_000 - seq, bytes([name]) * 20, seq, bytes([content]) * 32)

@@ -23,13 +23,13 @@ from luxrelay.archive.rows.schema import (
     NAMESPACES,
     SENDERS,
     TOPICS,
-    Table,
 )
 from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport, Behind
 from luxrelay.bus import MsgHeader, SigningKey, lane, sender_address, topic_namespace
-from luxrelay.bus._pack import pack
+from luxrelay.bus.records.pack import pack
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import Table
 from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000

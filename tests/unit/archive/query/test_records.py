@@ -10,19 +10,19 @@ from deltalake import DeltaTable, write_deltalake
 from lane_packs import id_of, pack_of, served, without
 
 from luxrelay.archive import ArchiveReader, records_of, restore
-from luxrelay.archive.query import _records
+from luxrelay.archive.query import records
 from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.archive.query.store_query import StoreQueryService
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RECORD_COLUMNS
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._erasure import Erasures, Order, OrderScope
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import pack
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import pack
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveArgumentError, ProofError
-from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.store.reading.query import NamespaceQuery
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store.reading.query import NamespaceQuery
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import RECORD_COLUMNS
 
 LANE = lane_of("/orders")
 PLAIN = served(LANE, 1, b"plain")
@@ -48,7 +48,7 @@ def out(tmp_path_factory):
 @pytest.mark.parametrize("limit", [1, 2, 3, 8])
 @pytest.mark.parametrize("descending", [False, True])
 def test_pages_count_records(out, limit, descending, monkeypatch):
-    monkeypatch.setattr(_records, "FIRST_BYTES", 1)
+    monkeypatch.setattr(records, "FIRST_BYTES", 1)
     reader, pages, cursor = ArchiveReader(out), [], b""
     ask = reader.search if limit % 2 else lambda **more: reader.by_namespace(LANE, **more)
 

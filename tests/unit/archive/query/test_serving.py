@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from luxrelay._relay.api.grpc.search_service import SearchRpcServer
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.serving import SEARCH_BYTES_MAX, SEARCH_MAX, ArchiveStore
 from luxrelay.bus import MsgHeader, NamespaceId, message_id, sender_address, sha3_commitment
 from luxrelay.errors import SyncArgumentError
-from luxrelay.store import IndexPage, NamespaceQuery, SenderQuery, TimeQuery
+from luxrelay.node.api.grpc.search_service import SearchRpcServer
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IndexPage, NamespaceQuery, SenderQuery, TimeQuery
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.config import SyncServerConfig

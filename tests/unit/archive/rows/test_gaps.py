@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.archive.rows.gaps import GapRow, hulls, settle, with_rejected
-from luxrelay.archive.source.offsets import LEAP_MAX, Span, beside
+from luxrelay.spark.source.offsets import LEAP_MAX, Span, beside
 
 A, B = b"a" * 20, b"b" * 20
 

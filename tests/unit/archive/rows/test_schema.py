@@ -5,7 +5,8 @@ import re
 import pyarrow as pa
 import pytest
 
-from luxrelay.archive.rows.schema import CHECKED, MESSAGES, RAW, TABLES, Table
+from luxrelay.archive.rows.schema import MESSAGES, TABLES
+from luxrelay.spark.rows.schema import CHECKED, RAW, Table
 
 
 def test_raw_rows_keep_their_published_shape() -> None:

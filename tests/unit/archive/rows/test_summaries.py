@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.archive.rows.summaries import FOLDED, Fold, overlaps, senders_of
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.tables._minutes import whole_minutes
+from luxrelay.archive.tables.minutes import whole_minutes
+from luxrelay.spark.source.offsets import Span
 
 DAY, A, B = date(2026, 1, 1), b"a" * 20, b"b" * 20
 MESSAGES = st.sets(st.tuples(st.sampled_from([A, B]), st.integers(1, 30), st.integers(0, 2)))

@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay.archive._seals import stream
-from luxrelay.archive._seals.kept import KEPT_MAX, KeptSeal, SealContent, exported, with_answers
-from luxrelay.archive._seals.schedule import (
+from luxrelay.archive.seals import stream
+from luxrelay.archive.seals.kept import KEPT_MAX, KeptSeal, SealContent, exported, with_answers
+from luxrelay.archive.seals.schedule import (
     PAUSE_MAX_MS,
     Backoff,
     TopicDay,
     unneeded,
     unrecorded,
 )
-from luxrelay.bus._seals.seal import SealDoubt, SealPeriod
+from luxrelay.bus.seals.seal import SealDoubt, SealPeriod
 
 SILENT, DELETED = "possible loss (silent) from b", "possible loss (deleted) from b"
 

@@ -13,38 +13,32 @@ from archives import T0, archive_of
 from deltalake import DeltaTable, write_deltalake
 from sealed_exports import run as sealed_run
 
-from luxrelay.archive._seals import asking
-from luxrelay.archive._seals.audit import KnownLosses, audit_seals
-from luxrelay.archive._seals.collector import SealCollector
-from luxrelay.archive._seals.pruning import erase_seals
-from luxrelay.archive.rows._days import day_of
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import (
-    ERASED_SENDERS,
-    ERASURES,
-    MS_PER_DAY,
-    PASSED,
-    RETIRED,
-    SEALS,
-)
-from luxrelay.archive.source._relays.survey import Survey
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.tables._account import note_restarts, settle_account
+from luxrelay.archive.rows.days import day_of
+from luxrelay.archive.rows.schema import ERASED_SENDERS, ERASURES, PASSED, RETIRED, SEALS
+from luxrelay.archive.seals import asking
+from luxrelay.archive.seals.audit import KnownLosses, audit_seals
+from luxrelay.archive.seals.collector import SealCollector
+from luxrelay.archive.seals.pruning import erase_seals
+from luxrelay.archive.tables.account import note_restarts, settle_account
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import all_rows, version_of
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.missing_reasons import PassedRow
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
-from luxrelay.bus._envelope import RETRY_MARKS
-from luxrelay.bus._excerpt import Excerpt, sign_pack
-from luxrelay.bus._pack import pack
-from luxrelay.bus._seals import seal as seals
-from luxrelay.bus._seals.collect import SealAnswer
-from luxrelay.bus._seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
-from luxrelay.bus._storage_receipt import peer_text
+from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.records.envelope import RETRY_MARKS
+from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.pack import pack
+from luxrelay.bus.seals import seal as seals
+from luxrelay.bus.seals.collect import SealAnswer
+from luxrelay.bus.seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncRemoteError
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MS_PER_DAY
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.sync.messages import WireMessage
 
 pytestmark = pytest.mark.slow
@@ -535,7 +529,7 @@ def test_an_erased_topic_loses_the_seals_of_whole_days_for_good(world):
 
 
 def test_many_idle_topics_are_sealed_over_several_runs_after_the_active_one(world, monkeypatch):
-    monkeypatch.setattr("luxrelay.archive._seals.collector.SUBJECTS_MAX", 20)
+    monkeypatch.setattr("luxrelay.archive.seals.collector.SUBJECTS_MAX", 20)
     world.heads = {n: SimpleNamespace(parent_id=bytes([n]) * 20, newest_ms=0) for n in range(50)}
     world.publish(ANN, 0.1)
     world.ingest(0.5)

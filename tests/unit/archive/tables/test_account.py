@@ -7,12 +7,9 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import write_deltalake
 
-from luxrelay.archive.rows.decode import checker
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import RAW, RUNS
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.tables import _account, _staging, delta
-from luxrelay.archive.tables._account import (
+from luxrelay.archive.rows.schema import RUNS
+from luxrelay.archive.tables import account, delta, staging
+from luxrelay.archive.tables.account import (
     _inferred,
     dropped_spans,
     extents_of,
@@ -22,13 +19,17 @@ from luxrelay.archive.tables._account import (
     restarts_of,
     settle_account,
 )
-from luxrelay.archive.tables._drain import drain
-from luxrelay.archive.tables._entries import enter_batches
-from luxrelay.archive.tables._staging import Note, StagingTask, notes_in, stage_of, staged
 from luxrelay.archive.tables.commits import Run, Txn
 from luxrelay.archive.tables.delta import prepare_tables
+from luxrelay.archive.tables.drain import drain
+from luxrelay.archive.tables.entries import enter_batches
 from luxrelay.archive.tables.folder import writing
+from luxrelay.archive.tables.staging import Note, StagingTask, notes_in, stage_of, staged
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.decode import checker
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import RAW
+from luxrelay.spark.source.offsets import Span
 
 A, B, C, D = (letter * 20 for letter in (b"a", b"b", b"c", b"d"))
 T0 = 1_704_067_200_000
@@ -65,8 +66,8 @@ def stage(run, *batches, **changed):
 
 
 def test_a_task_hands_on_each_message_once_and_stages_the_rest(run, forge, monkeypatch):
-    monkeypatch.setattr(_staging, "FILE_BYTES", 1)
-    monkeypatch.setattr(_staging, "COPIES_WITHIN", 2)
+    monkeypatch.setattr(staging, "FILE_BYTES", 1)
+    monkeypatch.setattr(staging, "COPIES_WITHIN", 2)
     one, two, three = (forge(A, seq) for seq in (1, 2, 3))
 
     rows = stage(run, [(one, b"hello"), (two, None)], [(one, b"hello"), (three, b"jello")])
@@ -192,7 +193,7 @@ def test_a_run_loads_only_the_rows_of_its_lanes(run, monkeypatch):
         loaded.extend(rows := all_rows(*arguments))
         return rows
 
-    for module in (delta, _account):
+    for module in (delta, account):
         monkeypatch.setattr(module, "all_rows", counting)
     for seq in (1, 2):
         enter_batches(run, [batch(seq, seq, [seq], 100)])

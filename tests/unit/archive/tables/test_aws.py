@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.jvm_errors import failure
-from luxrelay.archive.tables._aws import client_settings
+from luxrelay.archive.tables.aws import client_settings
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.spark.jvm_errors import failure
 
 URL = "http://127.0.0.1:9"
 KEYS = {"AWS_ACCESS_KEY_ID": "own", "AWS_SECRET_ACCESS_KEY": "hidden-key"}

@@ -9,8 +9,6 @@ from typing import Any, cast
 
 import pytest
 
-from luxrelay.archive.rows.rules import CODE_EPHEMERAL
-from luxrelay.archive.rows.schema import CODE_UNREAD
 from luxrelay.archive.tables.batches import (
     BatchCounts,
     BatchReport,
@@ -19,6 +17,8 @@ from luxrelay.archive.tables.batches import (
     count_rows,
 )
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
+from luxrelay.spark.rows.rules import CODE_EPHEMERAL
+from luxrelay.spark.rows.schema import CODE_UNREAD
 
 
 def _counts(number: int) -> BatchCounts:

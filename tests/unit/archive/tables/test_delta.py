@@ -10,12 +10,13 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay.archive.rows.schema import GAPS, MESSAGES, TABLES, Column, ColumnKind
+from luxrelay.archive.rows.schema import GAPS, MESSAGES, TABLES
 from luxrelay.archive.tables import delta as tables
 from luxrelay.archive.tables.commits import table_name
 from luxrelay.archive.tables.delta import open_table, prepare_tables, version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import Column, ColumnKind
 
 
 @pytest.fixture

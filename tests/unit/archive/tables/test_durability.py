@@ -17,15 +17,15 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay._base.os.files import DISK
 from luxrelay.archive.rows.schema import PASSED
-from luxrelay.archive.tables._checkpoint import drop_empty_end, sync_checkpoint
-from luxrelay.archive.tables._committer import Committer
 from luxrelay.archive.tables.batches import BatchTables
+from luxrelay.archive.tables.checkpoint import drop_empty_end, sync_checkpoint
 from luxrelay.archive.tables.commits import append, execute, table_name
+from luxrelay.archive.tables.committer import Committer
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import ArchiveFolder, open_folder, writing
 from luxrelay.archive.tables.root import remove_files, remove_folder, write_whole
+from luxrelay.base.os.files import DISK
 
 
 class PowerCut:

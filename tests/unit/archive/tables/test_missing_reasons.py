@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from luxrelay.archive.rows.schema import REJECTS
-from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
 from luxrelay.archive.tables.missing_reasons import (
     PassedRow,
@@ -22,6 +21,7 @@ from luxrelay.archive.tables.missing_reasons import (
     rejected_spans,
 )
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.source.offsets import Span
 
 A, B = b"a" * 20, b"b" * 20
 Absent = Callable[..., ArchiveFolder]

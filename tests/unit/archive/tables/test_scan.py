@@ -13,8 +13,8 @@ import pytest
 from deltalake import DeltaTable, TableFeatures, WriterProperties, write_deltalake
 from deltalake.fs import DeltaStorageHandler
 
-from luxrelay.archive.tables._scan import TableScan
 from luxrelay.archive.tables.root import S3Path
+from luxrelay.archive.tables.scan import TableScan
 
 ROWS = [
     {"date": date(2024, 1, 1 + n % 2), "seq": n, "id": bytes([n]), "new": n if n > 9 else None}

@@ -11,12 +11,12 @@ from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
-from luxrelay.archive.rows.schema import MAX_I64
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import ArchiveError
-from luxrelay.store import NamespaceQuery
+from luxrelay.node.store import NamespaceQuery
+from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.sync.messages import WireMessage
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)

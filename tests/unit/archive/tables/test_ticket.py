@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.tables._ticket import Ticket, take_over
 from luxrelay.archive.tables.folder import ArchiveFolder, _claiming, open_folder, writing
+from luxrelay.archive.tables.ticket import Ticket, take_over
 from luxrelay.errors import ArchiveError
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.tables._turns import WAIT_VARIABLE
 from luxrelay.archive.tables.folder import _claiming, writing
+from luxrelay.archive.tables.turns import WAIT_VARIABLE
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 

@@ -10,19 +10,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.reader import ArchiveReader
 from luxrelay.archive.query.serving import ArchiveStore
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.upkeep import comparison
 from luxrelay.archive.upkeep import expected_contents as holdings
 from luxrelay.archive.upkeep.comparison import Archived, RelayComparison, compare
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.sync.backing import SyncStore
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.offsets import Span
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import WireMessage
-from luxrelay.sync.rpc.backing import SyncStore
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)

@@ -6,13 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import date
 
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.rows.schema import MAX_I64
-from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.delta import prepare_tables
 from luxrelay.archive.tables.folder import ArchiveFolder, writing
-from luxrelay.archive.upkeep._accepted import KIND, Accepted, record
+from luxrelay.archive.upkeep.accepted import KIND, Accepted, record
 from luxrelay.archive.upkeep.completeness import (
     ArchiveGap,
     AuditReport,
@@ -25,8 +22,11 @@ from luxrelay.archive.upkeep.completeness import (
     _located,
 )
 from luxrelay.bus import NamespaceId, SignatureScheme, SigningKey
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, RetentionClass
-from luxrelay.bus.signed_policy import SignedPolicy
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.offsets import Span
 from luxrelay.sync.heads import PeerHead
 
 A, B = NamespaceId(b"a" * 20), NamespaceId(b"b" * 20)

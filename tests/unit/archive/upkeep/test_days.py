@@ -6,22 +6,23 @@ from datetime import timedelta
 
 import pytest
 
-from luxrelay.archive.rows._days import day_of
-from luxrelay.archive.rows.schema import DAYS, MS_PER_DAY, NAMESPACES
-from luxrelay.archive.source._checkpoint.position import Position
-from luxrelay.archive.source._relays.survey import Surveyor
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
-from luxrelay.archive.source.relays import connect
-from luxrelay.archive.tables._account import settle_account
+from luxrelay.archive.rows.days import day_of
+from luxrelay.archive.rows.schema import DAYS, NAMESPACES
+from luxrelay.archive.tables.account import settle_account
 from luxrelay.archive.tables.commits import Run, change_rows
 from luxrelay.archive.tables.delta import prepare_tables, version_of
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
-from luxrelay.archive.upkeep._closing import DayCloser, erase_names, saved_days
-from luxrelay.archive.upkeep._day_audit import audit_days
+from luxrelay.archive.upkeep.closing import DayCloser, erase_names, saved_days
+from luxrelay.archive.upkeep.day_audit import audit_days
 from luxrelay.bus import topic_namespace
-from luxrelay.bus._model.resolution import Holder, MemberShare, PossibleLoss, Resolution
+from luxrelay.bus.model.resolution import Holder, MemberShare, PossibleLoss, Resolution
 from luxrelay.errors import SyncUnreachableError
+from luxrelay.spark.rows.schema import MS_PER_DAY
+from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.relays.survey import Surveyor
 
 pytestmark = pytest.mark.slow
 LANE, T0 = b"n" * 20, 1_704_067_200_000

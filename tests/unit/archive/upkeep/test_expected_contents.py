@@ -19,8 +19,8 @@ from luxrelay.archive.upkeep.expected_contents import (
     losers,
 )
 from luxrelay.bus import MsgHeader, NamespaceId
-from luxrelay.bus._merkle import MerkleTree, bucket_of
 from luxrelay.bus.finality import FinalityState
+from luxrelay.bus.proofs.merkle import MerkleTree, bucket_of
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.messages import WireMessage
 

@@ -14,8 +14,8 @@ from luxrelay.archive.rows.schema import PEOPLE, RUNS
 from luxrelay.archive.tables import delta
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.folder import ArchiveFolder, Marker
-from luxrelay.archive.upkeep import _old_files
-from luxrelay.archive.upkeep._old_files import COMMIT_HOURS, purge, vacuum
+from luxrelay.archive.upkeep import old_files
+from luxrelay.archive.upkeep.old_files import COMMIT_HOURS, purge, vacuum
 
 
 def add(run, name):
@@ -65,14 +65,14 @@ def test_what_a_dead_writer_has_left_is_removed(run, hours, only_writer):
 
 @pytest.mark.parametrize("call", ["modified_below", "open_table", "_named"])
 def test_a_file_that_is_committed_meanwhile_stays(run, monkeypatch, call):
-    original, added = getattr(_old_files, call), []
+    original, added = getattr(old_files, call), []
 
     def after_a_commit(*arguments):
         add(run, "bob")
         added.append("bob")
         return original(*arguments)
 
-    monkeypatch.setattr(_old_files, call, after_a_commit)
+    monkeypatch.setattr(old_files, call, after_a_commit)
     purge(run, PEOPLE)
 
     assert [row["name"] for row in delta.all_rows(run.folder, PEOPLE)] == added != []

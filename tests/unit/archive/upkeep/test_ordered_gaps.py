@@ -8,11 +8,11 @@ from bare_relay import KEY, header_of, lane_of
 from deltalake import write_deltalake
 
 from luxrelay.archive.rows.schema import ERASURES
-from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.tables.folder import open_folder
-from luxrelay.archive.upkeep._ordered_gaps import ordered
+from luxrelay.archive.upkeep.ordered_gaps import ordered
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus.header import message_id
+from luxrelay.spark.source.offsets import Span
 from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000

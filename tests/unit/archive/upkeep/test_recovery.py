@@ -12,16 +12,16 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.tables._account import note_restarts
+from luxrelay.archive.tables.account import note_restarts
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.recovery import PAGE, restore
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, lane, sha3_commitment
-from luxrelay.bus._erasure import Order, OrderScope
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.cli.main import main
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.sync.messages import WireMessage
 
 NOW = 1_704_067_260_000

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from luxrelay.archive.source._relays.survey import survey_of
-from luxrelay.archive.source.offsets import Span
-from luxrelay.archive.source.options import SourceOptions
 from luxrelay.archive.upkeep.refetching import offered
+from luxrelay.spark.source.offsets import Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.survey import survey_of
 
 N = b"n" * 20
 OPTIONS = SourceOptions(relays=("a:1", "b:1", "c:1"))

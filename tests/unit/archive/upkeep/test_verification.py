@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from luxrelay._relay.api.grpc.server import RelaySyncServer
 from luxrelay.archive.query.reader import ArchiveReader
-from luxrelay.archive.rows.rules import ArchiveRules
-from luxrelay.archive.source.offsets import Span
 from luxrelay.archive.upkeep.verification import FINDINGS_MAX, VerifyReport, verify
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
-from luxrelay.bus.bound import sign_header_bound
+from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.errors import SyncArgumentError
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.spark.rows.rules import ArchiveRules
+from luxrelay.spark.source.offsets import Span
 from luxrelay.sync.messages import WireMessage
 from luxrelay.sync.rpc.config import SyncServerConfig
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import trio
 
-from luxrelay._base.gate import BrowserGate
-from luxrelay._base.http.pages import (
+from luxrelay.base.gate import BrowserGate
+from luxrelay.base.http.pages import (
     DELAYED_PER_ADDRESS_MAX,
     REFUSALS_PER_S_MAX,
     TIMED_OUT,
@@ -22,7 +22,7 @@ from luxrelay._base.http.pages import (
     PageRules,
     PageServer,
 )
-from luxrelay._base.http.shared_page import SharedPage
+from luxrelay.base.http.shared_page import SharedPage
 
 pytestmark = pytest.mark.regression
 ASK = b"GET /x HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
@@ -396,7 +396,7 @@ def test_the_cpu_time_of_a_page_is_charged(serve, eventually):
 
 
 def test_an_address_that_keeps_connecting_is_closed_without_a_response(serve, monkeypatch):
-    monkeypatch.setattr("luxrelay._base.http.pages.DELAYED_PER_ADDRESS_MAX", 0)
+    monkeypatch.setattr("luxrelay.base.http.pages.DELAYED_PER_ADDRESS_MAX", 0)
     monkeypatch.setattr(trio, "current_time", lambda: 0.0)  # all within one second
     accounts = Accounts()
     accounts.owing.add("127.0.0.7")

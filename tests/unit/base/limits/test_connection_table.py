@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay._base.limits.connection_table import (
+from luxrelay.base.limits.connection_table import (
     ConnectionSlot,
     ConnectionTable,
     ConnectionTableConfig,

@@ -7,7 +7,7 @@ from dataclasses import fields
 
 import pytest
 
-from luxrelay._base.limits.cost import (
+from luxrelay.base.limits.cost import (
     CostConfig,
     CostMeter,
     Payer,
@@ -15,7 +15,7 @@ from luxrelay._base.limits.cost import (
     price_of_piece,
     price_of_sent,
 )
-from luxrelay._base.limits.metering import SharedMeter
+from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.errors import SyncArgumentError
 
 SMALL = CostConfig(stranger_us_per_s=100.0, stranger_burst_us=1_000.0, known_us_per_s=1e6)

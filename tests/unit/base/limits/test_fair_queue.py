@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from luxrelay._base.limits.fair_queue import FairScheduler, ScheduledCall
-from luxrelay._base.limits.fairness import FairnessConfig
+from luxrelay.base.limits.fair_queue import FairScheduler, ScheduledCall
+from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.errors import SyncUnreachableError
 
 FREE = FairnessConfig(

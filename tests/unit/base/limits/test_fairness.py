@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._base.limits.fairness import (
+from luxrelay.base.limits.fairness import (
     LIMITS,
     PEER_RATES,
     RECENT_MS,

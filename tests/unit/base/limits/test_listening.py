@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from luxrelay._base.limits.listening import AT_ONCE, QUEUES, AcceptPace, listen_sorted, queues
+from luxrelay.base.limits.listening import AT_ONCE, QUEUES, AcceptPace, listen_sorted, queues
 
 
 def test_a_pace_lets_some_come_at_once_and_then_so_many_a_second() -> None:
@@ -92,7 +92,7 @@ def test_queues_leave_descriptors_for_connections(
 
 def test_a_system_without_such_programs_has_one_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is left open of the attempt."""
-    monkeypatch.setattr("luxrelay._base.limits.listening._ATTACH", 9_999)
+    monkeypatch.setattr("luxrelay.base.limits.listening._ATTACH", 9_999)
     (door,) = listen_sorted("127.0.0.1", 0, 8)
     with door, socket.create_connection(door.getsockname(), 30):
         door.setblocking(True)

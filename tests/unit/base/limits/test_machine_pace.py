@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from luxrelay._base.limits.metering import (
+from luxrelay.base.limits.metering import (
     EVERY_S,
     PACE_MAX,
     PACE_MIN,

@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
-from luxrelay._base.limits.cost import CostConfig, Payer
-from luxrelay._base.limits.metering import SharedMeter
+from luxrelay.base.limits.cost import CostConfig, Payer
+from luxrelay.base.limits.metering import SharedMeter
 
 
 def test_addresses_that_the_operator_named_pay_as_those_with_a_token() -> None:

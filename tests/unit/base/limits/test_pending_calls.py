@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from contextlib import ExitStack
 
-from luxrelay._base.limits.callers import network_of
-from luxrelay._base.limits.pending_calls import PendingRequests, ReflectionLimit
+from luxrelay.base.limits.pending_calls import PendingRequests, ReflectionLimit
+from luxrelay.node.sync.callers import network_of
 
 
 def test_a_wait_that_lasts_too_long_is_cancelled() -> None:

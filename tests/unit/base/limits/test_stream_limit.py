@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from luxrelay._base.limits.stream_limit import StreamLimiter, StreamOwner
+from luxrelay.base.limits.stream_limit import StreamLimiter, StreamOwner
 
 
 def test_admit_up_to_the_bound() -> None:

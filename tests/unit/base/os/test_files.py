@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.os.files import (
+from luxrelay.base.os.files import (
     Disk,
     locked,
     make_folder,

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from luxrelay._base.os import mounts
+from luxrelay.base.os import mounts
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("ext4", True), ("btrfs", False), (None, False)])

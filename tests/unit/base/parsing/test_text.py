@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.parsing.text import (
+from luxrelay.base.parsing.text import (
     DEPTH_MAX,
     DIGITS_MAX,
     clean,

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.parsing.wire import ByteReader, from_hex, read_varint, to_hex, varint
-from luxrelay._base.proto.relay_sync_pb2 import SeqRange
+from luxrelay.base.parsing.wire import ByteReader, from_hex, read_varint, to_hex, varint
+from luxrelay.base.proto.relay_sync_pb2 import SeqRange
 from luxrelay.errors import FeeError, PolicyError
 
 

@@ -11,18 +11,18 @@ import anyio
 import pytest
 
 from luxrelay import LogHandler
-from luxrelay._base.os.files import DISK
-from luxrelay.bus._pack import decode_attributes, encode_attributes
-from luxrelay.client._logs import location, stranded
-from luxrelay.client._logs import writer as writing
-from luxrelay.client._logs.destination import LogDestination, NewerSpoolError
-from luxrelay.client._logs.lane_lock import LaneLock
-from luxrelay.client._logs.location import spools_folder
-from luxrelay.client._logs.migration import migrate
-from luxrelay.client._logs.records import RecordEncoder, as_repeated, dropped_in
-from luxrelay.client._logs.segment import FRAME_BYTES, SEGMENT_BYTES
-from luxrelay.client._logs.spool import LogSpool
-from luxrelay.client._logs.writer import SpoolWriter
+from luxrelay.base.os.files import DISK
+from luxrelay.bus.records.pack import decode_attributes, encode_attributes
+from luxrelay.client.logs import location, stranded
+from luxrelay.client.logs import writer as writing
+from luxrelay.client.logs.destination import LogDestination, NewerSpoolError
+from luxrelay.client.logs.lane_lock import LaneLock
+from luxrelay.client.logs.location import spools_folder
+from luxrelay.client.logs.migration import migrate
+from luxrelay.client.logs.records import RecordEncoder, as_repeated, dropped_in
+from luxrelay.client.logs.segment import FRAME_BYTES, SEGMENT_BYTES
+from luxrelay.client.logs.spool import LogSpool
+from luxrelay.client.logs.writer import SpoolWriter
 from luxrelay.errors import ClientFileError
 
 DESTINATION = LogDestination(topic="/audit/1/web", relays=["127.0.0.1:1"])

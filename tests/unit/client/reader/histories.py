@@ -20,13 +20,13 @@ import trio
 from tests.unit.client.virtual import EPOCH_MS, VirtualRuntime, in_virtual_time, true_ms
 
 from luxrelay.client import Gap, Message, SubscriberConfig, Withheld
-from luxrelay.client._core.activity import Receiving
-from luxrelay.client._core.client import ClientCore
-from luxrelay.client._core.patterns import Patterns
-from luxrelay.client._core.relay_choice import RelayChoice
-from luxrelay.client._core.subscriptions.start import StoredStart
-from luxrelay.client._core.subscriptions.subscription import ClientSubscription
-from luxrelay.client._core.topics import Topics
+from luxrelay.client.core.activity import Receiving
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.patterns import Patterns
+from luxrelay.client.core.relay_choice import RelayChoice
+from luxrelay.client.core.subscriptions.start import StoredStart
+from luxrelay.client.core.subscriptions.subscription import ClientSubscription
+from luxrelay.client.core.topics import Topics
 from luxrelay.errors import ClientRemoteError, ClientUnreachableError
 
 from .relays import LIES, SUBTLE, TOPICS, HonestRelay, Liar, seq_of, signed, signer

@@ -11,13 +11,13 @@ from itertools import pairwise
 import trio
 from tests.unit.client.virtual import true_ms
 
-from luxrelay.bus._policy_chain import PolicyChain, Version
+from luxrelay.bus.policies.policy_chain import PolicyChain, Version
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
-from luxrelay.bus.signed_policy import SignedPolicy
 from luxrelay.client import Refused, SubscriberConfig
-from luxrelay.client._core.owners.check import OwnerCheck
-from luxrelay.client._core.owners.watch import PolicyWatch
-from luxrelay.client._core.senders import KnownSenders
+from luxrelay.client.core.owners.check import OwnerCheck
+from luxrelay.client.core.owners.watch import PolicyWatch
+from luxrelay.client.core.senders import KnownSenders
 
 from .histories import BUSY_S, PERIOD_S, START_S, History, Published
 from .relays import TOPICS, HonestRelay, key_of, signed, signer

@@ -12,10 +12,10 @@ import trio
 from tests.support.packed import signed_pack
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus._excerpt import Excerpt
-from luxrelay.bus._pack import record_id
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import record_id
 from luxrelay.client import Message
-from luxrelay.client._core.activity import Receiving
+from luxrelay.client.core.activity import Receiving
 
 from .histories import BUSY_S, LAG_S, History
 from .relays import seq_of

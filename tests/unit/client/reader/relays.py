@@ -11,15 +11,15 @@ import trio
 from tests.unit.client.virtual import ROUND_TRIP_S, true_ms
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus._model.events import Beyond, Dropped, Live, Progress, Waiting
-from luxrelay.bus._model.topics import ReportedHead
-from luxrelay.bus._policy_pages import page_of
 from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.keys import SignatureScheme
+from luxrelay.bus.model.events import Beyond, Dropped, Live, Progress, Waiting
+from luxrelay.bus.model.topics import ReportedHead
+from luxrelay.bus.policies.policy_pages import page_of
 from luxrelay.bus.seq_ranges import minus, of_seqs
 from luxrelay.client import Checks, LaneSigner, Message, Page
-from luxrelay.client._core.ports import Limits
-from luxrelay.client._wire.events import Began, HeadsReported, TopicNamed
+from luxrelay.client.core.ports import Limits
+from luxrelay.client.wire.events import Began, HeadsReported, TopicNamed
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 TOPICS = {topic_namespace(each): each for each in (f"/model/1/{x}" for x in "abcdef")}

@@ -11,12 +11,12 @@ from tests.unit.client.test_witnesses import PERIOD_S, TURN_S, Padding, Sender, 
 from tests.unit.client.virtual import MemoryRelay, opened, true_ms
 
 from luxrelay import SigningKey
-from luxrelay.bus._model.events import Progress
+from luxrelay.bus.model.events import Progress
 from luxrelay.client import Beyond, Gap, Reconnected, SubscriberConfig, Withheld
-from luxrelay.client._core.reader import handled, saved
-from luxrelay.client._core.subscriptions.position import SubscriberPosition
-from luxrelay.client._core.subscriptions.position_formats import load_position
-from luxrelay.client._state import position_log, state_file
+from luxrelay.client.core.reader import handled, saved
+from luxrelay.client.core.subscriptions.position import SubscriberPosition
+from luxrelay.client.core.subscriptions.position_formats import load_position
+from luxrelay.client.state import position_log, state_file
 from luxrelay.errors import ClientUnreachableError
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.bus.answers import Gap, Head
-from luxrelay.client._core.reader.verdicts import RangeAnswer, judge
+from luxrelay.client.core.reader.verdicts import RangeAnswer, judge
 
 LANE = bytes(20)
 HOLE = Gap(LANE, 3, 4, "missing", newest_ms=50)

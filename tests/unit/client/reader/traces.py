@@ -13,11 +13,11 @@ from unittest.mock import patch
 
 from tests.unit.client.virtual import EPOCH_MS
 
-from luxrelay.bus._model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.model.events import Beyond, Dropped, Live, Missed, Progress, Waiting, Withheld
 from luxrelay.client import Gap, Message
-from luxrelay.client._core.reader import saved
-from luxrelay.client._core.reader.actions import (
+from luxrelay.client.core.reader import saved
+from luxrelay.client.core.reader.actions import (
     FetchRanges,
     Lacks,
     Leave,
@@ -25,12 +25,12 @@ from luxrelay.client._core.reader.actions import (
     Prove,
     Started,
 )
-from luxrelay.client._core.reader.lanes import LaneTable
-from luxrelay.client._core.reader.machine import Reader
-from luxrelay.client._core.reader.saved import HandledLane
-from luxrelay.client._core.reader.verdicts import RangeAnswer
-from luxrelay.client._core.subscriptions import opening
-from luxrelay.client._wire.events import Began
+from luxrelay.client.core.reader.lanes import LaneTable
+from luxrelay.client.core.reader.machine import Reader
+from luxrelay.client.core.reader.saved import HandledLane
+from luxrelay.client.core.reader.verdicts import RangeAnswer
+from luxrelay.client.core.subscriptions import opening
+from luxrelay.client.wire.events import Began
 
 from .histories import History, play
 from .loads import LoadedHistory

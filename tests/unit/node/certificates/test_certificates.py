@@ -15,10 +15,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from dated_certificates import redate  # in tests/support
 
 from luxrelay.cli.main import main
-from luxrelay.node._certificates.in_use import Certificates
-from luxrelay.node._certificates.validity import DAY_MS, certificates_in, hosts_of, is_issuer
-from luxrelay.node._deployment.authority import Authority, Pem
-from luxrelay.node.config import load_config
+from luxrelay.node.certificates.in_use import Certificates
+from luxrelay.node.certificates.validity import DAY_MS, certificates_in, hosts_of, is_issuer
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.deployment.authority import Authority, Pem
 
 HOME, KEY = Path("cluster/relay-1"), Path("cluster/ca.key")
 PEM, CA, CONFIG = HOME / "relay.pem", HOME / "ca.pem", HOME / "relay.toml"

@@ -8,15 +8,15 @@ import pytest
 from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.errors import ConfigError
-from luxrelay.node._config.node import SYNC_PEERS_MAX
-from luxrelay.node.config import (
+from luxrelay.node.config.loading import (
     FILE_BYTES_MAX,
     NAMESPACES_MAX,
     NodeConfig,
     load_config,
     parse_config,
 )
-from luxrelay.node.settings import KEYS
+from luxrelay.node.config.node import SYNC_PEERS_MAX
+from luxrelay.node.config.settings import KEYS
 from luxrelay.sync.params import CatchUpConfig
 
 MINIMAL = '[node]\ndata_dir = "data"\n'

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.settings.load import PROBLEMS_MAX, REPEATED, variable
+from luxrelay.base.settings.load import PROBLEMS_MAX, REPEATED, variable
 from luxrelay.errors import ConfigError
-from luxrelay.node._config.template import commented_file
-from luxrelay.node._parts.subscription_config import followed_topics
-from luxrelay.node.config import NodeConfig, parse_config, problems_of
-from luxrelay.node.settings import KEYS, PROFILES
+from luxrelay.node.config.loading import NodeConfig, parse_config, problems_of
+from luxrelay.node.config.settings import KEYS, PROFILES
+from luxrelay.node.config.template import commented_file
+from luxrelay.node.parts.subscription_config import followed_topics
 
 MINIMAL = '[node]\ndata_dir = "data"\n'
 

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 import luxrelay
-from luxrelay._base.settings.field import settings_of
-from luxrelay._base.settings.load import REPEATED
-from luxrelay._base.settings.template import toml_value
+from luxrelay.base.settings.field import settings_of
+from luxrelay.base.settings.load import REPEATED
+from luxrelay.base.settings.template import toml_value
 from luxrelay.errors import ConfigError
-from luxrelay.node._lifecycle.reload import changes_between
-from luxrelay.node._parts.peering import diversity_of, gossip_params_of, net_config_of
-from luxrelay.node._parts.serving import pages_of, serving_of
-from luxrelay.node._parts.store import store_config_of
-from luxrelay.node.config import parse_config
-from luxrelay.node.settings import KEYS
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.config.settings import KEYS
+from luxrelay.node.lifecycle.reload import changes_between
+from luxrelay.node.parts.peering import diversity_of, gossip_params_of, net_config_of
+from luxrelay.node.parts.serving import pages_of, serving_of
+from luxrelay.node.parts.store import store_config_of
 
 COMPONENTS = {
     "net": net_config_of,

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.settings.load import REPEATED, Document, variable
+from luxrelay.base.settings.load import REPEATED, Document, variable
 from luxrelay.errors import ConfigError
-from luxrelay.node.config import parse_config
-from luxrelay.node.settings import KEYS
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.config.settings import KEYS
 
 
 def read(section, name, text, source):

@@ -6,8 +6,8 @@ from fnmatch import filter as matching
 import pytest
 
 from luxrelay.cli.main import main
-from luxrelay.node._config.warnings import CAPPED_BY, NEEDS
-from luxrelay.node.settings import KEYS, PROFILES
+from luxrelay.node.config.settings import KEYS, PROFILES
+from luxrelay.node.config.warnings import CAPPED_BY, NEEDS
 
 OPEN = "gossip.open = true\n"
 

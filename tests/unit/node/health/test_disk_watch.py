@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 from relay_pages import PARENT, messages, now_ms
 
-from luxrelay._base.os.files import DISK
-from luxrelay.node._health import disk
-from luxrelay.node._health.disk import RESERVE_BYTES, WRITE_S, DiskWatch
-from luxrelay.store import RelayStore, RelayStoreConfig
-from luxrelay.store._queues import Releasable
-from luxrelay.store.rocks import Database
+from luxrelay.base.os.files import DISK
+from luxrelay.node.health import disk
+from luxrelay.node.health.disk import RESERVE_BYTES, WRITE_S, DiskWatch
+from luxrelay.node.store import RelayStore, RelayStoreConfig
+from luxrelay.node.store.queues import Releasable
+from luxrelay.node.store.rocks import Database
 
 
 class Bench:

@@ -12,9 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._relay.net.peer_clocks import ClockOffset
 from luxrelay.bus import Code, VerdictKind
-from luxrelay.node._health.network import (
+from luxrelay.node.health.network import (
     LOG_MIN_S,
     LOG_REPEAT_S,
     NETWORK,
@@ -28,6 +27,7 @@ from luxrelay.node._health.network import (
     judged,
 )
 from luxrelay.node.logs import start_logging
+from luxrelay.node.net.peer_clocks import ClockOffset
 
 ACCEPT, IGNORE, REJECT = VerdictKind.ACCEPT, VerdictKind.IGNORE, VerdictKind.REJECT
 

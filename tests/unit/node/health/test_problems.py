@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from luxrelay.node._health.problems import Health, Problem
+from luxrelay.node.health.problems import Health, Problem
 
 BEHIND = Problem("catch-up", "no peer answers", "start one")
 NOISY = Problem("noise", "a client misbehaves", "ban it", failing=False)
@@ -24,7 +24,7 @@ def test_a_problem_is_logged_when_it_begins_and_when_it_ends(
     """Not at each look."""
     lines, current = [], [BEHIND]
     monkeypatch.setattr(
-        "luxrelay.node._health.problems.log",
+        "luxrelay.node.health.problems.log",
         lambda level, _, **fields: lines.append((level, fields)),
     )
     health = Health()

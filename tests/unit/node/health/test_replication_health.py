@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from luxrelay._base.limits.cost import CostConfig
-from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.core.commit.rates import NodeRates
-from luxrelay._relay.mesh.catch_up.behind import ReplicationLag
-from luxrelay._relay.net.addresses import peer_text
-from luxrelay.bus.limits import LimitConfig, Rate
-from luxrelay.node._health.throttling import Throttling
+from luxrelay.base.limits.cost import CostConfig
+from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
+from luxrelay.bus.rules.limits import LimitConfig, Rate
+from luxrelay.node.core.commit.rates import NodeRates
+from luxrelay.node.health.throttling import Throttling
+from luxrelay.node.mesh.catch_up.behind import ReplicationLag
+from luxrelay.node.net.addresses import peer_text
 from luxrelay.sync.messages import SeqRange
 from luxrelay.sync.report import CatchUpProgress, CatchUpReport, PeerReport
 

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._relay.net.links import GossipLink
 from luxrelay.gossip.roles import NodeRole
-from luxrelay.node._health.roles import dialling_problems
+from luxrelay.node.health.roles import dialling_problems
+from luxrelay.node.net.links import GossipLink
 
 PUBLIC, PRIVATE = 0, 1
-"""Values of `luxrelay._relay.net.records.nearness`."""
+"""Values of `luxrelay.node.net.records.nearness`."""
 
 
 @pytest.mark.parametrize(

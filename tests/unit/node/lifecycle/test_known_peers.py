@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from luxrelay._relay.net.addresses import peer_text
-from luxrelay._relay.net.book import SavedPeer
 from luxrelay.bus import SigningKey
-from luxrelay.gossip._peer_ids import peer_id_of
-from luxrelay.node._lifecycle.known_peers import KnownPeers
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.node.lifecycle.known_peers import KnownPeers
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.book import SavedPeer
 
 ONE, OTHER = (peer_id_of(SigningKey.generate().public_field[1:]) for _ in range(2))
 SAVED = {

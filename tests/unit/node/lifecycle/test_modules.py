@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from luxrelay.errors import NodeError
-from luxrelay.node._lifecycle.modules import Module, Modules, ModulesConfig, Run, in_order
+from luxrelay.node.lifecycle.modules import Module, Modules, ModulesConfig, Run, in_order
 
 
 class Story:

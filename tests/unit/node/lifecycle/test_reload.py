@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.node._lifecycle.reload import ConfigChanges, changes_between
-from luxrelay.node.config import NodeConfig, parse_config
+from luxrelay.node.config.loading import NodeConfig, parse_config
+from luxrelay.node.lifecycle.reload import ConfigChanges, changes_between
 
 TEXT = """
 [node]

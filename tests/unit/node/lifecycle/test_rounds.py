@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import trio
 
-from luxrelay._relay.core import rounds as module
-from luxrelay._relay.core.rounds import Rounds
-from luxrelay._relay.net.guarded import Faults
+from luxrelay.node.core import rounds as module
+from luxrelay.node.core.rounds import Rounds
+from luxrelay.node.net.guarded import Faults
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import io
 import json
 import threading
 
-from luxrelay.node._lifecycle.shutdown import FORCED, ShutdownDeadline
+from luxrelay.node.lifecycle.shutdown import FORCED, ShutdownDeadline
 from luxrelay.node.logs import start_logging
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from luxrelay._base.metrics import counter, gauge
-from luxrelay.node._metrics.families import Families, declared, declared_by
-from luxrelay.store._quotas import Lack
+from luxrelay.base.metrics import counter, gauge
+from luxrelay.node.metrics.families import Families, declared, declared_by
+from luxrelay.node.store.quotas import Lack
 
 
 @dataclass

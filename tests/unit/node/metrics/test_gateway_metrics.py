@@ -7,11 +7,11 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
-from luxrelay._relay.api.http.connection import ServerCounters
-from luxrelay._relay.api.http.stream_counters import StreamCounters
-from luxrelay._relay.api.service import GatewayStats
-from luxrelay._relay.core.history.store_and_archive import OlderStats
-from luxrelay.node._metrics.gateway import gateway_metrics
+from luxrelay.node.api.http.connection import ServerCounters
+from luxrelay.node.api.http.stream_counters import StreamCounters
+from luxrelay.node.api.service import GatewayStats
+from luxrelay.node.core.history.store_and_archive import OlderStats
+from luxrelay.node.metrics.gateway import gateway_metrics
 
 
 class Scraped(Collector):

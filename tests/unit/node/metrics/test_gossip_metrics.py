@@ -23,7 +23,7 @@ from luxrelay.gossip import (
 )
 from luxrelay.gossip.rpc import encode_message, encode_subscription
 from luxrelay.gossip.stats import GossipStats
-from luxrelay.node._metrics.network import router_metrics
+from luxrelay.node.metrics.network import router_metrics
 
 TOPIC = topic_for_namespace("net", NamespaceId(b"\x21" * 20))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from luxrelay.node._parts.listeners import sharing_a_port
+from luxrelay.node.parts.listeners import sharing_a_port
 
 
 @pytest.mark.parametrize(

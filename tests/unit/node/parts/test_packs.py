@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._relay.net.addresses import peer_id_from_text
 from luxrelay.bus import SigningKey
-from luxrelay.node._parts.packs import pack_problems_of
 from luxrelay.node.folder import peer_id_of
+from luxrelay.node.net.addresses import peer_id_from_text
+from luxrelay.node.parts.packs import pack_problems_of
 
 
 @pytest.mark.parametrize("packs", [True, False])

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.settings.field import settings_of
-from luxrelay._relay.net.config import NetConfig
+from luxrelay.base.settings.field import settings_of
 from luxrelay.errors import ConfigError
-from luxrelay.node._parts.peering import (
+from luxrelay.node.config.loading import NodeConfig, parse_config, problems_of
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.parts.peering import (
     diversity_of,
     gossip_params_of,
     net_config_of,
     score_params_of,
 )
-from luxrelay.node.config import NodeConfig, parse_config, problems_of
 
 
 def config_of(gossip: str) -> NodeConfig:

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.cli import dev
 from luxrelay.cli.main import main
+from luxrelay.cli.node import dev
 from luxrelay.client import LaneSigner
-from luxrelay.node._parts.store import store_config_of
-from luxrelay.node.config import load_config, parse_config
+from luxrelay.node.config.loading import load_config, parse_config
 from luxrelay.node.folder import DataFolder
-from luxrelay.store import IncomingMessage, RelayStore
+from luxrelay.node.parts.store import store_config_of
+from luxrelay.node.store import IncomingMessage, RelayStore
 
 DAY_MS = 86_400_000
 BEFORE = """

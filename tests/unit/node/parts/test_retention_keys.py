@@ -4,8 +4,8 @@ import pytest
 
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ConfigError
-from luxrelay.node._parts.store import store_config_of
-from luxrelay.node.config import load_config
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.parts.store import store_config_of
 
 TOPICS = """
 [[namespace]]

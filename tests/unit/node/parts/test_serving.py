@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from luxrelay._base.limits.cost import Payer
-from luxrelay.node._parts.serving import known_hosts, meter_of, serving_of
-from luxrelay.node.config import parse_config
+from luxrelay.base.limits.cost import Payer
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.parts.serving import known_hosts, meter_of, serving_of
 
 PEER = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
 TEXT = f"""

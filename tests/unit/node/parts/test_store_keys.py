@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay._base.settings.field import settings_of
+from luxrelay.base.settings.field import settings_of
 from luxrelay.bus import Identity, IdentityType, NamespacePolicy, SignedPolicy, SigningKey
 from luxrelay.bus import topic_namespace as topic
 from luxrelay.bus.policy import RetentionClass
 from luxrelay.errors import ConfigError
-from luxrelay.node._parts.store import declared_rates, require_ephemeral, store_config_of
-from luxrelay.node.config import NodeConfig, parse_config
+from luxrelay.node.config.loading import NodeConfig, parse_config
+from luxrelay.node.parts.store import declared_rates, require_ephemeral, store_config_of
 from luxrelay.node.policies import CurrentPolicies
-from luxrelay.store import RelayStoreConfig
-from luxrelay.store.stats import capacity_warnings
+from luxrelay.node.store import RelayStoreConfig
+from luxrelay.node.store.stats import capacity_warnings
 
 NOW = 1_764_000_000_000
 OWNER = SigningKey.generate()

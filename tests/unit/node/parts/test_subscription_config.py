@@ -6,14 +6,14 @@ import pytest
 
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ConfigError
-from luxrelay.node._lifecycle.reload import changes_between
-from luxrelay.node._parts.subscription_config import (
+from luxrelay.node.config.loading import NodeConfig, parse_config
+from luxrelay.node.lifecycle.reload import changes_between
+from luxrelay.node.parts.subscription_config import (
     announced_topics_of,
     followed_topics,
     global_topics_of,
     headers_only_of,
 )
-from luxrelay.node.config import NodeConfig, parse_config
 
 HEADERS, PROPOSED, FINALIZED, BLOBS = (
     f"/lux/test/relay/{kind}"

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from luxrelay.base.location import PeerLocation
 from luxrelay.errors import ConfigError, GossipArgumentError
 from luxrelay.gossip import GossipParams, ScoreParams
-from luxrelay.gossip.location import PeerLocation
-from luxrelay.node._parts import tuning
-from luxrelay.node._parts.tuning import read_places, tuned_mesh, tuned_scores
+from luxrelay.node.parts import tuning
+from luxrelay.node.parts.tuning import read_places, tuned_mesh, tuned_scores
 
 
 def test_changes_are_taken_together() -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.sync.rpc.config import SyncClientConfig
 from luxrelay.sync.rpc.scope import CallScope

@@ -13,8 +13,8 @@ import grpc._channel
 import pytest
 
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.sync.rpc import _deadlines as patience
-from luxrelay.sync.rpc._deadlines import (
+from luxrelay.sync.rpc import deadlines as patience
+from luxrelay.sync.rpc.deadlines import (
     CallFault,
     DeadlineChannel,
     MinimumRate,

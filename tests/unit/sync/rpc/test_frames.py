@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.proto import relay_node_pb2 as node_pb
-from luxrelay._base.proto import relay_sync_pb2 as pb
+from luxrelay.base.proto import relay_node_pb2 as node_pb
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.heads import SeqRange

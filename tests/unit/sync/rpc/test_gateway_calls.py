@@ -6,15 +6,15 @@ from dataclasses import asdict
 
 from google.protobuf.json_format import ParseDict
 
-from luxrelay._base.proto import relay_gateway_pb2 as pb
-from luxrelay._relay.core.reports import peer_rows
-from luxrelay._relay.net._libp2p.swarm import SwarmCounters
-from luxrelay._relay.net._libp2p.yamux import MuxCounters
-from luxrelay._relay.net._stats import DriverCounters, LinkCounters, NetStats
-from luxrelay._relay.net.host import HostStats
+from luxrelay.base.proto import relay_gateway_pb2 as pb
 from luxrelay.gossip import PeerId
 from luxrelay.gossip.score import ScoreTerms, TopicTerms
 from luxrelay.gossip.stats import GossipStats, PeerStats
+from luxrelay.node.core.reports import peer_rows
+from luxrelay.node.net.host import HostStats
+from luxrelay.node.net.libp2p.swarm import SwarmCounters
+from luxrelay.node.net.libp2p.yamux import MuxCounters
+from luxrelay.node.net.stats import DriverCounters, LinkCounters, NetStats
 
 PEER = PeerId(b"\x00\x24\x08\x01\x12\x20" + bytes(range(32)))
 

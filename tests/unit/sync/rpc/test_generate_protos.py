@@ -25,7 +25,7 @@ def test_generated_modules_are_current(tmp_path: Path) -> None:
 
     written = module.generate(ROOT / "src", tmp_path)
 
-    assert "luxrelay/_base/proto/relay_sync_pb2.py" in written
+    assert "luxrelay/base/proto/relay_sync_pb2.py" in written
     stale = [
         name
         for name in written

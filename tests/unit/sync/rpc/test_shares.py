@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from luxrelay._base.limits.cost import CostConfig, Payer, price_of_delivery
-from luxrelay._base.limits.peer_meter import PeerMeter, peer_payer
-from luxrelay._relay.net.config import NetConfig
-from luxrelay._relay.net.host import RelayHost
+from luxrelay.base.limits.cost import CostConfig, Payer, price_of_delivery
+from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.sync.rpc._identity_proof import IDENTITY_METADATA, identity_proof, proven_peer
+from luxrelay.node.net.config import NetConfig
+from luxrelay.node.net.host import RelayHost
+from luxrelay.sync.rpc.identity_proof import IDENTITY_METADATA, identity_proof, proven_peer
 
 PUBLIC, PRIVATE = "11.1.0.1", "10.0.0.1"
 RATE, BURST, KNOWN = 40_000, 100_000, 1_000_000

@@ -10,21 +10,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.proto import relay_sync_pb2 as pb
-from luxrelay._relay.api.grpc.server import RelaySyncServer
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.errors import (
     LuxRelayError,
     SyncProtocolError,
     SyncRemoteError,
     SyncUnreachableError,
 )
-from luxrelay.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.api.grpc.server import RelaySyncServer
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+from luxrelay.node.sync.reading import SyncServicer
+from luxrelay.node.sync.reconciling import ids_of
+from luxrelay.node.sync.stream_answers import AnsweringStream
 from luxrelay.sync.idset import SortedIds
 from luxrelay.sync.negentropy import Initiator
 from luxrelay.sync.rpc.config import SyncServerConfig
-from luxrelay.sync.rpc.reading import SyncServicer
-from luxrelay.sync.rpc.reconciling import ids_of
-from luxrelay.sync.rpc.stream_answers import AnsweringStream
 from luxrelay.sync.rpc.stream_calls import CarrierError, StreamClient
 from luxrelay.sync.rpc.stream_kinds import END, PART, REFUSED, StreamKind
 from luxrelay.testing.messages import BEGIN_MS, NAMESPACE, message_line

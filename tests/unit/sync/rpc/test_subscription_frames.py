@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay._base.proto import relay_node_pb2 as pb
+from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncArgumentError
 from luxrelay.sync.following import (

@@ -1,0 +1,60 @@
+"""How many rows delta-rs may take at a time, so that the views of payloads fit into memory.
+
+A view needs about nine times the bytes of a batch's payloads.
+The engine counts a batch in rows, with one number for a whole statement, and small batches are
+slow. So a statement begins with a number that suits packs. The view that feeds the others fails it
+at a larger payload. Then the sizes are measured, and it runs again with the number that they allow.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from datetime import date
+from typing import Final
+
+import pyarrow.compute as pc
+
+from luxrelay.archive.rows.schema import MESSAGES
+from luxrelay.archive.tables.delta import table_batches
+from luxrelay.archive.tables.folder import ArchiveFolder
+from luxrelay.archive.tables.scan import BATCH_BYTES, ENGINE_ROWS, rows_that_fit
+
+_UNMEASURED: Final = "luxrelay: a large payload on "
+
+
+@dataclass(frozen=True, slots=True)
+class BatchSize:
+    """The rows of a batch, and for which messages they are known to fit."""
+
+    rows: int = ENGINE_ROWS
+    measured: str = "false"
+    """A condition in SQL."""
+
+    def guarded_messages(self, *, has_excerpts: bool) -> str:
+        """Return a SELECT of ``messages`` that fails where a payload is used that may not fit."""
+        fits = f"blob_len <= {BATCH_BYTES // self.rows} OR {self.measured}"
+        failure = f"CAST(concat('{_UNMEASURED}', date) AS INT) = 0"
+        kept = "coalesce(blob, remainder)" if has_excerpts else "blob"
+        blob = f"CASE WHEN {fits} THEN {kept} WHEN {failure} THEN {kept} END"
+        more = "" if has_excerpts else ", CAST(NULL AS BIGINT[]) AS omitted"
+        return f"SELECT * REPLACE ({blob} AS blob){more} FROM messages"  # noqa: S608  no text of users
+
+    def after(self, error: str, folder: ArchiveFolder) -> BatchSize | None:
+        """Return the size to try after an error of the engine; None if no size is its cause."""
+        found = re.search(rf"{_UNMEASURED}(\d{{4}}-\d\d-\d\d)", error)
+        if found is None or self.measured == "true":
+            return None
+        if self.measured != "false":
+            return BatchSize(_measure(folder, None), "true")
+        # That day first: a statement about one day must not open the files of others.
+        day = pc.field("date") == date.fromisoformat(found[1])
+        return BatchSize(_measure(folder, day), f"date = DATE '{found[1]}'")
+
+
+def _measure(folder: ArchiveFolder, condition: pc.Expression | None) -> int:
+    """Return how many neighbouring messages of a file never exceed `BATCH_BYTES` together."""
+    rows = ENGINE_ROWS
+    for batch in table_batches(folder, MESSAGES, ["blob_len"], condition):
+        rows = rows_that_fit(batch.column(0), rows)
+    return rows

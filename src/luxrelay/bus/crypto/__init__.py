@@ -1,0 +1,1 @@
+"""Signature schemes, hashes and commitments."""

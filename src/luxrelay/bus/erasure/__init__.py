@@ -1,0 +1,1 @@
+"""Erasure orders, and the keys that may sign them."""

@@ -1,0 +1,1 @@
+"""Fee proofs, and the quotas that they draw on."""

@@ -1,0 +1,103 @@
+"""What the member of a consumer group asks of a relay."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.records.pack import record_id
+
+GROUP_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+GROUP_NAME_RULE: Final = "1 to 64 of A-Z a-z 0-9 . _ -, the first a letter or digit"
+DEAD_LETTERS: Final = "/dead-letters"
+"""Follows a topic in the name of its default dead-letter topic."""
+MEMBER_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+REQUEST_LINE: Final = re.compile(rb"REQ1 ([0-9a-f]{32}) ([0-9]{1,16})\n")
+"""Begins the payload of a request: its id, and its deadline in Unix milliseconds."""
+WINDOW_MAX: Final = 256
+"""Most unacknowledged messages of one member."""
+REPORTED_MAX: Final = 4096
+"""Most messages in each list of one `MemberReport`."""
+ACK_WAIT_MS_MIN: Final = 100
+WAIT_MS_MAX: Final = 86_400_000
+"""Longest acknowledgement timeout, and longest delay before a retry."""
+ATTEMPTS_MAX: Final = 1000
+ERROR_CHARS_MAX: Final = 200
+"""Longest text that says why a message has failed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinRequest:
+    """Which group to join. A setting that is None stays as the group has it."""
+
+    topic: str
+    group: str
+    latest: bool = False
+    """If the group is new, it leaves out the messages that are stored already."""
+    member_since_ms: int = 0
+    """When the group that this member first joined was created; 0 for a new member."""
+    ordered: bool | None = None
+    ack_wait_ms: int | None = None
+    max_attempts: int | None = None
+    dead_letters: str | None = None
+    member: str = ""
+    """A name that the member gives on each of its connections; empty for none."""
+    holding: Sequence[ContentId] = ()
+    """The messages of its earlier connections that it is still working on."""
+    job_timers: bool = False
+    """Each message has its own timeout, since the member works on several at once."""
+    ids_per_sender: bool | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberReport:
+    """What a member has done with messages, and how many it wants."""
+
+    ack: Sequence[ContentId] = ()
+    """Handled. They may have been delivered on an earlier connection."""
+    nak: Mapping[ContentId, int] = field(default_factory=dict)
+    """Failed, each with the milliseconds before its next attempt."""
+    release: Mapping[ContentId, int] = field(default_factory=dict)
+    """Returned without an attempt, each with such a delay."""
+    window: int | None = None
+    """How many unacknowledged messages the member may have from now on; None for no change."""
+    progress: Sequence[ContentId] = ()
+    """Still being worked on; their timeouts start again."""
+    reject: Sequence[ContentId] = ()
+    """Failed for good, so they are dead letters without a further attempt."""
+    errors: Mapping[ContentId, str] = field(default_factory=dict)
+    """Why messages in ``nak`` or ``reject`` have failed."""
+    gaps: int | None = None
+    """How many `Gap` and `Missed` it has got on this connection; None if it does not count."""
+    records: bool = False
+    """From now on, this connection takes the records of a pack as jobs of their own."""
+
+
+def id_of_job(content_id: ContentId, record: int | None) -> ContentId:
+    """Return the id of a record of a message, or for None the message's own."""
+    return content_id if record is None else ContentId(record_id(content_id, record))
+
+
+def member_name(process: str, unique: str) -> str:
+    """Return a name that fits `MEMBER_NAME`; of a long one the end is kept, where hosts differ."""
+    return re.sub(r"[^A-Za-z0-9._-]", "-", f"{process}.{unique}")[-64:]
+
+
+def knows_envelopes(member: str) -> bool:
+    """Return whether a member removes envelopes; one with no name or a random one may not."""
+    return re.fullmatch(r"([0-9a-f]{32})?", member) is None
+
+
+class Blocked(NamedTuple):
+    """A group can neither deliver nor finish a message; in an ordered group its sender waits."""
+
+    namespace_id: NamespaceId
+    seq: int
+    content_id: ContentId
+    reason: str
+    """``payload`` if the relay lacks it, ``dead_letter`` if none can be stored."""
+    detail: str
+    """The same as a sentence, with the cause."""

@@ -1,0 +1,1 @@
+"""Signed policies: their versions, their files, and whom they admit."""

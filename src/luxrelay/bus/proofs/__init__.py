@@ -1,0 +1,1 @@
+"""Merkle trees, and the storage receipts that relays sign."""

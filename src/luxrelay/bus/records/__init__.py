@@ -1,0 +1,1 @@
+"""Turns records into the blob of a message, and back."""

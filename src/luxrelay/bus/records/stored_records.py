@@ -1,0 +1,69 @@
+"""The records of a stored message, which has its blob, an excerpt, or neither."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from luxrelay.bus import MsgHeader
+from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, read_envelope, unwrap, wrap
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import Row, decode_attributes, layout, rows_of
+from luxrelay.errors import ProofError
+
+
+class Stored(Protocol):
+    """A message of a store, or of a relay's answer."""
+
+    @property
+    def header(self) -> MsgHeader: ...
+    @property
+    def blob(self) -> bytes | None: ...
+    @property
+    def excerpt(self) -> bytes: ...
+
+
+def rows_by_index(header: MsgHeader, blob: bytes | None, excerpt: bytes) -> Mapping[int, Row]:
+    """Return the records of a pack or a valid excerpt; none for any other message."""
+    if excerpt:
+        try:
+            return Excerpt.decode(header, excerpt).rows
+        except ProofError:
+            return {}
+    return dict(enumerate(rows_of((blob or b"")[: header.blob_len]) or ()))
+
+
+def may_be_pack(message: Stored) -> bool:
+    """Return False for most plain messages, without decoding their headers."""
+    return bool(message.excerpt) or (message.blob or b"").startswith(MARKER)
+
+
+def pack_indexes(message: Stored) -> Sequence[int]:
+    """Return the keys of `rows_by_index`, without copying the records of a pack."""
+    if not may_be_pack(message):
+        return ()
+    if message.blob is None:
+        return list(rows_by_index(message.header, None, message.excerpt))
+    found = read_envelope(message.blob)
+    if found is None or not found[0].pack:
+        return ()
+    packed = layout(message.blob[found[1] : message.header.blob_len])
+    return () if packed is None else range(packed[0])
+
+
+def plain_blob(row: Row) -> bytes:
+    """Return the blob that a record would have as a message of its own."""
+    payload, attributes = row
+    return wrap(payload, MessageEnvelope(decode_attributes(attributes)) if attributes else None)
+
+
+def has_prefix(message: Stored, prefix: bytes) -> bool:
+    """Return whether its blob, its payload or that of any of its records begins so."""
+    blob = message.blob or b""
+    if blob.startswith(prefix):
+        return True
+    if not may_be_pack(message):
+        return False
+    if rows := rows_by_index(message.header, message.blob, message.excerpt):
+        return any(payload.startswith(prefix) for payload, _ in rows.values())
+    return unwrap(blob)[1].startswith(prefix)

@@ -1,0 +1,1 @@
+"""Names and patterns of topics, and their horizon."""

@@ -1,0 +1,99 @@
+"""Which relays have confirmed the erasure orders of a running relay."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from luxrelay.cli.common.deadline import Deadline
+from luxrelay.cli.common.output import printable
+from luxrelay.cli.common.running_relay import status_of
+from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
+from luxrelay.node.config.loading import NodeConfig
+
+_LOOK_S: Final = 0.2
+_STOPPED: Final = "it does not run; it erases, and tells its peers, when it starts"
+
+
+class Confirmations(NamedTuple):
+    """One answer of the relay."""
+
+    relays: list[dict[str, Any]]
+    """This one first, as ``--json`` prints them."""
+    not_asked: list[str]
+    """The peer ids of partners, and of connected relays outside ``gossip.peers``."""
+    refused: list[str]
+    """Of the orders of peers."""
+    members: Mapping[str, str] = MappingProxyType({})
+    """The roster's members by peer id."""
+
+    @property
+    def are_complete(self) -> bool:
+        """Whether all that were asked have confirmed."""
+        return all(each["confirmed"] for each in self.relays)
+
+    def text(self, config: NodeConfig, path: str) -> str:
+        """Return a line for each relay, and the conclusion."""
+        lines, addresses = [], {each.rpartition("/")[2]: each for each in config.gossip_peers}
+        for each in self.relays:
+            peer = each["peerId"]
+            name = "this relay" if each is self.relays[0] else addresses.get(peer, peer)
+            if not each["confirmed"]:
+                lines.append(f"{name}: not confirmed: {each['obstacle'] or 'it is still erasing'}")
+            else:
+                lines.append(f"{name}: confirmed")
+        for peer in self.not_asked:
+            if member := self.members.get(peer):
+                why = "a partner keeps what is shared until its own operator erases it"
+                lines.append(f"{member} ({peer}): not asked: {why}")
+            else:
+                why = "it is connected, but not in gossip.peers, and may keep the messages"
+                lines.append(f"{peer}: not asked: {why}")
+        if len(self.relays) == 1 and not self.members.keys().isdisjoint(self.not_asked):
+            orders = config.data_dir / ORDERS_FILE
+            lines.append(
+                f"keep a copy of {orders}: a lost disk lets partners bring the messages back"
+            )
+        if not self.are_complete:
+            lines.append("the erasure does not hold until all have confirmed; the order is kept")
+            lines.append(f"to look again: luxrelay node erase --config {path}")
+        else:
+            who = "the relays that were asked" if self.not_asked else "all relays"
+            lines.append(f"{who} have confirmed")
+        return "\n".join(map(printable, lines))
+
+
+def wait_for_confirmations(
+    config: NodeConfig, file: OrderFile, wait_s: int, *, also_new: bool
+) -> Confirmations:
+    """Wait for the orders that the file has now; with ``also_new`` for later ones too."""
+    deadline, length = Deadline(wait_s), None
+    if wait_s and sys.stderr.isatty():
+        print(f"waiting up to {wait_s} s for the relays", file=sys.stderr)
+    while (view := (status := status_of(config.data_dir) or {}).get("erasure")) is not None:
+        if length is None or also_new:
+            # The relay's count includes our orders once it has read the file as it is.
+            length = view["orders"] if tuple(view["file"]) == file.stamp() else None
+        relays = [_row(peer, each, length) for peer, each in view["relays"].items()]
+        refused = view["refused"]
+        if also_new and refused and relays[0]["confirmed"]:
+            relays[0] |= {"confirmed": False, "checked": False, "obstacle": refused[0]}
+        roster = (status.get("consortium") or {}).get("relays", ())
+        members = {each["peer_id"]: each["member"] for each in roster}
+        others = sorted({*status.get("peers", {}), *members} - view["relays"].keys())
+        found = Confirmations(relays, others, [] if also_new else refused, members)
+        if found.are_complete or not deadline.pause(_LOOK_S):
+            return found
+    return Confirmations([_row("", {"confirmed": -1, "obstacle": _STOPPED}, None)], [], [])
+
+
+def _row(peer: str, standing: dict[str, Any], length: int | None) -> dict[str, Any]:
+    confirmed = length is not None and standing["confirmed"] >= length
+    return {
+        "peerId": peer,
+        "confirmed": confirmed,
+        "checked": confirmed,
+        "obstacle": "" if confirmed else standing["obstacle"],
+    }

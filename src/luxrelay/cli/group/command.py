@@ -1,0 +1,183 @@
+"""group: list the consumer groups of relays with their lag; reset and delete them."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from dataclasses import replace
+from typing import Any, Final
+
+from luxrelay.base.settings.units import rounded_duration_text
+from luxrelay.cli.common.arguments import SubParsers, add_command
+from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
+from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.group import dead_letters
+from luxrelay.cli.group import work as _group_work
+from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
+from luxrelay.client.connection import Connection
+from luxrelay.errors import ClientRefusedError, LuxRelayError, UsageError
+
+_COUNTS: Final = {
+    "members": "members",
+    "lag": "lag",
+    "due": "due",
+    "delayed": "delayed",
+    "running": "running",
+    "redelivered": "redelivered",
+    "deadLettered": "dead letters",
+    "expired": "expired",
+}
+"""The numbers of a group, with their headings."""
+
+
+def register(commands: SubParsers) -> None:
+    """Add the commands."""
+    group = commands.add_parser(
+        "group", help="list and manage consumer groups; run a program on their jobs"
+    )
+    actions = group.add_subparsers(dest="action", metavar="ACTION", required=True)
+    listing = add_command(
+        actions,
+        "list",
+        "list the consumer groups of each relay, with their lag and their oldest job",
+        "luxrelay group list /orders/1/new",
+        _list,
+    )
+    add_gateway(listing)
+    listing.add_argument("topic", nargs="?", metavar="TOPIC", help="only the groups of this topic")
+    listing.add_argument("--json", action="store_true", help="print JSON, with their settings")
+    reset = add_command(
+        actions,
+        "reset",
+        "make a group handle all stored messages again, or skip them",
+        "luxrelay group reset /orders/1/new billing --to earliest",
+        _reset,
+    )
+    reset.add_argument(
+        "--to",
+        required=True,
+        choices=("earliest", "latest"),
+        help="new position: earliest delivers every stored message again; latest skips them all",
+    )
+    delete = add_command(
+        actions,
+        "delete",
+        "delete a group that has no members; the topic's messages stay",
+        "luxrelay group delete /orders/1/new billing",
+        _delete,
+    )
+    for command in (reset, delete):
+        command.add_argument("topic", metavar="TOPIC", help="the group's content topic")
+        command.add_argument("name", metavar="GROUP", help="the group's name")
+        add_gateway(command, default=DEFAULT_ADMIN)
+        command.add_argument("--json", action="store_true", help="print JSON")
+    dead_letters.register(actions)
+    _group_work.register(actions)
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    """Ask every relay, since each has its own members and counters."""
+    relays, rows, failures = chosen_relays(arguments), list[dict[str, Any]](), 0
+    for url in relays.urls:
+        try:
+            found = _call(
+                replace(relays, url=url, fallbacks=()), Call(target="/v1/groups", read=_read)
+            )
+        except LuxRelayError as error:
+            if not relays.fallbacks:
+                raise
+            failures += 1
+            print(f"luxrelay: {printable(f'{url}: {error}')}", file=sys.stderr)
+        else:
+            rows += [{**x, "relay": url} for x in found if arguments.topic in {None, x["topic"]}]
+    if arguments.json:
+        print_json(rows)
+    elif rows:
+        _print_groups(rows, with_relay=bool(relays.fallbacks))
+    elif not failures:
+        print("no consumer groups")
+    return 1 if failures else 0
+
+
+def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
+    texts = ["topic", "group", *(["relay"] if with_relay else [])]
+    texts += ["owner"] if any(row.get("owner") for row in rows) else []
+    shown = [[*(row.get(name, "") for name in texts), *_counts(row), *_oldest(row)] for row in rows]
+    print(table([*texts, *_COUNTS.values(), "oldest job", "held by"], shown))
+    for row in rows:
+        group = f"{row['group']} of {row['topic']}"
+        for each in row.get("blockedBy", ())[:1]:
+            more = f" (and {row['blocked'] - 1} more)" if row["blocked"] > 1 else ""
+            print(printable(f"{group} is blocked at message {each['seq']}{more}: {each['detail']}"))
+        if job := row.get("overdue"):
+            held = f"has held message {job['seq']} for {rounded_duration_text(job['heldMs'])}"
+            print(printable(f"{group} may hang: {job['holder'] or 'a member'} {held}"))
+
+
+def _counts(row: dict[str, Any]) -> list[object]:
+    """Return the numbers; members at other relays belong to the same group."""
+    if elsewhere := int(row.get("peerMembers", 0)):
+        row = row | {"members": f"{row['members']} of {row['members'] + elsewhere}"}
+    return [row[name] for name in _COUNTS]
+
+
+def _oldest(row: dict[str, Any]) -> tuple[str, str]:
+    """Return the age and the holder of the oldest job."""
+    if not (job := row.get("oldest")):
+        return "-", "-"
+    return rounded_duration_text(job["ageMs"]), "-" if job["holder"] is None else job[
+        "holder"
+    ] or "a member"
+
+
+def _read(answer: GatewayResponse) -> list[dict[str, Any]]:
+    return [
+        {
+            **each,
+            "topic": str(each["topic"]),
+            **{x: int(each[x]) for x in _COUNTS},
+        }
+        for each in json.loads(answer.body)["groups"]
+    ]
+
+
+def _reset(arguments: argparse.Namespace) -> int:
+    result = "delivers again" if arguments.to == "earliest" else "skips"
+    return _change(arguments, "reset", f"{result} all stored messages", to=arguments.to)
+
+
+def _delete(arguments: argparse.Namespace) -> int:
+    return _change(arguments, "delete", "is deleted")
+
+
+def _change(arguments: argparse.Namespace, action: str, result: str, **more: str) -> int:
+    body = {"topic": arguments.topic, "group": arguments.name, **more}
+    call = Call(
+        method="POST",
+        target=f"/admin/v1/groups/{action}",
+        read=lambda _: None,
+        headers={"Content-Type": JSON_TYPE},
+        body=json.dumps(body).encode(),
+        taken=frozenset({204}),
+    )
+    if (relay := chosen_relays(arguments)).fallbacks:
+        hint = "the relay passes the change on to its configured peers"
+        raise UsageError("give one relay", where="--gateway", hint=hint)
+    _call(relay, call)
+    if arguments.json:
+        print_json(body)
+    else:
+        print(printable(f"the group {arguments.name} of {arguments.topic} {result}"))
+    return 0
+
+
+def _call(relay: Connection, call: Call[Any]) -> Any:
+    try:
+        with relay.client() as client:
+            return client.call(call)
+    except ClientRefusedError as error:
+        if error.status == 404 and error.where in {"", call.target}:  # the route, not the group
+            listener = "admin listener" if call.method == "POST" else "gateway"
+            error.hint = f"give the {listener} of a relay"
+        raise

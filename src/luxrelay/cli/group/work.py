@@ -1,0 +1,147 @@
+"""group work: run a program on each job of a consumer group.
+
+A program that fails while its worker is stopping, as when systemd signals both, costs no attempt.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import closing, suppress
+from typing import Final
+
+from luxrelay.base.parsing.wire import to_hex
+from luxrelay.bus.model.groups import WAIT_MS_MAX, WINDOW_MAX
+from luxrelay.cli.common.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.common.client_options import relay_with_warnings
+from luxrelay.cli.common.gateway import add_first_contact, add_gateway
+from luxrelay.cli.common.owners import add_owner, chosen_owners
+from luxrelay.cli.group.options import add_group_settings, chosen_group
+from luxrelay.cli.group.watchdog import Watchdog
+from luxrelay.client.client import Client
+from luxrelay.client.config import RETRY_DELAYS_S
+from luxrelay.client.connection import CONNECT_S
+from luxrelay.client.core.activity import LOG
+from luxrelay.client.subscriber import TopicMessage
+from luxrelay.client.workers import JobRules, MayBeStopError
+from luxrelay.errors import UsageError
+
+_STOPPED: Final = {code for each in (signal.SIGTERM, signal.SIGINT) for code in (-each, 128 + each)}
+"""How a signal to stop ends a program, or the shell that runs it."""
+_SIGNAL_APART_S: Final = 2.0
+"""How much later than such a program the worker may get its signal."""
+_EXIT_APART_S: Final = 0.2
+"""The same for any other exit code, which a program's own handler of the signal may give."""
+
+
+def register(actions: SubParsers) -> None:
+    """Add the command."""
+    parser = add_command(
+        actions,
+        "work",
+        "run a program on each job of a group; exit code 0 finishes the job, any other retries it",
+        "luxrelay group work /jobs/1/shipping packers --job-timeout-s 60 -- ./ship.sh",
+        _work,
+    )
+    parser.add_argument("topic", metavar="TOPIC", help="the group's content topic")
+    parser.add_argument("group", metavar="GROUP", help="the group's name")
+    parser.add_argument(
+        "program",
+        nargs="+",
+        metavar="PROGRAM",
+        help="with its arguments, after --; it gets the payload on standard input, and the "
+        "variables JOB_ID (the content id), JOB_ATTEMPT, JOB_MESSAGE_ID (the id that it was "
+        "published with, or empty) and JOB_ATTRIBUTES (JSON)",
+    )
+    add_gateway(parser)
+    add_first_contact(parser, int(CONNECT_S))
+    parser.add_argument(
+        "--job-timeout-s",
+        type=whole_number(1, WAIT_MS_MAX // 1000),
+        metavar="N",
+        help="kill the program and its children after N seconds, which fails the attempt",
+    )
+    parser.add_argument(
+        "--concurrency",
+        type=whole_number(1, WINDOW_MAX),
+        default=1,
+        metavar="N",
+        help="jobs that run at once (default %(default)s)",
+    )
+    add_owner(parser, "make dead letters of all jobs but those")
+    add_group_settings(parser.add_argument_group("settings", "The relay keeps them for the group."))
+
+
+class _Program:
+    """The handler. It keeps the time limit itself, since a process can be killed."""
+
+    def __init__(self, words: list[str], timeout_s: int | None, umask: int) -> None:
+        self._words, self._timeout_s, self._umask = words, timeout_s, umask
+        self._rules = JobRules.checked(RETRY_DELAYS_S, timeout_s)
+        self._running: set[subprocess.Popen[bytes]] = set()
+        self._watchdog = Watchdog(timeout_s)
+
+    def __call__(self, job: TopicMessage) -> None:
+        known = {
+            "JOB_ID": to_hex(job.header.content_id),
+            "JOB_ATTEMPT": str(job.attempt),
+            "JOB_MESSAGE_ID": os.fsdecode((job.id or "").encode()),  # UTF-8 in any locale
+            # One variable for all, so that a sender cannot choose the names of variables.
+            "JOB_ATTRIBUTES": json.dumps(job.attributes),
+        }
+        # In a session of its own its children can be killed with it, and Ctrl-C lets it finish.
+        process = subprocess.Popen(  # noqa: S603  the user's own program
+            self._words,
+            stdin=subprocess.PIPE,
+            env=os.environ | known,
+            start_new_session=True,
+            umask=-1 if sys.platform == "win32" else self._umask,
+        )
+        with process, self._watchdog.watching(process.pid):
+            self._running.add(process)
+            try:
+                process.communicate(job.payload, self._timeout_s)
+            except subprocess.TimeoutExpired:
+                _kill(process)
+                self._rules.time_out(job)
+                return
+            finally:
+                self._running.discard(process)
+        if code := process.returncode:
+            how = f"exit code {code}" if code > 0 else f"signal {-code}"
+            wait_s = _SIGNAL_APART_S if code in _STOPPED else _EXIT_APART_S
+            raise MayBeStopError(f"the program ended with {how}", wait_s)
+
+    def close(self) -> None:
+        """Kill what still runs after a second Ctrl-C; its jobs go to other workers."""
+        for process in list(self._running):
+            _kill(process)
+        self._watchdog.close()
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    if sys.platform == "win32":
+        process.kill()
+    else:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def _work(arguments: argparse.Namespace) -> int:
+    if shutil.which(name := arguments.program[0]) is None:  # or every job would be a dead letter
+        hint = "give an executable file, or a shell as in: -- sh -c 'COMMANDS'"
+        raise UsageError("there is no such program", where=name, hint=hint)
+    group = chosen_group(arguments) or arguments.group
+    with (
+        relay_with_warnings(arguments) as relay,
+        Client(relay, owners=chosen_owners(arguments, [arguments.topic])) as client,
+        closing(_Program(arguments.program, arguments.job_timeout_s, arguments.umask)) as program,
+    ):
+        LOG.warning("waiting for the jobs of the group %s of %s", arguments.group, arguments.topic)
+        client.work(arguments.topic, program, group=group, concurrency=arguments.concurrency)
+    return 0

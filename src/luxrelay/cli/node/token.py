@@ -1,0 +1,348 @@
+"""node token new, list, revoke, revoke-user, bans: tokens of a node's gateway.
+
+The commands change the token file in the node's data folder; a running node knows a new token at
+once and forgets a revoked one within a second. A revocation succeeds once the relay's peers have
+saved it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from luxrelay.base.os import fs
+from luxrelay.base.os.files import write_whole
+from luxrelay.base.parsing.text import is_text
+from luxrelay.base.times import iso_text, time_text
+from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.node.revocation_confirmations import unconfirmed
+from luxrelay.errors import TokenFileError, UsageError
+from luxrelay.node.config.loading import load_config
+from luxrelay.node.core.access.revocations import USER_ID, Revocations, user_id
+from luxrelay.node.core.access.revoked_tokens import RevokedTokens
+from luxrelay.node.core.access.tokens import Token, TokenFile
+from luxrelay.node.folder import DataFolder
+
+
+def register(actions: SubParsers) -> None:
+    """Add the commands below ``luxrelay node``."""
+    parser = actions.add_parser("token", help="create, list and revoke gateway tokens")
+    commands = parser.add_subparsers(dest="token_action", metavar="ACTION", required=True)
+    new = add_command(
+        commands,
+        "new",
+        "create a token and print it; it cannot be shown again",
+        "luxrelay node token new --config relay.toml --scope read --scope publish phone",
+        _new,
+    )
+    new.add_argument(
+        "--out",
+        type=local_path,
+        metavar="FILE",
+        help="write the token to a new file of mode 0600 instead of printing it",
+    )
+    new.add_argument("name", metavar="NAME", help="a label for the token")
+    new.add_argument(
+        "--scope",
+        action="append",
+        required=True,
+        choices=("read", "publish", "admin"),
+        help="a scope that it allows; repeatable",
+    )
+    new.add_argument(
+        "--topic",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="limit it to this topic, and to an end user's rates; repeatable (default: all topics)",
+    )
+    new.add_argument(
+        "--topic-prefix",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="limit it to the topics that begin with this text, such as /chat/1/; repeatable",
+    )
+    new.add_argument(
+        "--read-topic",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="like --topic, for a topic that it may only read; repeatable",
+    )
+    new.add_argument(
+        "--read-topic-prefix",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="like --topic-prefix, for topics that it may only read; repeatable",
+    )
+    new.add_argument(
+        "--days",
+        type=whole_number(1, 3650),
+        default=0,
+        metavar="N",
+        help="days until it expires (default: never)",
+    )
+    new.add_argument(
+        "--requests-per-s",
+        type=whole_number(1, 1_000_000),
+        default=0,
+        metavar="N",
+        help="rate limit of this token (default: the gateway's)",
+    )
+    new.add_argument(
+        "--publish-bytes-per-s",
+        type=whole_number(1024, 2**40),
+        default=0,
+        metavar="N",
+        help="rate limit of this token (default: the gateway's)",
+    )
+    shown = add_command(
+        commands, "list", "list the tokens", "luxrelay node token list --config relay.toml", _list
+    )
+    revoke = add_command(
+        commands,
+        "revoke",
+        "revoke a token, at this relay and its peers",
+        "luxrelay node token revoke --config relay.toml 5f3a90c1",
+        _revoke,
+    )
+    revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
+    revoke_user = add_command(
+        commands,
+        "revoke-user",
+        "end the tokens and connections of one end user, at this relay and its peers",
+        "luxrelay node token revoke-user --config relay.toml alice",
+        _revoke_user,
+    )
+    revoke_user.add_argument(
+        "user",
+        metavar="USER",
+        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
+    )
+    revoke_user.add_argument(
+        "--days",
+        type=whole_number(1, 3650),
+        default=0,
+        metavar="N",
+        help="also refuse the tokens that are issued in the next N days; the command without "
+        "this option lifts that",
+    )
+    for command in (revoke, revoke_user):
+        command.add_argument(
+            "--wait-s",
+            type=whole_number(0, 86_400),
+            default=15,
+            metavar="N",
+            help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
+        )
+    bans = add_command(
+        commands,
+        "bans",
+        "list the end users that `revoke-user --days` has banned, by the hashes of their names",
+        "luxrelay node token bans --config relay.toml alice",
+        _bans,
+    )
+    bans.add_argument("user", nargs="?", metavar="USER", help="only this user")
+    for command in (new, shown, revoke, revoke_user, bans):
+        command.add_argument(
+            "--config",
+            type=local_path,
+            required=True,
+            metavar="FILE",
+            help="the relay's configuration file",
+        )
+        command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _file(arguments: argparse.Namespace) -> TokenFile:
+    config = load_config(arguments.config)
+    if not config.gateway.listen:
+        words = (
+            "the file has no [gateway] listen: tokens are not used unless the relay was started "
+            "with LUXRELAY_GATEWAY_LISTEN"
+        )
+        print(f"luxrelay: {words}", file=sys.stderr)
+    # A data folder begins with the node's identity; without it, it would be a stranger's.
+    if config.keys_dir is None:
+        DataFolder(config.data_dir).identity()
+    gateway = config.gateway
+    return TokenFile(
+        config.tokens_dir,
+        gateway.tokens_max,
+        lock_wait_s=gateway.token_lock_ms / 1000,
+    )
+
+
+def _new(arguments: argparse.Namespace) -> int:
+    tokens = _file(arguments)
+    if arguments.out is not None and fs.exists(arguments.out):
+        raise _exists(arguments.out)
+    text, token = tokens.new(
+        arguments.name,
+        arguments.scope,
+        time.time_ns() // 1_000_000,
+        days=arguments.days,
+        requests_per_s=arguments.requests_per_s,
+        publish_bytes_per_s=arguments.publish_bytes_per_s,
+        topics=arguments.topic,
+        topic_prefixes=arguments.topic_prefix,
+        read_topics=arguments.read_topic,
+        read_topic_prefixes=arguments.read_topic_prefix,
+    )
+    if arguments.out is not None:
+        _keep(tokens, text, token, arguments.out)
+    if arguments.json:
+        print_json(token.view() if arguments.out else {**token.view(), "token": text})
+    else:
+        print(arguments.out or text)
+    return 0
+
+
+def _keep(tokens: TokenFile, text: str, token: Token, out: Path) -> None:
+    """Write the token to its file; if that fails, revoke it."""
+    try:
+        write_whole(out, text.encode() + b"\n", fresh=True)
+    except OSError as error:
+        tokens.revoke(token.id)
+        if isinstance(error, FileExistsError):
+            raise _exists(out) from error
+        raise UsageError(
+            f"cannot write the token: {error.strerror}", where=str(out), hint="no token was created"
+        ) from error
+
+
+def _exists(out: Path) -> UsageError:
+    return UsageError(
+        "the file already exists",
+        where=str(out),
+        hint="give another with --out; no token was created",
+    )
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    tokens = _file(arguments).list()
+    if arguments.json:
+        print_json([token.view() for token in tokens])
+        return 0
+    headings = ("id", "name", "scopes", "made", "expires", "topics")
+    print(table(headings, [_row(token) for token in tokens]))
+    return 0
+
+
+def _revoke(arguments: argparse.Namespace) -> int:
+    tokens, config = _file(arguments), load_config(arguments.config, os.environ)
+    if config.gossip_peers:
+        DataFolder(config.data_dir, config.keys_dir).identity()
+    revoked = RevokedTokens(config.data_dir, tokens, has_peers=bool(config.gossip_peers))
+    # A repeated command only waits again.
+    token = None if revoked.has(arguments.id) else revoked.revoke_token(arguments.id, _now_ms())
+    failures = unconfirmed(config, revoked, arguments.wait_s)
+    if arguments.json:
+        print_json({"id": arguments.id} if token is None else token.view())
+    else:
+        named = arguments.id if token is None else f"{token.id} ({token.name})"
+        print(f"{named} is revoked" + (" at this relay" if failures else ""))
+    return _report(failures)
+
+
+def _report(failures: list[str]) -> int:
+    sys.stderr.writelines(f"luxrelay: {printable(line)}\n" for line in failures)
+    return 1 if failures else 0
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _revoke_user(arguments: argparse.Namespace) -> int:
+    name, config = arguments.user, load_config(arguments.config, os.environ)
+    users = _ids_of(name)
+    DataFolder(config.data_dir, config.keys_dir).identity()
+    gateway, wait_s = config.gateway, config.gateway.token_lock_ms / 1000
+    revocations, now_ms = Revocations(config.data_dir, lock_wait_s=wait_s), time.time_ns() // 10**6
+    banned_ms = max(_bans_of(revocations, users, now_ms).values(), default=0)
+    for user in users:
+        made = revocations.revoke(
+            user, now_ms, arguments.days * 86_400_000, gateway.jwt_lifetime_max_ms
+        )
+    # Also from the token file, which may outlast the data folder.
+    tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
+    named = [token for token in tokens.list() if user_id(token.name) in users]
+    limited, spared = [x.id for x in named if x.limit], [x.id for x in named if not x.limit]
+    for token_id in limited:
+        with suppress(TokenFileError):  # in a container the file is read-only
+            removed.append(tokens.revoke(token_id).id)
+    lifted_ms = banned_ms if banned_ms > made.until_ms else None
+    kinds = ["JWTs"] * bool(gateway.jwt_issuer) + ["limited tokens"] * bool(
+        limited or arguments.days
+    )
+    lines = []
+    if kinds:
+        lines.append(
+            f"the {' and '.join(kinds)} of {name} issued up to {iso_text(made.until_ms)} are "
+            "revoked"
+        )
+    if lifted_ms:
+        lines.append(f"the ban of {name} until {iso_text(lifted_ms)} is lifted")
+    failures = [
+        f"the token {each} has that name and still works, because it is not limited to topics; "
+        f"end it with `luxrelay node token revoke {each}`"
+        for each in spared
+    ]
+    failures += unconfirmed(config, revocations, arguments.wait_s)
+    if not lines:  # no failure, because a peer may have such a token
+        lines.append(
+            f"nothing is revoked here: this relay takes no JWTs and has no limited token named "
+            f"{name}; its peers revoke any that they have"
+        )
+    if arguments.json:
+        said = {"user": name, "untilMs": made.until_ms, "removedTokens": removed}
+        print_json(said | {"unlimitedTokens": spared, "liftedBanUntilMs": lifted_ms})
+    else:
+        sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
+    return _report(failures)
+
+
+def _bans(arguments: argparse.Namespace) -> int:
+    revocations = Revocations(load_config(arguments.config, os.environ).data_dir)
+    users = None if arguments.user is None else _ids_of(arguments.user)
+    bans = _bans_of(revocations, users, time.time_ns() // 10**6).items()
+    if arguments.json:
+        print_json([{"user": f"user:{user}", "untilMs": until_ms} for user, until_ms in bans])
+    else:
+        print(table(("user", "banned until"), [(f"user:{x}", iso_text(y)) for x, y in bans]))
+    return 0
+
+
+def _ids_of(name: str) -> list[str]:
+    """Return the ids that a name may mean: a subject can look like a group's owner."""
+    if not name or not is_text(name):
+        raise UsageError("expected a subject or a token's name", where="USER")
+    kind, _, owner = name.partition(":")
+    return [user_id(name), *([owner] if kind == "user" and USER_ID.fullmatch(owner) else [])]
+
+
+def _bans_of(revocations: Revocations, users: list[str] | None, now_ms: int) -> dict[str, int]:
+    """Return the ends of the bans in force, of some users or of all."""
+    revocations.check()
+    return {
+        user: each.until_ms
+        for user, each in revocations.current().items()
+        if each.until_ms > max(now_ms, each.made_ms) and (users is None or user in users)
+    }
+
+
+def _row(token: Token) -> tuple[str, ...]:
+    expires = time_text(token.expires_ms, "%F") if token.expires_ms else "never"
+    read_only = [*token.read_topics, *(f"{each}..." for each in token.read_topic_prefixes)]
+    writable = [*token.topics, *(f"{each}..." for each in token.topic_prefixes)]
+    topics = " ".join([*writable, *(f"{each} (read)" for each in read_only)])
+    scopes, made = " ".join(token.scopes), time_text(token.created_ms, "%F")
+    return (token.id, token.name, scopes, made, expires, printable(topics) or "all")

@@ -1,0 +1,101 @@
+"""`QueuedJob`, a delivery that waits for the application, and `KeptPacks`, which has its record.
+
+A relay usually delivers each record of a pack as a job. One that cannot delivers the pack *whole*.
+Its records then run in turn under the pack's id, which is acknowledged only with the last one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Final
+
+from luxrelay.bus import ContentId
+from luxrelay.bus.model.groups import WINDOW_MAX
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.recent_packs import PACKS_KEPT_BYTES, RecentPacks
+from luxrelay.client.core.message import MessageSource
+from luxrelay.client.values import Message
+from luxrelay.errors import ClientRemoteError, ProofError
+
+_KEPT_BYTES_MAX: Final = PACKS_KEPT_BYTES * 4 // 3
+"""More than a relay counts on, since excerpts and fetched blobs take room here too."""
+_UNPACKED_MIN: Final = 16
+
+
+@dataclass(slots=True, eq=False)
+class QueuedJob:
+    """A message, or a record of one."""
+
+    message: Message
+    attempt: int
+    content_id: ContentId
+    """The id by which it is reported."""
+    record: int | None = None
+    """The index that the relay has named."""
+    source: MessageSource | None = None
+    """None until its payload is here."""
+    turn: int = 0
+    """How many records of a whole pack are done."""
+    progress_at: float = -math.inf
+    """When that was last reported, in monotonic seconds."""
+
+    @property
+    def whole_records(self) -> int:
+        """How many records it has, if it is a whole pack; else 0."""
+        source = self.source
+        return len(source.indexes) if self.record is None and source and source.is_pack else 0
+
+
+class KeptPacks:
+    """Gives the jobs of one stream their payloads, and keeps the last packs; on the loop."""
+
+    def __init__(self) -> None:
+        self._packs = RecentPacks[Message](_KEPT_BYTES_MAX)
+        self._unpacked: OrderedDict[ContentId, MessageSource] = OrderedDict()
+        self._unpacked_max = _UNPACKED_MIN
+        """Rows take several times the memory of a blob, so this grows only with the need."""
+
+    def supply(self, job: QueuedJob, topic: str, bound_network: str) -> None:
+        """Set a job's source, unless its payload has to be fetched.
+
+        Raises:
+            ClientRemoteError: the message has no such record.
+        """
+        message = job.message
+        if job.record is None:
+            if (payload := message.payload) is not None:
+                job.source = MessageSource(message.header, payload, topic, bound_network)
+            return
+        source = self._source_of(message, topic, bound_network)
+        if source is not None and not (source.is_pack and job.record in source.indexes):
+            where = f"sequence {message.header.seq}"
+            raise ClientRemoteError("a job is no record of its message", where=where)
+        job.source = source
+
+    def _source_of(self, message: Message, topic: str, bound_network: str) -> MessageSource | None:
+        header = message.header
+        kept = self._packs.get(header)
+        source = self._unpacked.pop(header.content_id, None)
+        if message is not kept and (content := _content_of(message)) is not None:
+            source = MessageSource(header, content, topic, bound_network)
+            self._packs.put(header, message)
+        elif source is None:
+            if kept is None or (content := _content_of(kept)) is None:
+                return None
+            source = MessageSource(header, content, topic, bound_network)
+            self._unpacked_max = min(self._unpacked_max + 1, WINDOW_MAX)
+        self._unpacked[header.content_id] = source
+        if len(self._unpacked) > self._unpacked_max:
+            self._unpacked.popitem(last=False)
+        return source
+
+
+def _content_of(message: Message) -> bytes | Excerpt | None:
+    try:
+        return (
+            Excerpt.decode(message.header, message.excerpt) if message.excerpt else message.payload
+        )
+    except ProofError as error:
+        raise ClientRemoteError(error.what, where=f"sequence {message.header.seq}") from error

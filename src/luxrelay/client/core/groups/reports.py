@@ -1,0 +1,135 @@
+"""`Reports`: what a member has yet to report to the relay, and what that has yet to confirm.
+
+A new stream repeats unconfirmed acknowledgements and rejections. A nak might count twice if it were
+repeated; if it is lost, its job runs again.
+
+Application threads add to ``acks``, ``failures`` and ``progress``, whose single operations are
+atomic. Everything else is for the loop.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+
+from luxrelay.bus import ContentId
+from luxrelay.bus.model.groups import REPORTED_MAX, WINDOW_MAX, MemberReport
+from luxrelay.client.wire.groups import report_frame
+
+
+class FailedJob(NamedTuple):
+    """A nak or a rejection."""
+
+    content_id: ContentId
+    delay_ms: int | None
+    """None rejects it."""
+    error: str = ""
+
+
+class Reports:
+    """The unsent and unconfirmed reports of one member, over all its streams."""
+
+    def __init__(self) -> None:
+        self.acks: deque[ContentId] = deque()
+        self.failures: deque[FailedJob] = deque()
+        self.progress: dict[ContentId, None] = {}
+        self.releases: dict[ContentId, int] = {}
+        """Messages that are given back without an attempt, and after how many milliseconds."""
+        self.returned: deque[ContentId] = deque()
+        """The same from the application's threads."""
+        self.window = 0
+        """The window that was last reported to the relay."""
+        self.gaps = 0
+        """How many have come on this stream."""
+        self._sent_acks: deque[tuple[int, ContentId]] = deque(maxlen=REPORTED_MAX)
+        """Unconfirmed, with the ids of their reports."""
+        self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WINDOW_MAX)
+        self._last_id = self._saved_id = 0
+        self._returned_id = 0
+        """Of the last report with returned messages."""
+        self._sync = False
+        """The next report asks the relay to save at once."""
+        self._asks_for_records = False
+
+    @property
+    def unconfirmed_acks(self) -> int:
+        """How many acknowledgements the relay has not saved, whether they were sent or not."""
+        return len(self.acks) + len(self._sent_acks)
+
+    @property
+    def has_unconfirmed_returns(self) -> bool:
+        """Whether the relay may not know yet that the application has returned a message."""
+        return bool(self.returned) or not self.is_saved(self._returned_id)
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether there is something to report that does not wait for more, as acks do."""
+        return bool(self._sync or self.failures or self.releases or self.returned or self.progress)
+
+    def request_sync(self) -> int:
+        """Ask the relay to save the next report at once; return that report's id."""
+        self._sync = True
+        return self._last_id + 1
+
+    def is_saved(self, report_id: int) -> bool:
+        """Return whether the relay has confirmed a report."""
+        return self._saved_id >= report_id
+
+    def saved(self, report_id: int) -> None:
+        """Handle the relay's confirmation of all reports up to ``report_id``."""
+        self._saved_id = max(self._saved_id, min(report_id, self._last_id))
+        for sent in (self._sent_acks, self._sent_rejections):
+            while sent and sent[0][0] <= self._saved_id:
+                sent.popleft()
+
+    def stream_began(self, *, records: bool) -> None:
+        """Prepare the first report of a stream; with ``records`` it asks for them as jobs."""
+        self._asks_for_records = records
+        self.releases.clear()  # the relay itself releases what the join has not named
+        self.acks.extendleft(reversed([content_id for _, content_id in drain(self._sent_acks)]))
+        self._sync = True
+
+    def stream_ended(self) -> None:
+        """Count unconfirmed rejections as unsent, so that the next join names their jobs."""
+        self.failures.extend(failure for _, failure in drain(self._sent_rejections))
+
+    def next_frame(self, window: int) -> Mapping[str, Any]:
+        """Return a report, which counts as sent."""
+        acks, report_id = list(islice(drain(self.acks), REPORTED_MAX)), None
+        failures = list(islice(drain(self.failures), REPORTED_MAX))
+        rejections = [each for each in failures if each.delay_ms is None]
+        returned = list(drain(self.returned))
+        if acks or rejections or returned or self._sync:
+            report_id = self._last_id = self._last_id + 1
+            self._sent_acks.extend((self._last_id, each) for each in acks)
+            self._sent_rejections.extend((self._last_id, each) for each in rejections)
+        progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
+        if returned:
+            self._returned_id = self._last_id
+            self.releases |= dict.fromkeys(returned, 0)
+        report = MemberReport(
+            ack=acks,
+            release=self.releases,
+            window=window,
+            gaps=self.gaps,
+            nak={x.content_id: x.delay_ms for x in failures if x.delay_ms is not None},
+            reject=[x.content_id for x in rejections],
+            errors={x.content_id: x.error for x in failures if x.error},
+            progress=progress,
+            records=self._asks_for_records,
+        )
+        frame = report_frame(report, report_id, sync=self._sync)
+        self.releases, self.window, self._sync = {}, window, False
+        self._asks_for_records = False
+        return frame
+
+
+def drain[Item](items: deque[Item]) -> Iterator[Item]:
+    """Yield and remove the items of a deque that another thread uses too."""
+    while True:
+        try:
+            yield items.popleft()
+        except IndexError:
+            return

@@ -1,0 +1,46 @@
+"""`LanePace`: a sender's copy of the relay's token bucket, so that it is seldom refused."""
+
+from __future__ import annotations
+
+import math
+
+from luxrelay.base.token_bucket import TokenBucket
+from luxrelay.client.core.ports import Limits
+
+
+class LanePace:
+    """Without a limit until `follow`; times are seconds."""
+
+    __slots__ = ("_bucket",)
+
+    def __init__(self) -> None:
+        self._bucket: TokenBucket | None = None
+
+    def follow(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
+        """Take the lower of a sender's limit and the topic's; a signed policy sets the latter."""
+        own, shared = (
+            (limits.number(f"{who}MessagesPerS", 0), limits.number(f"{who}BurstMessages", 0))
+            for who in ("sender", "namespace")
+        )
+        per_s, burst = (
+            min((each for each in pair if each > 0), default=math.inf)
+            for pair in zip(own, policy_rate or shared, strict=True)
+        )
+        before = self._bucket
+        self._bucket = TokenBucket.full(per_s, burst) if max(per_s, burst) < math.inf else None
+        if before is not None and self._bucket is not None:  # what was sent stays counted
+            self._bucket.take(before.burst - before.level, before.at)
+
+    def allowed(self, wanted: int, now: float) -> tuple[int, float]:
+        """Return how many of ``wanted`` messages may leave; if none, how long to wait."""
+        if self._bucket is None:
+            return wanted, 0.0
+        if (free := self._bucket.refill(now)) >= 1:
+            return int(min(free, wanted)), 0.0
+        # The millisecond, because a wait that rounding makes 0 would never end in virtual time.
+        return 0, max(self._bucket.wait_s(now, 1), 1e-3)
+
+    def spent(self, count: int, now: float) -> None:
+        """Count messages as of now, which is no earlier than the relay has counted them."""
+        if self._bucket is not None:
+            self._bucket.take(count, now)

@@ -1,0 +1,134 @@
+"""`QueuedMessage`: one payload of a publisher, with the record of its attempts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+from luxrelay.bus import MsgHeader
+from luxrelay.bus.crypto.kzg_blob import claimed
+from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
+from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE
+from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.sidecar import TFHECiphertext
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client.core.lanes.proof import ShownSlot
+
+_ROW_BYTES: Final = 96
+"""The memory of a waiting record besides its content, so that empty ones count too."""
+_EARLIER_MAX: Final = 16
+"""Headers that a message remembers beside its current one."""
+_PACK_START: Final = MessageEnvelope(pack=True).encode()[:-1]
+"""An envelope up to its attributes, if it is a pack's and has no id, delay or other flag."""
+
+
+def row_bytes(row: Row) -> int:
+    """Return what a waiting record counts against the queue's limit."""
+    return len(row[0]) + len(row[1]) + _ROW_BYTES
+
+
+def rows_bytes(rows: list[Row]) -> int:
+    """Return the sum of `row_bytes`, without a call for each record."""
+    return content_bytes(rows) + _ROW_BYTES * len(rows)
+
+
+def content_bytes(rows: list[Row]) -> int:
+    """Return the size of the payloads and attributes of records."""
+    return sum(map(len, chain.from_iterable(rows)))
+
+
+@dataclass(slots=True, eq=False)
+class QueuedMessage:
+    """One payload, from queueing to its final outcome."""
+
+    payload: bytes
+    """The blob. That of a pack changes with each header, for which it is signed a second time."""
+    number: int = 0
+    """Its place among the payloads of this run, from 1; 0 for one of an earlier run."""
+    awaited: bool = False
+    """A caller waits for its outcome."""
+    recorded: bool = False
+    """It has lost its sequence, and stays in the state while it waits for another."""
+    header: bytes = b""
+    seq: int = 0
+    sendings: int = 0
+    """Times that this header was sent."""
+    in_doubt: bool = False
+    """The relay may have stored it without saying so."""
+    holders: set[int] = field(default_factory=set)
+    """The relays, by their index in the list, that may have stored this header."""
+    refusals: dict[int, int] = field(default_factory=dict)
+    """When each of several relays first refused this header, Unix milliseconds."""
+    refused_by: frozenset[int] = frozenset()
+    """The relays that have got this header, and said that they did not store it."""
+    asked: frozenset[int] = frozenset()
+    """Since a refusal without proof: the relays that have answered this header, or failed to."""
+    slot: ShownSlot = ShownSlot.FREE
+    """What the last of them has shown."""
+    vacancy: Receipt | None = None
+    """The refusal of one that found the slot free."""
+    erasure: Receipt | None = None
+    """The refusal of one that calls it erased. Whatever the others say, it gets no new header."""
+    earlier: tuple[tuple[bytes, bytes, bytes], ...] = ()
+    """Headers, with their sidecars and blobs, that were sent for it and may turn up yet."""
+    unproven: int = 0
+    """Times that it got another sequence without proof."""
+    receipt: Receipt | None = None
+    """The last answer."""
+    outcome: str = ""
+    """``stored``, ``refused`` or ``unknown``; empty before."""
+    remark: str = ""
+    """Added to the error of a message that is not stored, such as that a gap remains."""
+    kzg: bool = False
+    """``payload`` ends in its KZG proofs."""
+    returned: bool = False
+    """The application has it back, in an error."""
+    ciphertext: TFHECiphertext | None = None
+    sidecar: bytes = b""
+    """Made of ``ciphertext`` for this header, to whose sequence it is bound."""
+    count: int = 1
+    """The records of a pack or a run."""
+    run: list[Row] | None = None
+    """Records that are in no pack yet; ``payload`` is then empty."""
+    size_bytes: int = field(init=False)
+    """The bytes that it counts against the queue's limit."""
+
+    def __post_init__(self) -> None:
+        self.size_bytes = len(self.payload) + (len(self.ciphertext.data) if self.ciphertext else 0)
+
+    @property
+    def is_pack(self) -> bool:
+        """Whether it has records, and nothing that an excerpt of them would drop."""
+        if not self.payload.startswith(_PACK_START) or self.kzg or self.ciphertext:
+            return False
+        found = read_envelope(self.payload)
+        if found is None or found[0].attributes.keys() - {SIGNATURE_ATTRIBUTE}:
+            return False
+        return self.count > 1 or rows_of(self.payload) is not None
+
+    def give_back(self) -> bytes:
+        """Return the payload as the application gave it; it is recorded no more."""
+        self.returned = True
+        proven = claimed(self.payload) if self.kzg else None
+        return self.payload[: proven[1]] if proven else self.payload
+
+    def signed_as(self, header: bytes, seq: int, sidecar: bytes = b"", blob: bytes = b"") -> None:
+        """Set a newly signed header, with any new blob, and reset the record of its attempts."""
+        if self.header:
+            if header and self.refused_by:
+                sent = self.header, self.sidecar, self.payload
+                self.earlier = (*self.earlier[: _EARLIER_MAX - 1], sent)
+            self.refused_by = self.asked = frozenset()
+            self.slot, self.vacancy = ShownSlot.FREE, None
+        self.sidecar = sidecar
+        self.payload = blob or self.payload
+        self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
+        self.recorded = False
+        self.holders.clear()
+        self.refusals.clear()
+
+    def headers(self) -> list[tuple[MsgHeader, bytes, bytes]]:
+        """Return the current header and the earlier ones, each with its sidecar and its blob."""
+        sent = (self.header, self.sidecar, self.payload), *self.earlier
+        return [(MsgHeader.decode(header), sidecar, blob) for header, sidecar, blob in sent]

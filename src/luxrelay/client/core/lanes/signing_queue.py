@@ -1,0 +1,439 @@
+"""`SigningQueue`: a lane's unsettled messages in their order, and their headers.
+
+Theory of operation
+-------------------
+*Decides* what leaves next, and with which sequence. *Does not know* relays, files or clocks.
+*A message gets its sequence when it is about to leave*, and only after all before it are settled.
+*A draft* is a header signed ahead, while a batch is under way, for the sequence that follows if all
+goes well. It is used only if it still fits and is recent; otherwise it never leaves the process.
+*A message can be withdrawn* while no relay may have it or any message after it. Those are signed
+again, so it leaves no hole.
+*A message that is not stored* stays recorded until it has been *returned* to the application.
+*A message larger than all that were stored* ends its batch: if its size is refused, nothing is
+stored above it.
+*Records* wait together as one *run*, which is cut into messages when they are about to be signed;
+`Packing` decides whether those are packs. The parts of a pack that is refused for its size need the
+following sequences. Unless the relay keeps those free, a clearly smaller message therefore does not
+follow a pack in one batch.
+*A message that cannot be signed*, because no quota covers it, is refused here and uses no sequence.
+*Bounds*: the caller bounds `SigningQueue.add` by ``records`` and ``size_bytes``.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from luxrelay.bus import Code, MsgHeader, VerdictKind
+from luxrelay.bus.answers import Head
+from luxrelay.bus.constants import MIN_HEADER_BYTES
+from luxrelay.bus.records.excerpt import SEED_BYTES
+from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.verdict import Receipt
+from luxrelay.client.core.lanes.packing import Packing, plain_blobs
+from luxrelay.client.core.lanes.queued import QueuedMessage, content_bytes, rows_bytes
+from luxrelay.client.lane import LaneSigner
+from luxrelay.client.values import Outgoing
+from luxrelay.errors import QuotaError
+
+AGED_MS: Final = 10_000
+"""From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
+_SAME_SIZE: Final = 15 / 16
+"""Full packs differ by up to a record. From this part of a pack's size on, a message joins it."""
+_DRAFT_AGE_MAX_MS: Final = 1000
+"""Age up to which a draft is sent; its timestamp is early by that much."""
+_CUT_AHEAD_MAX: Final = 16
+"""Plain messages that are made at once for drafts; the later records may still be packed."""
+
+
+class _Draft(NamedTuple):
+    message: QueuedMessage
+    header: bytes
+    sidecar: bytes
+    blob: bytes
+    seq: int
+    signed_ms: int
+
+
+class SigningQueue:
+    """The base of `PublishBacklog`, which describes the arguments."""
+
+    def __init__(self, signer: LaneSigner, reserve: Callable[[MsgHeader], bool]) -> None:
+        self.spent = 0
+        """The highest sequence that some relay may have, apart from those in ``signed``."""
+        self.signer = signer
+        self._reserve = reserve
+        self.signed: list[QueuedMessage] = []
+        """The messages that have a sequence, ascending."""
+        self.parked: list[QueuedMessage] = []
+        """Signed in an earlier run, and waiting for a relay that may have them; not in ``len``."""
+        self.failed: list[QueuedMessage] = []
+        """Refused or unknown, and not returned yet; not in ``len``."""
+        self.packing = Packing()
+        self.records = 0
+        """``len``, with each record for itself."""
+        self.size_bytes = 0
+        """The bytes of all payloads."""
+        self._unsigned: deque[QueuedMessage] = deque()
+        self._drafts: deque[_Draft] = deque()
+        """For the first unsigned messages, in their order."""
+        self._ended: list[QueuedMessage] = []
+        self._largest = -1
+        """The size of the largest payload that was stored."""
+        self._relay_keeps_order = False
+        """Whether the relay in use stores nothing behind a pack that it refuses for its size."""
+        self._has_records = False
+        """Whether it has ever had a run or a pack."""
+        self._head_ms = 0
+        self._spent_header = b""
+        self._header_bytes = MIN_HEADER_BYTES
+        """The size of the last header, as an estimate for the next."""
+
+    def __len__(self) -> int:
+        return len(self.signed) + len(self._unsigned)
+
+    def add(self, message: QueuedMessage) -> None:
+        """Queue a message."""
+        self._unsigned.append(message)
+        self._enter(message)
+        self._has_records |= message.count > 1
+
+    def add_records(self, rows: list[Row], number: int) -> None:
+        """Queue records, of which the first has this `QueuedMessage.number`."""
+        if not self._unsigned or self._unsigned[-1].run is None:
+            self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
+        last, size = self._unsigned[-1], self.size_of(rows)
+        assert last.run is not None
+        last.run += rows
+        last.count += len(rows)
+        last.size_bytes += size
+        self.records += len(rows)
+        self.size_bytes += size
+        self._has_records = True
+
+    def size_of(self, rows: list[Row]) -> int:
+        """Return what waiting records count against the queue's limit on bytes."""
+        # Their number has a limit of its own, unless the application has asked for packs.
+        return content_bytes(rows) if self.packing.is_unasked else rows_bytes(rows)
+
+    @property
+    def wants_packs(self) -> bool:
+        """Whether the next records would be packed if the relay allowed it."""
+        return self._has_records and self.packing.is_wanted(self._waiting())
+
+    def _waiting(self) -> int:
+        return self.records - sum(each.count for each in self.signed)
+
+    def _enter(self, message: QueuedMessage) -> None:
+        self.records += message.count
+        self.size_bytes += message.size_bytes
+
+    def _leave(self, message: QueuedMessage) -> None:
+        self.records -= message.count
+        self.size_bytes -= message.size_bytes
+
+    def _cut_batch(self, count_max: int) -> None:
+        """Make messages of the records that the next batch may take."""
+        if self._has_records:
+            self.packing.decide(self._waiting())
+            self._cut(0, count_max)
+
+    def _cut_all(self) -> None:
+        if self._has_records:
+            self._cut(0, self.records, keeps_rest=False)
+
+    def _cut(self, first: int, end: int, *, keeps_rest: bool = True) -> None:
+        """Make messages of the runs, and of the packs that are too large, at some places.
+
+        With ``keeps_rest``, records that fill no pack stay a run if they have to wait anyway.
+        """
+        made: list[QueuedMessage] = []
+        self._unsigned.rotate(-first)
+        left = len(self._unsigned) - first
+        while left and first + len(made) < end:
+            whole, left = self._unsigned.popleft(), left - 1
+            is_large = whole.count > 1 and whole.size_bytes > self.packing.bytes_max
+            if rows := whole.run or (rows_of(whole.payload) if is_large else None):
+                may_grow = keeps_rest and not left and whole.run is not None
+                is_behind = bool(self.signed) or (bool(made) and made[-1].count > 1)
+                wanted = end - first - len(made)
+                made += self._parts(whole, rows, wanted, may_grow=may_grow, is_behind=is_behind)
+            else:
+                made.append(whole)
+        self._unsigned.extendleft(reversed(made))
+        self._unsigned.rotate(first)
+
+    def _parts(
+        self, whole: QueuedMessage, rows: list[Row], wanted: int, *, may_grow: bool, is_behind: bool
+    ) -> list[QueuedMessage]:
+        """Return what takes the place of a run or a pack; the last part may be a run."""
+        if self.packing.is_on or whole.run is None:
+            blobs = list(self.packing.blobs(rows, self.signer._pack_overhead))  # noqa: SLF001
+            if may_grow and (is_behind or (len(blobs) > 1 and blobs[-2][1] > 1)):
+                blobs.pop()
+        else:
+            blobs = list(plain_blobs(rows[:wanted]))
+        self._leave(whole)
+        parts, number, taken = [], whole.number, 0
+        for blob, count in blobs:
+            parts.append(QueuedMessage(blob, number=number, recorded=whole.recorded, count=count))
+            number += count if number else 0
+            taken += count
+        if taken < len(rows):
+            whole.size_bytes -= self.size_of(rows[:taken])
+            whole.number, whole.count = number, len(rows) - taken
+            del rows[:taken]
+            parts.append(whole)
+        for part in parts:
+            self._enter(part)
+        return parts
+
+    def withdraw(self, message: QueuedMessage) -> bool:
+        """Drop a message if it has no sequence; return whether it was dropped."""
+        if message not in self._unsigned:
+            return False
+        self._unsigned.remove(message)
+        self._drafts.clear()
+        self._leave(message)
+        return True
+
+    def unsign_from(self, message: QueuedMessage) -> bool:
+        """Free the sequences of a signed message and the later ones, unless a relay may have one.
+
+        No request may be under way.
+        """
+        later = [each for each in self.signed if each.seq >= message.seq]
+        if message.seq <= self.spent or any(x.in_doubt or x.holders or x.erasure for x in later):
+            return False
+        for each in later:
+            digest = MsgHeader.decode(each.header).digest
+            self.signer._settle(Receipt(verdict=VerdictKind.IGNORE, digest=digest))  # noqa: SLF001
+        self._sign_again(later, message.seq)
+        self._drafts.clear()
+        return True
+
+    def unsign_aged(self, now_ms: int) -> None:
+        """Free the sequences of messages that have waited long for a busy relay, if none has them.
+
+        They might grow too old in its queue, and it would verify them only to refuse them.
+        """
+        if self.signed and now_ms - MsgHeader.decode(self.signed[0].header).timestamp > AGED_MS:
+            self.unsign_from(self.signed[0])
+
+    def follow(self, head: Head) -> None:
+        """Continue after the relay's head, or after the last signed message if that is higher."""
+        self._head_ms = head.latest_timestamp
+        self.spent = max(self.spent, head.latest_seq)
+        self._drafts.clear()  # the policy or the order of the queue may change with it
+        last = self.signer.next_seq - 1
+        # A message that waits for a new header keeps its sequence: the head may be its old one.
+        if not (self._unsigned and self._unsigned[0].seq == last + 1):
+            last = max(last, head.latest_seq)
+        self.signer.follow(last, head.latest_timestamp)
+
+    def forget_timestamps(self) -> None:
+        """Sign by the clock again, but not before a message that a relay may have."""
+        self._drafts.clear()
+        self.signer._restart_clock()  # noqa: SLF001
+        self.signer.follow(self.signer.next_seq - 1, max(self._head_ms, self._spent_ms()))
+
+    def _spent_ms(self) -> int:
+        return MsgHeader.decode(self._spent_header).timestamp if self._spent_header else 0
+
+    def fitting(self, count_max: int, bytes_max: int) -> tuple[int, int]:
+        """Return how many of the next messages fit, one at least, and about their size."""
+        count = size = 0
+        if not self.signed:
+            self._cut_batch(count_max)
+        for message in islice(self.signed or self._ready(), count_max):
+            own = self._header_bytes + message.size_bytes
+            if count and size + own > bytes_max:
+                break
+            count, size = count + 1, size + own
+        return max(count, 1), size
+
+    def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
+        """Return what to send next; its last message may go beyond ``bytes_max``."""
+        if not self.signed:
+            self._cut_batch(count_max)
+            size = pack_bytes = packed = 0
+            while self._unsigned and len(self.signed) < count_max and size < bytes_max:
+                if self._unsigned[0].run or self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
+                    break
+                message = self._unsigned.popleft()
+                self.signed.append(message)
+                if self.spent >= self.signer.next_seq != message.seq:
+                    self.signer.next_seq = self.spent + 1
+                is_drafted = self._drafts and self._use_draft(message, now_ms)
+                if not is_drafted and not self._sign(message, now_ms):
+                    continue
+                self._header_bytes = len(message.header)
+                size += len(message.header) + message.size_bytes
+                if message.count > 1:
+                    if not self._relay_keeps_order:
+                        pack_bytes = max(pack_bytes, message.size_bytes)
+                    packed += message.count
+                if message.size_bytes > self._largest or packed >= self.packing.batch_records_max:
+                    break
+        for message in self.signed[:count_max]:
+            message.sendings += 1
+        return self.signed[:count_max]
+
+    def _ready(self) -> Iterator[QueuedMessage]:
+        """Yield the unsigned messages up to the first run."""
+        return takewhile(lambda each: each.run is None, self._unsigned)
+
+    def unsign(self) -> None:
+        """Discard the signatures of a lane's first batch, which no relay has stored."""
+        self.signer.next_seq = min((x.seq for x in self.signed), default=self.signer.next_seq)
+        for message in self.signed:
+            message.signed_as(b"", 0)
+        self._unsigned.extendleft(reversed(self.signed))
+        self.signed = []
+        self._drafts.clear()
+
+    def may_draft(self, drafts_max: int) -> bool:
+        """Return whether `draft` has anything to do; one that is dropped would use up a quota."""
+        drafted = len(self._drafts)
+        if self.signer._is_prepaid or drafted >= min(drafts_max, len(self._unsigned)):  # noqa: SLF001
+            return False
+        if self._unsigned[drafted].run:
+            if not self.packing.is_on:  # only a batch that leaves can stop the packing
+                self.packing.decide(self._waiting())
+            self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX))
+        return not self._unsigned[drafted].run
+
+    def draft(self, count: int, now_ms: int) -> None:
+        """Sign up to ``count`` further messages ahead."""
+        drafted, following = len(self._drafts), self.signer.next_seq
+        self.signer.next_seq = self._drafts[-1].seq + 1 if drafted else following
+        try:
+            for message in islice(self._unsigned, drafted, drafted + count):
+                if message.run:
+                    break
+                seq = self.signer.next_seq
+                self._drafts.append(_Draft(message, *self._header(message, now_ms), seq, now_ms))
+        finally:
+            self.signer.next_seq = following
+
+    def outgoing(self, message: QueuedMessage) -> Outgoing:
+        """Return a signed message as a relay takes it."""
+        return Outgoing(
+            header=message.header,
+            blob=message.payload,
+            parent=self.signer.parent,
+            sidecar=message.sidecar,
+        )
+
+    def _refuse_unsigned(
+        self, receipt: Receipt, size_min: int = 0, *, packs_too: bool = True
+    ) -> None:
+        self._cut_all()
+        waiting, self._unsigned = self._unsigned, deque()
+        self._drafts.clear()
+        for message in waiting:
+            if message.size_bytes < size_min or (message.count > 1 and not packs_too):
+                self._unsigned.append(message)
+            else:
+                self.signed.append(message)
+                message.receipt = receipt
+                self._end(message, "refused")
+
+    def _sign_again(self, messages: Sequence[QueuedMessage], next_seq: int) -> None:
+        for message in [each for each in messages if each.erasure]:
+            self._end(message, "refused")
+        messages = [each for each in messages if not each.erasure]
+        self.signed = [each for each in self.signed if each not in messages]
+        for message in messages:
+            message.recorded = True
+            message.refusals.clear()
+        self._unsigned.extendleft(reversed(messages))
+        self.signer.next_seq = next_seq
+
+    def drain(self) -> list[QueuedMessage]:
+        """Return the messages that have come to an outcome, once."""
+        ended, self._ended = self._ended, []
+        return ended
+
+    def limit_failed(self, count_max: int, bytes_max: int) -> None:
+        """Forget the oldest failed messages of this run, for an application that never asks."""
+        count, size = len(self.failed), sum(each.size_bytes for each in self.failed)
+        for message in [each for each in self.failed[:-1] if each.number]:
+            if count <= count_max and size <= bytes_max:
+                return
+            self.failed.remove(message)
+            count, size = count - 1, size - message.size_bytes
+
+    def unfinished(self) -> list[QueuedMessage]:
+        """Return every message that is neither stored nor returned, the oldest first."""
+        self._cut_all()
+        messages = (*self.failed, *self.parked, *self.signed, *self._unsigned)
+        return [each for each in messages if not each.returned]
+
+    def recorded(self) -> list[QueuedMessage]:
+        """Return those of `unfinished` that belong in the state: all that were ever signed."""
+        again = takewhile(lambda each: each.recorded, self._unsigned)
+        messages = (*self.failed, *self.parked, *self.signed, *again)
+        # The next run would sign a refused message again, and so undo its erasure.
+        return [x for x in messages if not (x.returned or (x.outcome and x.erasure))]
+
+    def _insert(self, messages: Sequence[QueuedMessage]) -> None:
+        self.signed = sorted((*self.signed, *messages), key=lambda each: each.seq)
+        for message in messages:
+            self._enter(message)
+
+    def _use_draft(self, message: QueuedMessage, now_ms: int) -> bool:
+        drafted, header, sidecar, blob, seq, signed_ms = self._drafts.popleft()
+        fits = drafted is message and seq == self.signer.next_seq  # a pack may have been cut again
+        if not fits or not 0 <= now_ms - signed_ms <= _DRAFT_AGE_MAX_MS:
+            self._drafts.clear()  # the later ones would be older than the new header
+            return False
+        message.signed_as(header, seq, sidecar, blob)
+        self.signer.next_seq += 1
+        return True
+
+    def _sign(self, message: QueuedMessage, now_ms: int) -> bool:
+        """Sign one of ``signed``; False if it was refused instead."""
+        seq = self.signer.next_seq
+        try:
+            header, sidecar, blob = self._header(message, now_ms)
+        except QuotaError as error:
+            reason = f"{error.what.removesuffix(' (code 1007)')}: {error.where}"
+            message.receipt = Receipt(
+                verdict=VerdictKind.IGNORE, code=Code.FEE_TOO_LOW, reason=reason
+            )
+            self._end(message, "refused")
+            return False
+        message.signed_as(header, seq, sidecar, blob)
+        return True
+
+    def _header(self, message: QueuedMessage, now_ms: int) -> tuple[bytes, bytes, bytes]:
+        """Sign for the next sequence; return the header, its sidecar and its blob."""
+        while True:
+            # Not from the injected generator: the seed hides the records that an excerpt omits.
+            seed = secrets.token_bytes(SEED_BYTES) if message.is_pack else b""
+            header, sidecar, blob = self.signer._sign(  # noqa: SLF001
+                message.payload, now_ms, message.ciphertext, kzg=message.kzg, seed=seed
+            )
+            if self._reserve(header):
+                return header.encode(), sidecar, blob
+            self.signer.next_seq, now_ms = header.seq, header.timestamp + 1
+
+    def _sign_in_place(self, message: QueuedMessage, now_ms: int) -> None:
+        following, self.signer.next_seq = self.signer.next_seq, message.seq
+        self._sign(message, now_ms)
+        self.signer.next_seq = following
+
+    def _end(self, message: QueuedMessage, outcome: str) -> None:
+        message.outcome = outcome
+        if outcome != "refused":
+            self.spent, self._spent_header = max(self.spent, message.seq), message.header
+        if outcome != "stored":
+            message.receipt = message.erasure or message.receipt
+            self.failed.append(message)
+        self.signed.remove(message)
+        self._leave(message)
+        self._ended.append(message)

@@ -1,0 +1,127 @@
+"""`PublishLaneTable`: the lanes of one key, each begun with its first message."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Iterable
+from dataclasses import asdict
+from itertools import islice
+from typing import Any, Final
+
+from luxrelay.bus import TFHECiphertext
+from luxrelay.bus.records.pack import Row
+from luxrelay.client.core.activity import FairSemaphore
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.lanes.lane import PublishLane, close_lanes
+from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
+from luxrelay.client.core.topics import name_or_id, namespace_of
+from luxrelay.client.core.unnamed_topic import UnnamedTopic
+
+LANES_MAX: Final = 32_768
+"""Lanes beyond which idle ones are forgotten; such a topic costs one more round trip next time."""
+_STARTS_MAX: Final = 8
+"""Lanes that ask the relays for their end at once, so that each gets its answers in time."""
+_SCANNED_MAX: Final = 8
+"""The oldest lanes among which idle ones are looked for, each time that a lane is added."""
+
+
+class PublishLaneTable:
+    """By topic; `send_here` may be called in any thread."""
+
+    def __init__(self, core: ClientCore[Any], sender: SenderContext) -> None:
+        self._core, self.sender = core, sender
+        self._lanes: OrderedDict[str | bytes, PublishLane] = OrderedDict()
+        """The one used last is last."""
+        self._starts = FairSemaphore(core.runtime, _STARTS_MAX)
+        self._forgotten: Counter[str] = Counter()
+        self._last_seq = 0
+        """The highest of the lanes that were forgotten."""
+
+    def lane(self, topic: str | bytes) -> PublishLane:
+        """Return a topic's lane; queue into it before the next wait, or it may be forgotten."""
+        name = name_or_id(topic)
+        if (lane := self._lanes.pop(topic, None)) is None:
+            parent = namespace_of(name)
+            self._forget_idle()
+            named = "" if isinstance(name, UnnamedTopic) else name
+            lane = PublishLane(self._core, self.sender, named, parent, self._starts)
+        self._lanes[topic] = lane
+        return lane
+
+    async def open(self, topics: Iterable[str | bytes]) -> None:
+        """Find the ends of some lanes now, and send what their last run has left."""
+        for topic in topics:
+            await self._core.open()  # a lane signs as the network requires
+            await self.lane(topic).open()
+
+    def _forget_idle(self) -> None:
+        if len(self._lanes) >= LANES_MAX:
+            self._collect()
+            for topic, lane in list(islice(self._lanes.items(), _SCANNED_MAX)):
+                if lane.is_idle and not lane.courier.recorder.has_state_file:
+                    lane.seal()  # a thread may have looked it up already
+                    stats = self._lanes.pop(topic).stats
+                    self._forgotten.update(asdict(stats))
+                    self._last_seq = max(self._last_seq, stats.last_seq)
+                    self.sender.key_is_new = False
+                else:  # or a few stuck lanes would keep all later ones
+                    self._lanes.move_to_end(topic)
+
+    def _collect(self) -> None:
+        """Seal the intake: a lane looks idle while its messages are there."""
+        for lane in islice(self._lanes.values(), 1):
+            lane.collect(seal=True)
+
+    async def send(
+        self,
+        topic: str | bytes,
+        payload: bytes | Row,
+        ciphertext: TFHECiphertext | None = None,
+        wait_s: float | None = None,
+    ) -> None:
+        """Queue a payload as `PublishLane.send` does, and let `send_here` take the next ones."""
+        await self.lane(topic).send(payload, ciphertext, wait_s)
+        self.lane(topic).open_intake(payload)
+
+    def send_here(self, topic: object, payload: bytes | Row) -> bool:
+        """Queue a payload without waiting, in any thread; False if `send` has to."""
+        lane = self._lanes.get(topic) if isinstance(topic, str | bytes) else None
+        return lane is not None and lane.send_here(payload)
+
+    @property
+    def stats(self) -> PublisherStats:
+        """The counts of all lanes together, and the highest of their sequences."""
+        counts = self._forgotten.copy()
+        last_seq = self._last_seq
+        for lane in list(self._lanes.values()):
+            stats = lane.stats
+            counts.update(asdict(stats))
+            last_seq = max(last_seq, stats.last_seq)
+        return PublisherStats(**{**counts, "last_seq": last_seq})
+
+    def has_queued(self) -> bool:
+        """Return whether any lane has messages to send."""
+        return any(lane.has_queued() for lane in self._lanes.values())
+
+    async def flush(self) -> None:
+        """Wait for all lanes; raise for the first that has failed messages."""
+        self._collect()
+        busy = [lane for lane in self._lanes.values() if not lane.is_idle]
+        for lane in busy:
+            await lane.drain()
+        for lane in busy:
+            await lane.raise_failed()
+
+    async def close(self, error: BaseException | None) -> None:
+        """Flush; see `close_lanes`."""
+        await close_lanes(list(self._lanes.values()), error)
+
+    def warn_of_unsent(self) -> None:
+        """Log what will not be flushed."""
+        for lane in list(self._lanes.values()):
+            lane.warn_of_unsent()
+
+    async def stop(self) -> None:
+        """Stop all lanes."""
+        for lane in list(self._lanes.values()):
+            await lane.stop()

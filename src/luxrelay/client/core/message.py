@@ -1,0 +1,318 @@
+"""`TopicMessage`, which the application gets, and `MessageSource`, which makes it.
+
+A signed message gives one `TopicMessage`, or as a pack one for each record. A loop over records
+must cost about a microsecond for each, so a record's header and attributes are made when they are
+first read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Generator, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, field, fields
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, overload
+
+from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.header import header_with_id
+from luxrelay.bus.model.history import cursor_of
+from luxrelay.bus.records.envelope import unwrap
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.pack import Row, decode_attributes, record_id, unpack
+from luxrelay.client.core.proof_file import ProofParts
+from luxrelay.client.core.unnamed_topic import UnnamedTopic
+from luxrelay.client.values import Message
+from luxrelay.errors import ClientArgumentError, ProofError
+
+
+class _Sourced:
+    """The source is no field, so that no copy of a record contains the rest of its pack."""
+
+    __slots__ = ("_encoded_attributes", "_source")
+    _source: MessageSource
+    _encoded_attributes: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TopicMessage(_Sourced):
+    """What one call of ``send`` or ``publish`` has sent; its signature has been verified."""
+
+    payload: bytes
+    """The bytes that were sent."""
+    header: MsgHeader
+    """The header: ``seq``, ``timestamp``, ``sender_address``, and the lane as ``namespace_id``.
+    The messages of a pack share all of it but ``content_id``, which names each one."""
+    late: bool = False
+    """Whether it arrived after later messages of its lane, or after another with its sequence."""
+    attempt: int = 1
+    """In a group, which delivery this is; above 1 a member may have handled it already."""
+    topic: str = field(default="", kw_only=True)
+    """The content topic, for which the sender has signed it; its id in hex if that was given."""
+    attributes: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)
+    """What the sender has signed with the payload."""
+    id: str | None = field(default=None, kw_only=True)
+    """The id that the sender gave it. Outside a group, messages with a repeated id come too."""
+    packed: bool = field(default=False, kw_only=True)
+    """Whether it travelled in a pack, under one signature with others."""
+    index: int = field(default=0, kw_only=True)
+    """Its place in the pack, from 0."""
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            """Fill a slot that `MessageSource.message` has left empty."""
+            if name == "header":
+                source = self._source
+                value = header_with_id(source.header, source.id_of(self.index))
+            elif name == "attributes":
+                value = decode_attributes(self._encoded_attributes)
+            else:
+                return object.__getattribute__(self, name)
+            object.__setattr__(self, name, value)
+            return value
+
+    @property
+    def text(self) -> str:
+        """The payload decoded as UTF-8, with invalid bytes replaced."""
+        return self.payload.decode(errors="replace")
+
+    @property
+    def records(self) -> list[TopicMessage]:
+        """A list of this message alone."""
+        return [self]
+
+    @property
+    def sender(self) -> str:
+        """The address of the sender's key, 40 hex digits."""
+        return self.header.sender_address.hex()
+
+    @property
+    def cursor(self) -> str:
+        """Its place in the topic's history: the ``before`` of a page of older messages."""
+        if not self.packed:
+            return cursor_of(self.header)
+        pack_id = record_id(self.header.content_id, self.index)  # the XOR undoes itself
+        return cursor_of(header_with_id(self.header, pack_id), self.index)
+
+    def proof(self, *, whole_pack: bool = False) -> bytes:
+        """Return a file for ``luxrelay verify``: the signed message, with payload and topic.
+
+        That of a message in a pack discloses no other.
+
+        Args:
+            whole_pack: Prove all of its pack instead, unless some of that was erased.
+
+        Raises:
+            ProofError: this is a copy that lacks some of what was signed, or its sender has signed
+                its pack only as a whole.
+        """
+        source: MessageSource | None = getattr(self, "_source", None)
+        topic = "" if isinstance(self.topic, UnnamedTopic) else self.topic
+        if source is None:
+            try:  # a plain message without an envelope may have all that was signed
+                return ProofParts(self.header, topic, "", b"").file(self.payload)
+            except ProofError:
+                raise ProofError(
+                    "this is a copy of a message, and lacks some of what was signed",
+                    where="proof",
+                    hint="call proof() of the received message, before it is copied or pickled",
+                ) from None
+        if source.pack is None:
+            parts = ProofParts(source.header, topic, source.bound_network, source.envelope)
+            return parts.file(self.payload)
+        parts = ProofParts(source.header, topic, source.bound_network, b"")
+        if whole_pack and isinstance(source.pack, bytes):
+            return parts.file(source.pack)
+        return parts.record_file(source.pack, self.index)
+
+    def ack(self, *, wait: bool = False) -> Awaitable[None]:
+        """Finish a job of a group, or this one message of a subscriber with ``ack="explicit"``.
+
+        Any thread or task may call this, `nak`, `in_progress` and `reject`, and none of them waits.
+        Only the first that settles a job counts. The result need not be awaited, but may be.
+
+        Args:
+            wait: Block the thread until it is saved. A task awaits the subscriber's ``flush()``
+                instead. A position is saved only up to the first unacknowledged message.
+
+        Raises:
+            ClientArgumentError: it is not from a group of a `Client`, or of a subscriber with
+                ``ack="explicit"``.
+            ClientUnreachableError: with ``wait``, no relay has confirmed it for a minute.
+        """
+        del wait
+        raise _no_job("ack")
+
+    def nak(self, delay_s: float = 0.0, error: str = "") -> Awaitable[None]:
+        """Have the job delivered again after ``delay_s`` seconds; it counts as a failed attempt.
+
+        If it was the last attempt, its dead letter has the first 200 characters of ``error``.
+        """
+        del delay_s, error
+        raise _no_job("nak")
+
+    def in_progress(self) -> Awaitable[None]:
+        """Start the job's ``ack_wait_s`` again."""
+        raise _no_job("in_progress")
+
+    def reject(self, error: str = "") -> Awaitable[None]:
+        """Make the job a dead letter at once."""
+        del error
+        raise _no_job("reject")
+
+
+class BoundMessage(TopicMessage):
+    """It refers to its subscriber; a copy in another process is a plain message."""
+
+    __slots__ = ("__weakref__",)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        state = [getattr(self, each.name) for each in fields(TopicMessage)]
+        return TopicMessage, (self.payload, self.header), state
+
+
+class MessageSource:
+    """A verified message as it travelled; any thread may make the application's messages of it.
+
+    Args:
+        header: As it was signed.
+        content: The blob without KZG proofs, or an excerpt of the header's pack.
+        topic: The content topic.
+        bound_network: What the signature is bound to; empty for none.
+    """
+
+    __slots__ = (
+        "_envelope_attributes",
+        "_id",
+        "_without_rows",
+        "bound_network",
+        "envelope",
+        "header",
+        "indexes",
+        "is_pack",
+        "pack",
+        "rows",
+        "topic",
+    )
+
+    def __init__(
+        self, header: MsgHeader, content: bytes | Excerpt, topic: str, bound_network: str
+    ) -> None:
+        self.header = header
+        self.topic = topic
+        self.bound_network = bound_network
+        self.envelope = b""
+        """The bytes of the blob before its payload."""
+        self._envelope_attributes: Mapping[str, str] | None = None
+        self._id: str | None = None
+        self.rows: Sequence[Row] | Mapping[int, Row]
+        """By index. A plain message has one, without its attributes."""
+        self.indexes: Sequence[int]
+        """Of the messages, ascending; an excerpt lacks some."""
+        if isinstance(content, Excerpt):
+            self.rows = shown = content.rows
+            self.indexes = list(shown)
+            self.is_pack = True
+        else:
+            found, payload = unwrap(content)
+            packed = unpack(payload) if found is not None and found.pack else None
+            self.rows = packed or [(payload, b"")]
+            self.indexes = range(len(self.rows))
+            self.is_pack = packed is not None
+            if found is not None:
+                self.envelope = content[: len(content) - len(payload)]
+                self._envelope_attributes = None if self.is_pack else found.attributes
+                self._id = found.id
+        self.pack = content if self.is_pack else None
+        """The whole blob of a pack, or its excerpt."""
+        self._without_rows: MessageSource | None = None
+        """What a record refers to; rows take several times the memory of their blob."""
+        if self.is_pack:
+            self._without_rows = copy(self)
+            self._without_rows.rows = ()
+
+    def id_of(self, index: int) -> ContentId:
+        """Return the ``header.content_id`` of a message."""
+        whole = self.header.content_id
+        return ContentId(record_id(whole, index)) if self.is_pack else whole
+
+    @overload
+    def message(self, index: int) -> TopicMessage: ...
+
+    @overload
+    def message[Kind: TopicMessage](
+        self, index: int, kind: type[Kind], late: bool = False, attempt: int = 1
+    ) -> Kind: ...
+
+    def message(
+        self,
+        index: int,
+        kind: type[TopicMessage] = TopicMessage,
+        late: bool = False,
+        attempt: int = 1,
+    ) -> TopicMessage:
+        """Return the message with one of `indexes`."""
+        made = _draft_of(kind)()  # type: ignore[arg-type]
+        made.payload, attributes = self.rows[index]
+        made.late = late
+        made.attempt = attempt
+        made.topic = self.topic
+        made.id = self._id
+        made.packed = self.is_pack
+        made.index = index
+        made._source = self._without_rows or self  # noqa: SLF001
+        if attributes:
+            made._encoded_attributes = attributes  # noqa: SLF001
+        else:
+            made.attributes = self._envelope_attributes or {}
+        if not self.is_pack:
+            made.header = self.header
+        made.__class__ = kind
+        message: TopicMessage = made
+        return message
+
+    def messages(self) -> list[TopicMessage]:
+        """Return all its messages."""
+        return [*map(self.message, self.indexes)]
+
+
+def content_of(message: Message) -> bytes | Excerpt:
+    """Return what `MessageSource` takes of a message that has its payload or an excerpt."""
+    if message.excerpt:
+        return Excerpt.decode(message.header, message.excerpt)
+    payload = message.payload
+    assert payload is not None
+    return payload
+
+
+@cache
+def _draft_of(kind: type) -> Any:
+    """Return a class with the same slots that is not frozen, and so is quick to fill."""
+    writable = {name: getattr(object, name) for name in ("__init__", "__setattr__", "__delattr__")}
+    return type("Draft", (kind,), {"__slots__": (), **writable})
+
+
+class _Done:
+    """What a job's calls return.
+
+    Users of other libraries await these calls. An error for that would skip the rest of a handler
+    whose job is already acknowledged.
+    """
+
+    def __await__(self) -> Generator[Any]:
+        yield from ()
+
+    def __bool__(self) -> bool:
+        return False  # it stands in for None
+
+
+DONE: Final = _Done()
+
+
+def _no_job(where: str) -> ClientArgumentError:
+    return ClientArgumentError(
+        "this message is not acknowledged by itself",
+        where=where,
+        hint='subscribe with ack="explicit", or call the subscriber\'s ack(); '
+        "only a group has nak, in_progress and reject",
+    )

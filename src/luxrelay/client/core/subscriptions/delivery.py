@@ -1,0 +1,275 @@
+"""`SubscriberDelivery`: gives the application its messages, and knows when each is handled.
+
+A message counts as handled when the next one is asked for, at `ack`, or when its receiver leaves
+the block without an error. Its record is then appended to the `PositionLog`, so a killed process
+loses nothing and repeats its last message. The blocking form takes most messages from a
+`ThreadHandover`, in the caller's thread. Nothing here waits.
+*A pack* is one message to all of these. It stays in hand as an `OpenPack` until its last record is
+handled, and meanwhile the position has the indexes of the handled ones. An excerpt is handled in
+the same way, but never moves its lane: the gap that follows it does.
+*Explicit acknowledgements* put `PendingAcks` between the queue and the position.
+*Other changes* of the position wait in the same queue, behind the events that report them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from itertools import islice, takewhile
+from typing import TypeGuard, cast
+from weakref import WeakValueDictionary
+
+from luxrelay.bus.model.events import Beyond, Missed
+from luxrelay.bus.seq_ranges import SeqRanges, union
+from luxrelay.client.core.activity import Receiving
+from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.message import MessageSource, TopicMessage, content_of
+from luxrelay.client.core.ports import ReadRelay
+from luxrelay.client.core.reader.actions import Passed
+from luxrelay.client.core.reader.handled import short_id
+from luxrelay.client.core.reader.saved import HandledLane
+from luxrelay.client.core.subscriptions.acks import PendingAcks, UnackedMessage
+from luxrelay.client.core.subscriptions.event_queue import SubscriberQueue
+from luxrelay.client.core.subscriptions.feed import Queued, Reached
+from luxrelay.client.core.subscriptions.handled_records import HandledRecords
+from luxrelay.client.core.subscriptions.handover import Opened, ThreadHandover
+from luxrelay.client.core.subscriptions.open_pack import Claim, OpenPack, unreported_gap
+from luxrelay.client.core.subscriptions.recorder import PositionRecorder
+from luxrelay.client.core.topics import Topics
+from luxrelay.client.values import Event, Message
+
+
+def _in_order(event: Queued) -> TypeGuard[Message]:
+    """Return True for a message that only moves its lane forward."""
+    return isinstance(event, Message) and not (event.late or event.excerpt)
+
+
+class SubscriberDelivery:
+    """Only `take_here` and `open_pack` are for other threads than the loop's.
+
+    Args:
+        core: The client.
+        topics: Those of the messages.
+        queue: Its first event is the next.
+        recorder: Takes what is handled.
+        acks: None unless acknowledgements are explicit.
+        on_event: Is given what is not a message.
+    """
+
+    def __init__(
+        self,
+        core: ClientCore[ReadRelay],
+        topics: Topics,
+        queue: SubscriberQueue,
+        recorder: PositionRecorder,
+        *,
+        acks: PendingAcks | None,
+        on_event: Callable[[Event], None],
+    ) -> None:
+        self._core = core
+        self._topics = topics
+        self._queue = queue
+        self._recorder = recorder
+        self._position = recorder.position
+        self._log = recorder.log
+        self._on_event = on_event
+        self.acks = acks
+        self.in_hand: Message | None = None
+        self.claim: Claim = Receiving()
+        """The call that took it, or its records."""
+        self.open_pack: OpenPack | None = None
+        """The pack whose records may be taken without the loop; perhaps a finished one."""
+        self._excerpts = HandledRecords()
+        """What this run has delivered of excerpts; the position may wait for acknowledgements."""
+        self._handover: ThreadHandover | None = None
+        self.jobs: WeakValueDictionary[int, UnackedMessage] = WeakValueDictionary()
+        """The messages with an ``ack`` of their own that the application still refers to."""
+
+    @property
+    def has_unsaved_message(self) -> bool:
+        """Whether `handled` would move the position in the file."""
+        return bool(self._log.name) and self.in_hand is not None and not self.claim.raised
+
+    def hand_over(self, receiving: Receiving) -> None:
+        """Let `take_here` have the messages that follow in order the one just taken."""
+        del receiving  # the claim has it
+        self.take_back()
+        first = self.in_hand
+        if first and _in_order(first) and not self._log.needs_snapshot:
+            following = takewhile(_in_order, self._queue.first_half())
+            messages = [first, *cast("Iterable[Message]", following)]
+            number = self.acks.count if self.acks else None
+            self._handover = ThreadHandover(messages, self.claim, self._log, number)
+
+    def take_here(self, receiving: Receiving) -> TopicMessage | None:
+        """Take a message in an application thread; None if only the loop can."""
+        if (pack := self.open_pack) is not None and (taken := pack.take(receiving)):
+            return taken
+        handover = self._handover
+        if handover is None or (opened := handover.take(receiving, self._open)) is None:
+            return None
+        taken, claim = opened
+        if isinstance(claim, OpenPack):
+            self.resume_pack(claim)
+        return taken
+
+    def _open(self, message: Message, number: int, receiving: Receiving) -> Opened | None:
+        """Return the first that the application gets of a message, unless it has had all."""
+        topic, network = self._topics.of(message), self._core.bound_network
+        source = MessageSource(message.header, content_of(message), topic, network)
+        if not source.is_pack:
+            return self._make(source, message.late, number, 0), receiving
+        handled = self._handled_of(message)
+        if self.acks or message.late:
+            pack = OpenPack(source, handled, partial(self._make, source, message.late, number))
+        else:
+            pack = OpenPack(source, handled, source.message)
+        return None if (first := pack.take(receiving)) is None else (first, pack)
+
+    def _handled_of(self, pack: Message) -> SeqRanges:
+        name = short_id(pack.header)
+        return union(self._position.packs.of(name), self._excerpts.of(name))
+
+    def _report_omitted(self, excerpt: Message) -> None:
+        """See to it that a gap follows the excerpt at the front of the queue."""
+        following = islice(self._queue, 1, None)
+        topic = self._topics.of(excerpt)
+        if gap := unreported_gap(excerpt, topic, self._handled_of(excerpt), following):
+            self._queue.put_at(1, gap)
+
+    def _make(self, source: MessageSource, late: bool, number: int, index: int) -> TopicMessage:
+        if not self.acks:
+            return source.message(index, TopicMessage, late)
+        made = source.message(index, UnackedMessage, late)
+        made.belongs_to(self.acks, number)
+        self.jobs[id(made)] = made
+        return made
+
+    def resume_pack(self, pack: OpenPack) -> None:
+        """Let the records of the pack in hand be taken and saved without the loop."""
+        if self._log.name and not self.acks:
+            if (appender := self._log.appender) is None:
+                return
+            records = pack.records
+            if pack.is_whole and (cell := appender.cell()) is not None:
+                pack.save = cell.saver(records.name)
+            else:  # a cell would also cover the records that an excerpt lacks
+                pack.save = lambda index: appender.append([records.below(index).encode()])
+        self.open_pack = pack
+
+    def pause_pack(self) -> None:
+        """Have the next record taken through the loop; its file is replaced or closed."""
+        self.open_pack = None
+        if isinstance(self.claim, OpenPack):
+            self.claim.save = None
+
+    @property
+    def pack(self) -> OpenPack | None:
+        """The pack in hand."""
+        return self.claim if self.in_hand and isinstance(self.claim, OpenPack) else None
+
+    def acknowledge_all(self) -> None:
+        """Count all that was received as handled."""
+        self.handled()
+        if self.acks:
+            pack = self.pack
+            self.acks.acknowledge_all(pack.before(pack.taken) if pack else None)
+
+    def release(self) -> None:
+        """Move the position past what is acknowledged."""
+        if self.acks:
+            self.take_back()
+            if self.acks.is_acknowledged(self.claim):  # so it has reached the application
+                self.handled()
+            for each in self.acks.release(self.pack):
+                self._recorder.apply(each)
+
+    def handled(self) -> None:
+        """Count the last message as handled, if it has reached the application."""
+        self.take_back()
+        message, claim, pack = self.in_hand, self.claim, self.pack
+        if message is None:
+            return
+        if claim.raised and (pack is None or pack.taken == 1):
+            if not self._queue or self._queue[0] is not message:
+                self._queue.put_at(0, message)
+            self.in_hand = None
+        elif pack is not None and not pack.is_finished:
+            pack.give_back()
+            if not self.acks:
+                self._recorder.apply(pack.before(pack.taken))
+        else:
+            self._finish(message, pack)
+
+    def _finish(self, message: Message, pack: OpenPack | None) -> None:
+        if pack and not pack.is_whole:
+            self._excerpts.add(pack.records)
+        if self.acks:
+            self.in_hand = None
+            self.acks.add(message, pack)
+        elif pack is None:
+            self.in_hand = None
+            self._recorder.record(message)
+        else:  # after Ctrl-C it is recorded again, or the whole pack would be repeated
+            if pack.is_whole:
+                self._recorder.record(message, at_once=True)
+            else:
+                self._recorder.apply(pack.records)
+            self.in_hand = None
+
+    def take_back(self) -> None:
+        """Bring queue and position up to date with what application threads have taken."""
+        handover, self._handover = self._handover, None
+        if handover is not None:
+            *handled, (self.in_hand, self.claim) = handover.take_back(self._log)
+            for message, claim in handled:
+                if self.acks:
+                    self.acks.add(message, claim)
+                else:
+                    self._position.handled(message)
+                self._queue.drop_first()
+
+    def take_first(self, receiving: Receiving) -> TopicMessage | None:
+        """Take the first event of the queue; return it if it is a message for the application."""
+        # An event leaves the queue only once it is recorded: the next one moves the position.
+        event, report = self._queue[0], None
+        if not isinstance(event, Message):
+            report = self.note(event)
+        elif opened := self._open(event, self.acks.count if self.acks else 0, receiving):
+            taken, claim = opened
+            if event.excerpt:
+                self._report_omitted(event)
+            self.claim, self.in_hand = claim, event
+            self._queue.drop_first()
+            if isinstance(claim, OpenPack):
+                self.resume_pack(claim)
+            return taken
+        elif not event.excerpt:  # all its records are handled
+            self.note(Passed(event))
+        self._queue.drop_first()
+        if report is not None:
+            self._on_event(report)
+            if isinstance(report, Missed):
+                self._recorder.reported(report)
+        return None
+
+    def note(self, event: Queued) -> Event | None:
+        """Record an event that is no message; return it if ``on_event`` is to see it."""
+        match event:
+            case Reached() | Passed() | HandledLane():
+                (self.acks.add if self.acks and self.acks.first else self._recorder.apply)(event)
+            case Beyond():
+                return replace(event, file=self._log.name)
+            case Missed():
+                return event if self._recorder.is_news(event) else None
+            case _:
+                return event
+        return None
+
+    def settle(self) -> None:
+        """Bring the position up to date for a snapshot, which replaces the file."""
+        self.take_back()
+        self.pause_pack()
+        if (pack := self.pack) and pack.taken and not self.acks:
+            self._position.packs.add(pack.before(pack.taken - 1))

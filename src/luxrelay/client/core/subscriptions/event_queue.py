@@ -1,0 +1,64 @@
+"""`SubscriberQueue`: what the feeds have decided, and the application has yet to take."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from luxrelay.client.core.reader.actions import Passed
+from luxrelay.client.core.subscriptions.feed import Queued
+from luxrelay.client.values import Message
+
+if TYPE_CHECKING:
+    from luxrelay.client.config import SubscriberConfig
+
+
+def _size_bytes(event: Queued) -> int:
+    message = event.message if isinstance(event, Passed) else event
+    return len(message.blob or message.excerpt) if isinstance(message, Message) else 0
+
+
+class SubscriberQueue(deque[Queued]):
+    """Read it as a deque; only its own methods keep the count of bytes.
+
+    It includes what is handed over to threads, until that is taken back.
+    """
+
+    def __init__(self, config: SubscriberConfig, notify: Callable[[], None]) -> None:
+        super().__init__()
+        self._config = config
+        self._notify = notify
+        self._bytes = 0
+        self.drains = 0
+        """Counts the times that the application has made room."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has reached one of its limits."""
+        config = self._config
+        is_over = len(self) >= config.queue_max or self._bytes >= config.queue_bytes_max
+        return is_over and bool(self)
+
+    def put(self, event: Queued) -> None:
+        """Add an event without waiting, so that the queue has the order of the decisions."""
+        self._bytes += _size_bytes(event)
+        self.append(event)
+        self._notify()
+
+    def put_at(self, index: int, event: Queued) -> None:
+        """Add an event ahead of others."""
+        self._bytes += _size_bytes(event)
+        self.insert(index, event)
+
+    def first_half(self) -> Iterable[Queued]:
+        """Return the events that leave the feeds half of the room."""
+        return islice(self, self._config.queue_max // 2)
+
+    def drop_first(self) -> None:
+        """Remove the first event."""
+        self._bytes -= _size_bytes(self.popleft())
+        if len(self) <= self._config.queue_max // 2:  # the reader refills in batches
+            self.drains += not self.is_full
+            self._notify()

@@ -1,1 +1,0 @@
-"""The sections of a relay's configuration; `luxrelay.node.config` loads them."""

@@ -1,0 +1,333 @@
+"""State of the dashboard as JSON: samples of the last minutes, and the present.
+
+Theory of operation
+-------------------
+*Decides* which numbers a person sees. *Does not know* sockets; `live.py` sends what this makes.
+*Samples*: one a second, of counters that are cheap to read; the page draws rates from their
+differences. *State*: read in a worker thread, once a sample, however many watch.
+*Bounds*: ``SAMPLES_MAX``, ``GROUPS_MAX``, ``TOPICS_MAX`` and ``PEERS_MAX``.
+
+Source: docs/how-to/monitor.md; LP-6491.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from luxrelay.base.parsing.wire import to_hex
+from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
+from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
+from luxrelay.bus.records.pack import decode_attributes, first_record, rows_of
+from luxrelay.gossip import PeerId
+from luxrelay.node.api.http.dashboard.troubles import troubles
+from luxrelay.node.api.http.group_routes import group_json
+from luxrelay.node.core.commit.verdict_counts import VerdictCounts
+from luxrelay.node.core.feed import PREVIEW_BYTES, RECENT_MAX, Preview
+from luxrelay.node.core.groups.values import GroupStatus, RetriedRun, is_visitor
+from luxrelay.node.core.latency import LatencyHistogram
+from luxrelay.node.core.reports import peer_rows
+from luxrelay.node.core.topics.hosted import HostedNamespace
+from luxrelay.node.net.stats import NetStats
+from luxrelay.node.store import NamespaceHead, RelayStore
+
+SAMPLES_MAX: Final = 180
+"""Samples kept: three minutes."""
+SAMPLE_MS: Final = 1000
+"""Milliseconds between two samples."""
+GROUPS_MAX: Final = 100
+TOPICS_MAX: Final = 20
+"""Topics shown without a search: those that lack messages, then the latest written."""
+TOPIC_CHARS_MAX: Final = 200
+"""Longer names are cut, since each watcher gets them every second; the page then uses the id."""
+LANES_READ_MAX: Final = 1000
+"""Lanes looked at of one namespace."""
+PEERS_MAX: Final = 200
+"""Peers shown."""
+GAPS_MAX: Final = 1000
+"""Gaps counted of one namespace."""
+_ATTRIBUTES_SHOWN: Final = 8
+ORIGINS: Final = ("gossip", "publish", "sync")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DashboardSources:
+    """Where the numbers come from."""
+
+    store: RelayStore
+    counts: VerdictCounts
+    latency: LatencyHistogram
+    net: Callable[[], NetStats]
+    """Called on the loop."""
+    explain: Callable[[PeerId], Mapping[str, Any] | None]
+    """Called on the loop."""
+    status: Callable[[], dict[str, Any]]
+    """Called in a worker thread."""
+    healthy: Callable[[], tuple[bool, dict[str, Any]]]
+    """Called in a worker thread."""
+    namespaces: Callable[[], Sequence[HostedNamespace]]
+    clock_ms: Callable[[], int]
+    info: Mapping[str, Any]
+    listed_peers: Sequence[str] = ()
+    """The multiaddresses of ``gossip.peers``."""
+    peer_names: Callable[[], Mapping[str, str]] = dict
+    """What those call themselves, by their ids."""
+
+
+class Samples:
+    """The counters of the last minutes."""
+
+    def __init__(self, sources: DashboardSources) -> None:
+        """Start empty."""
+        self._sources = sources
+        self.kept: deque[dict[str, Any]] = deque(maxlen=SAMPLES_MAX)
+        """Oldest first."""
+
+    def take(self) -> dict[str, Any]:
+        """Take one more and return it; called on the loop."""
+        sources = self._sources
+        net = sources.net()
+        counts = sources.counts.snapshot()
+        accepted = dict.fromkeys(ORIGINS, 0)
+        for (origin, kind, _), count in counts.items():
+            if kind is VerdictKind.ACCEPT and origin in accepted:
+                accepted[origin] += count
+        buckets, _ = sources.latency.snapshot()
+        sample = {
+            "ms": sources.clock_ms(),
+            "accepted": accepted,
+            "received": net.router.received,
+            "duplicates": net.router.duplicates,
+            "rejected": net.router.rejected,
+            "ignored": net.router.ignored,
+            "bytesIn": net.host.bytes_in,
+            "bytesOut": net.host.bytes_out,
+            "latency": [count for _, count in buckets],
+        }
+        self.kept.append(sample)
+        return sample
+
+
+def network_state(sources: DashboardSources) -> dict[str, Any]:
+    """Return peers and meshes; called on the loop."""
+    net = sources.net()
+    rows = peer_rows(net, sources.explain)
+    return {
+        "peers": rows[:PEERS_MAX],
+        "peersTotal": len(rows),
+        "listed": _listed_peers(sources),
+        "connected": net.host.peers,
+        "mesh": dict(net.router.mesh),
+        "pending": net.router.pending,
+    }
+
+
+def _listed_peers(sources: DashboardSources) -> dict[str, str]:
+    """Return host and port of each configured peer, by its id, after its name if it gave one."""
+    found = {}
+    names = sources.peer_names()
+    for address in sources.listed_peers[:PEERS_MAX]:
+        place, _, peer_id = address.rpartition("/p2p/")
+        if peer_id != sources.info.get("peerId"):
+            where = ":".join(place.split("/")[2:5:2])
+            found[peer_id] = f"{names[peer_id]} at {where}" if peer_id in names else where
+    return found
+
+
+def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state, given the result of `network_state`; called in a worker thread."""
+    now_ms = sources.clock_ms()
+    store = sources.store.stats()
+    status = sources.status()
+    healthy, health = sources.healthy()
+    topics = [_topic(sources.store, each) for each in sources.namespaces()]
+    topics.sort(key=lambda each: (not each["missing"], -each["lastTimestamp"]))
+    state = {
+        "ms": now_ms,
+        "info": dict(sources.info),
+        "uptimeS": status.get("uptime_s", 0),
+        "healthy": healthy,
+        "net": net,
+        "clock": dict(health.get("clock", {})),
+        "store": {
+            "messages": store.messages,
+            "namespaces": store.namespaces,
+            "sizeBytes": store.size_bytes,
+            "maxBytes": store.max_storage_bytes,
+            "windowS": max(0, now_ms - store.oldest_timestamp) // 1000
+            if store.oldest_timestamp
+            else 0,
+            "hitRate": round(store.hit_rate, 4),
+            "syncs": store.syncs,
+            "batches": store.batches,
+            "evicted": sum(store.evicted.values()),
+            "refused": sum(store.refused.values()),
+            "equivocations": store.equivocations,
+        },
+        "gc": {
+            "running": store.gc.running,
+            "cycles": store.gc.cycles,
+            "deleted": store.gc.messages_deleted,
+            "clockMovedMs": store.gc.clock_moved_ms,
+        },
+        "archive": {"handoffs": store.handoffs, "held": store.held, "lost": store.unread_evicted},
+        "catchUp": status.get("catch_up", {}),
+        "consortium": status.get("consortium"),
+        "resolved": status.get("resolved"),
+        "missing": sum(each["missing"] for each in topics),
+        "topics": topics,
+    }
+    listed = [each._asdict() for each in troubles(health, state)]
+    total = max(len(topics), status.get("topics", {}).get("named", 0))
+    return state | {"troubles": listed, "topics": topics[:TOPICS_MAX], "topicsTotal": total}
+
+
+def _heads(store: RelayStore, topic: NamespaceId) -> tuple[Sequence[NamespaceHead], bytes]:
+    return store.heads(topic, b"", LANES_READ_MAX)
+
+
+def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
+    heads, cursor = _heads(store, hosted.namespace_id)
+    incomplete = (each for each in heads if each.latest_seq > each.contiguous_seq)
+    gaps = (gap for each in incomplete for gap in store.expected(each.namespace_id, GAPS_MAX))
+    return {
+        "id": to_hex(hosted.namespace_id),
+        "topic": hosted.content_topic[:TOPIC_CHARS_MAX],
+        "messages": store._records_in(heads),  # noqa: SLF001  no user needs it
+        "more": bool(cursor),
+        "lastTimestamp": max((each.latest_timestamp for each in heads), default=0),
+        "missing": sum(last - first + 1 for first, last in gaps),
+    }
+
+
+def groups_state(
+    statuses: Sequence[GroupStatus], store: RelayStore, retried: Collection[RetriedRun]
+) -> dict[str, Any]:
+    """Return the consumer groups; of many, those in trouble and those furthest behind."""
+
+    def urgency(group: GroupStatus) -> tuple[bool, bool, int]:
+        age_ms = group.oldest.age_ms if group.oldest else 0
+        return not is_visitor(group.owner), bool(group.overdue or group.blocked), age_ms
+
+    # A letter names its group only in its payload, so groups that share a topic get a bound.
+    writers = Counter(each.dead_letters for each in statuses if each.totals.dead_lettered)
+    shown = heapq.nlargest(GROUPS_MAX, statuses, key=urgency)
+    letter_topics = {each.dead_letters for each in shown if each.dead_letters in writers} - {""}
+    open_in = _open_letters(store, letter_topics, retried)
+    groups = [
+        group_json(each)
+        | {
+            "topic": each.topic[:TOPIC_CHARS_MAX],
+            "topicId": to_hex(topic_namespace(each.topic)),
+            "deadLetters": each.dead_letters[:TOPIC_CHARS_MAX],
+            "deadLettersId": each.dead_letters and to_hex(topic_namespace(each.dead_letters)),
+            "openLetters": min(each.totals.dead_lettered, open_in.get(each.dead_letters, 0)),
+            "sharesLetters": writers[each.dead_letters] > 1,
+        }
+        for each in shown
+    ]
+    return {"groups": groups, "groupsTotal": len(statuses)}
+
+
+def _open_letters(
+    store: RelayStore, topics: Collection[str], retried: Collection[RetriedRun]
+) -> dict[str, int]:
+    """Return how many stored messages of some dead-letter topics nobody has retried."""
+    runs_of = defaultdict[NamespaceId, list[RetriedRun]](list)
+    for run in sorted(retried) if topics else ():
+        runs_of[run.lane].append(run)
+    found = dict.fromkeys(topics, 0)
+    for topic in topics:
+        for head in _heads(store, topic_namespace(topic))[0]:
+            count = head.messages
+            reached = head.earliest_seq - 1  # runs may overlap
+            for run in runs_of[head.namespace_id]:
+                last = min(run.last, head.latest_seq)
+                count -= max(0, last - max(reached, run.first - 1))
+                reached = max(reached, last)
+            found[topic] += max(0, count)
+    return found
+
+
+class _Content(NamedTuple):
+    """Of a plain message, or of one record."""
+
+    start: bytes | None
+    """Of the payload; None if the relay lacks it."""
+    size_bytes: int
+    envelope: MessageEnvelope | None = None
+    place: int | None = None
+    """In its pack."""
+
+
+def previews_json(
+    messages: Sequence[Preview], name_of: Callable[[NamespaceId], str]
+) -> list[dict[str, Any]]:
+    """Return the newest records of some stored messages for the live view, the oldest first."""
+    newest = ((x, each) for x in reversed(messages) for each in _newest_first(x))
+    return [_preview_json(*each, name_of) for each in islice(newest, RECENT_MAX)][::-1]
+
+
+def _newest_first(message: Preview) -> Iterator[_Content]:
+    blob, blob_len = message.preview, message.header.blob_len
+    if blob is None:
+        yield _Content(None, blob_len)
+    elif rows := rows_of(blob):
+        for index, (payload, cell) in reversed(list(enumerate(rows))):
+            envelope = MessageEnvelope(decode_attributes(cell)) if cell else None
+            yield _Content(payload, len(payload), envelope, index)
+    else:
+        envelope, size = read_envelope(blob) or (None, 0)
+        is_cut = envelope is not None and envelope.pack and len(blob) < blob_len
+        first = first_record(blob[size:], blob_len - size) if is_cut else None
+        if first is None:
+            yield _Content(blob[size:], blob_len - size, envelope)
+        else:  # a pack that is too large to keep, which has one large record
+            yield _Content(first[1], blob_len - size, None, 0)
+
+
+def _preview_json(
+    message: Preview, content: _Content, name_of: Callable[[NamespaceId], str]
+) -> dict[str, Any]:
+    """Return it with text where it is text."""
+    preview, envelope = content.start and content.start[:PREVIEW_BYTES], content.envelope
+    text: str | None = None
+    if preview is not None:
+        try:
+            text = preview.decode()
+        except UnicodeDecodeError as error:
+            # A cut inside the last letter is no reason to show hex.
+            cut = len(preview) - error.start < 4 and content.size_bytes > len(preview)
+            text = preview[: error.start].decode() if cut else None
+        if text is not None and not all(c.isprintable() or c in "\n\t" for c in text):
+            text = None
+    return {
+        "id": to_hex(message.header.namespace_id),
+        "topic": name_of(message.parent)[:TOPIC_CHARS_MAX],
+        "topicId": to_hex(message.parent),
+        "seq": message.header.seq,
+        "timestamp": message.header.timestamp,
+        "storedAt": message.stored_at,
+        "sender": to_hex(message.header.sender_address),
+        "bytes": content.size_bytes,
+        "text": text,
+        "hex": None if preview is None or text is not None else preview[:32].hex(),
+        "door": message.origin.value,
+        **({} if content.place is None else {"index": content.place}),
+        **({"envelope": _envelope_json(envelope)} if envelope else {}),
+    }
+
+
+def _envelope_json(envelope: MessageEnvelope) -> dict[str, Any]:
+    """Return the beginning of an envelope; a topic's history has all of it."""
+    first = islice(envelope.attributes.items(), _ATTRIBUTES_SHOWN)
+    return {
+        "id": envelope.id,
+        "delayMs": envelope.delay_ms,
+        "retry": envelope.retry,
+        "attributes": [[name, value[:PREVIEW_BYTES]] for name, value in first],
+    }

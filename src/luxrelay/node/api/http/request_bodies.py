@@ -1,0 +1,238 @@
+"""The JSON bodies of HTTP requests; a subscription is in `subscribe_request.py`.
+
+A member is `unchecked` where the relay checks it, so that gRPC returns the same error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final, Self
+
+from luxrelay.base.parsing.text import clean
+from luxrelay.base.parsing.wire import from_hex
+from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
+from luxrelay.bus.model.blocks import STATES
+from luxrelay.bus.model.groups import REPORTED_MAX
+from luxrelay.errors import GatewayError, HeaderError
+from luxrelay.node.api.http.exchange import parsed_json
+from luxrelay.node.api.http.json_objects import JsonObject, json_field
+from luxrelay.node.api.http.json_types import (
+    BASE64,
+    BOOLEAN,
+    HEX,
+    NAMESPACE_ID,
+    TOPIC,
+    JsonType,
+    array,
+    checked,
+    hex_string,
+    matching,
+    unchecked,
+)
+from luxrelay.node.api.http.messages import too_many_items
+from luxrelay.node.api.http.schemas import bytes_in_hex, ref
+from luxrelay.node.core import admin
+from luxrelay.node.core.access.topic_limit import TOPICS_MAX
+from luxrelay.node.core.commit.batch import Batch
+from luxrelay.node.core.topics.hosted import DOCUMENTS_MAX
+
+_ABSENT: Final = object()
+
+
+class RequestBody(JsonObject):
+    """The whole body of a request."""
+
+    @classmethod
+    def parse(cls, body: bytes) -> Self:
+        """Return the object in a body; raises `GatewayError`."""
+        return cls.decode(parsed_json(body))
+
+    @classmethod
+    def check_names(cls, value: Any, where: str) -> None:
+        """Tell someone who types the request which members there are."""
+        where = where or "body"
+        if not isinstance(value, dict):
+            needed = [name for name in cls.members if name in cls.required] or cls.members
+            raise GatewayError(f"expected an object with {' and '.join(needed)}", where=where)
+        for name in value:
+            if name not in cls.names:
+                hint = f"the members are {', '.join(cls.members)}"
+                what = f"there is no member {clean(name, 40)!r}"
+                raise GatewayError(what, where=where, hint=hint)
+        if missing := cls.missing(value):
+            raise GatewayError(f"the member {missing!r} is missing", where=where)
+
+
+def _header(value: Any, where: str) -> Any:
+    """Return the bytes of LP-6411's JSON object, or of hex digits."""
+    if isinstance(value, str):
+        return HEX.decode(value, where)
+    try:
+        return MsgHeader.from_json(value).encode()
+    except HeaderError as error:
+        raise GatewayError(error.what, where=f"{where} {error.where}".strip()) from error
+
+
+class PublishEntry(JsonObject):
+    """One of the ``messages`` of a publish, also on a WebSocket."""
+
+    header: bytes = json_field(JsonType(_header, {"anyOf": [ref("HeaderIn"), HEX.schema]}))
+    blob: bytes = json_field(BASE64, b"")
+    parent_id: bytes = json_field(NAMESPACE_ID.or_null(b""), b"")
+    sidecar: bytes = json_field(BASE64, b"")
+
+    @classmethod
+    def check_names(cls, value: Any, where: str) -> None:
+        """List the members."""
+        if not cls.has_names(value):
+            raise GatewayError(f"expected an object with {', '.join(cls.members)}", where=where)
+
+
+def batch_of_json(messages: object, items_max: int) -> Batch:
+    """Return the ``messages`` of a publish.
+
+    Raises:
+        GatewayError: they have another form; ``where`` names the message.
+
+    """
+    if not isinstance(messages, list) or not messages:
+        raise GatewayError("expected a list of one message at least", where="messages")
+    if len(messages) > items_max:
+        raise too_many_items(items_max)
+    batch = Batch()
+    for index, each in enumerate(messages):
+        entry = PublishEntry.decode(each, f"messages[{index}]")
+        batch.add_published(entry.header, entry.blob, entry.parent_id, entry.sidecar)
+    return batch
+
+
+class NewMessages(RequestBody):
+    """``POST /v1/messages``."""
+
+    messages: object = json_field(unchecked(type="array", items=ref("PublishItem"), minItems=1))
+    """For `batch_of_json`."""
+
+    @classmethod
+    def check_names(cls, value: Any, where: str) -> None:
+        """Name the only member."""
+        if not cls.has_names(value):
+            raise GatewayError('expected an object with "messages"', where=where or "body")
+
+
+def _hex_text(value: Any, where: str) -> Any:
+    if not isinstance(value, str):
+        raise GatewayError("expected hex digits", where=where)
+    return HEX.decode(value, where)
+
+
+_HEX_TEXT: Final = JsonType(_hex_text, {"type": "string"})
+_DOCUMENTS: Final = array(_HEX_TEXT, DOCUMENTS_MAX, indexed=True)
+
+
+def _policy_documents(value: Any, where: str) -> Any:
+    array(checked(lambda x: isinstance(x, str), "hex digits"), DOCUMENTS_MAX).decode(value, where)
+    return _DOCUMENTS.decode(value, where)
+
+
+class NewPolicy(RequestBody):
+    """``POST /v1/namespaces/{namespace}/policy``."""
+
+    documents: Sequence[bytes] = json_field(
+        JsonType(_policy_documents, {**_DOCUMENTS.schema, "minItems": 1})
+    )
+    backdate: bool = json_field(BOOLEAN, False)
+
+
+class NewFollowed(RequestBody):
+    """``POST /admin/v1/namespaces``."""
+
+    namespace_id: bytes | None = json_field(
+        JsonType(_HEX_TEXT.or_null().decode, bytes_in_hex(NAMESPACE_BYTES)), None
+    )
+    content_topic: object = json_field(
+        unchecked(type="string", minLength=1, maxLength=admin.TOPIC_CHARS_MAX), ""
+    )
+    documents: Sequence[bytes] = json_field(_DOCUMENTS, ())
+
+
+def _up_to(most: int, least: int = 0) -> JsonType:
+    return unchecked(type="integer", minimum=least, maximum=most)
+
+
+_TOPICS: Final = unchecked(**array(TOPIC, TOPICS_MAX).schema)
+
+
+class NewToken(RequestBody):
+    """``POST /admin/v1/tokens``."""
+
+    name: object = json_field(unchecked(type="string", pattern="^[A-Za-z0-9._@ -]{1,64}$"))
+    scopes: object = json_field(
+        unchecked(type="array", items={"enum": ["read", "publish", "admin"]}, minItems=1)
+    )
+    days: object = json_field(_up_to(admin.DAYS_MAX), 0)
+    requests_per_s: object = json_field(_up_to(admin.REQUESTS_PER_S_MAX), 0)
+    publish_bytes_per_s: object = json_field(_up_to(admin.BYTES_PER_S_MAX), 0)
+    topics: object = json_field(_TOPICS, _ABSENT)
+    topic_prefixes: object = json_field(_TOPICS, _ABSENT)
+    read_topics: object = json_field(_TOPICS, _ABSENT)
+    read_topic_prefixes: object = json_field(_TOPICS, _ABSENT)
+
+    @property
+    def limit(self) -> dict[str, object]:
+        """Those of the lists that are given; null must not pass for "every topic"."""
+        lists = self.topics, self.topic_prefixes, self.read_topics, self.read_topic_prefixes
+        return {k: v for k, v in zip(admin.TOPIC_LISTS, lists, strict=True) if v is not _ABSENT}
+
+
+class NewBan(RequestBody):
+    """``POST /admin/v1/bans``."""
+
+    peer_id: object = json_field(unchecked(type="string", minLength=1))
+    seconds: object = json_field(_up_to(admin.BAN_S_MAX, least=1))
+    reason: object = json_field(
+        unchecked(type="string", minLength=1, maxLength=admin.REASON_CHARS_MAX)
+    )
+
+
+class NewBlock(RequestBody):
+    """``POST /admin/v1/blocks``."""
+
+    state: object = json_field(unchecked(enum=list(STATES)))
+    height: object = json_field(_up_to(MAX_U64))
+    hash: bytes = json_field(
+        matching(re.compile("(0x)?[0-9a-fA-F]{64}"), "64 hex digits").then(from_hex)
+    )
+
+
+class GroupName(RequestBody):
+    """``POST /admin/v1/groups/delete``."""
+
+    topic: object = json_field(unchecked(type="string"))
+    group: object = json_field(unchecked(type="string"))
+
+
+class GroupReset(GroupName):
+    """``POST /admin/v1/groups/reset``."""
+
+    to: object = json_field(unchecked(enum=["earliest", "latest"]))
+
+
+class NewRetries(RequestBody):
+    """``POST /v1/retries``."""
+
+    topic: str = json_field(TOPIC)
+    content_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), REPORTED_MAX))
+
+
+BODY_SCHEMAS: Final = {
+    "Publish": NewMessages.schema(),
+    "NewRetries": NewRetries.schema(),
+    "PublishItem": PublishEntry.schema(),
+    **{
+        each.__name__: each.schema()
+        for each in (NewPolicy, NewFollowed, NewToken, NewBan, NewBlock, GroupName, GroupReset)
+    },
+}
+"""By the names that routes refer to."""

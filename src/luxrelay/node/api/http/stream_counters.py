@@ -1,0 +1,42 @@
+"""The counters of WebSockets and event streams."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from luxrelay.base.metrics import counter, gauge
+
+
+@dataclass(slots=True, kw_only=True)
+class StreamCounters:
+    """What the sessions did since the start."""
+
+    open: int = gauge("luxrelay_gateway_websockets", "Open WebSockets and event streams.")
+    streams: int = gauge("luxrelay_gateway_streams", "Open streams of multiplexed WebSockets.")
+    subscriptions: int = counter("luxrelay_gateway_subscriptions", "Subscriptions started.")
+    messages: int = counter("luxrelay_gateway_messages_told", "Messages delivered to subscribers.")
+    from_memory: int = counter(
+        "luxrelay_gateway_messages_from_memory",
+        "Messages read for subscribers from memory instead of disk.",
+    )
+    at_once: int = counter(
+        "luxrelay_gateway_messages_at_once",
+        "Messages written to subscribers directly, without waking their task.",
+    )
+    gaps: int = counter("luxrelay_gateway_gaps_told", "Gaps reported to subscribers.")
+    late: int = counter(
+        "luxrelay_gateway_messages_late", "Messages delivered to subscribers out of order."
+    )
+    slow: int = counter(
+        "luxrelay_gateway_subscribers_slow", "Streams closed because the client stopped reading."
+    )
+    faults: int = counter(
+        "luxrelay_gateway_subscribers_failed", "Streams closed by an unexpected error in the relay."
+    )
+    crowded: int = counter(
+        "luxrelay_gateway_subscribers_crowded",
+        "Streams without a token that were evicted for a new one.",
+    )
+    published: int = counter(
+        "luxrelay_gateway_messages_published", "Messages published over WebSockets."
+    )

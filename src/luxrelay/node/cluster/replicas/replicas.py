@@ -1,0 +1,458 @@
+"""Collects storage receipts for what a client publishes.
+
+A request that names no ``replicas`` gets the relay's default, which is two in a cluster. Its client
+sees only the usual receipts, or an error without them.
+
+The batch is published as any other, with a `Claim`. This relay signs for the commit's claims in the
+thread that synced it, and each linked peer in its answer to the commit's frame. So the usual
+request has no task and asks nobody.
+
+What that leaves open is asked for, again and again, until each stored message has enough signatures
+or the time is over: a message that was stored before, a fetched payload, a peer without a link. The
+client verifies the receipts itself; they are verified here too, so that a lying peer cannot end the
+wait. Nothing is remembered between requests.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Final, Literal
+
+import trio
+
+from luxrelay.base.metrics import counter
+from luxrelay.base.observers import Observers
+from luxrelay.base.pause import doubled
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.proofs.storage_receipt import (
+    MESSAGES_MAX,
+    NONCE_BYTES,
+    ReplicaRequest,
+    ReplicatedAnswer,
+    StorageReceipt,
+    copies_text,
+    peer_key,
+)
+from luxrelay.errors import GatewayError, NetError
+from luxrelay.gossip.peer_ids import peer_id_of
+from luxrelay.node.cluster.replicas.links import StorageLinks
+from luxrelay.node.cluster.replicas.storage_signer import StorageSigner
+from luxrelay.node.cluster.replicas.wire import Copy, Holding, copies
+from luxrelay.node.core.commit.batch import Batch, Commit
+from luxrelay.node.core.commit.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay.node.core.commit.request import CommitOutcome, PublishRequest
+from luxrelay.node.net.guarded import Faults
+from luxrelay.sync.messages import PublishReceipt, WireMessage
+
+WantedReplicas = ReplicaRequest | Literal[1] | None
+"""What a publisher asks for: storage receipts, this relay's disk alone, or the relay's default."""
+
+CLUSTER_REPLICAS: Final = 2
+"""The default of a cluster: any one disk may be lost, and any one relay of three may be away."""
+DEFAULT_WAIT_MS: Final = 2_000
+"""How long a request waits for the default replicas; its client may then try the next relay."""
+REQUESTS_MAX: Final = 1024
+"""Requests that wait for replicas; one caller has half of them at most."""
+USER_REQUESTS_MAX: Final = 32
+"""Most concurrent requests of one end user, or of one address without a token."""
+_PATIENCE_S: Final = 0.5
+"""How long a request relies on links that could give it enough copies, before it asks others."""
+_SWEEP_S: Final = 0.05
+"""One timer serves all requests, and a timeout is late by this at most."""
+_IDLE_SWEEPS: Final = 20
+_PAUSE_S: Final = 0.1
+"""Least time between two questions to one peer about one request; it doubles with each."""
+_PAUSE_MAX_S: Final = 1.0
+_COPIES_MAX: Final = 8
+"""Times that a peer gets one message, which it drops while it waits for its provider or a policy.
+
+The pauses between them outlast a provider's default timeout.
+"""
+_FAULTS: Final = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
+
+
+@dataclass(slots=True, kw_only=True)
+class ReplicaCounters:
+    """The outcomes of requests for replicas."""
+
+    replicated: int = counter(
+        "luxrelay_replica_requests",
+        "Publish requests that asked for replicas, by outcome.",
+        series=("outcome", "replicated"),
+    )
+    timed_out: int = counter("luxrelay_replica_requests", series=("outcome", "timeout"))
+    asked: int = counter(
+        "luxrelay_replica_questions",
+        "Questions to peers for a storage receipt that no link has brought.",
+    )
+
+
+class _Collection:
+    """The `ReplicaWait` of one request: its stored messages, and the receipts for them so far."""
+
+    def __init__(
+        self,
+        collector: ReplicaCollector,
+        request: ReplicaRequest,
+        claim: Claim,
+        places: Sequence[Hashable],
+        *,
+        is_default: bool,
+    ) -> None:
+        self.is_default = is_default
+        """Its client has not asked for storage receipts, and gets none."""
+        self._collector, self.request, self.claim, self.places = collector, request, claim, places
+        self.submitted: PublishRequest | None = None
+        """Once it is stored."""
+        self.batch = Batch()
+        """Once it is committed, the stored messages."""
+        self.published: Sequence[PublishReceipt] = ()
+        self.positions: list[int] | None = None
+        """Where each stored message is in the request; None if all are stored."""
+        self.stored_at = math.inf
+        self.troubles: dict[str, str] = {}
+        self.asking: dict[str, trio.CancelScope] = {}
+        self.exhausted: set[str] = set()
+        """The relays that it is pointless to ask again."""
+        self.unheard = 0
+        """Tasks whose first result a timeout must report."""
+
+    def claim_for(self, batch: Batch) -> None:
+        """See `ReplicaWait`."""
+        if batch.input_count > MESSAGES_MAX:
+            what = f"more than {MESSAGES_MAX} messages with replicas"
+            raise GatewayError(what, where="messages", code="gateway.size")
+        self.batch, self.claim.ids = batch, [each.content_id for each in batch.headers]
+        if batch and not batch.malformed:
+            batch.claims = [self.claim]
+
+    def collect(self, request: PublishRequest, receipts: Sequence[PublishReceipt]) -> None:
+        """Wait for the copies of those messages that the receipts report as stored."""
+        self.submitted, self.published, self.stored_at = request, receipts, trio.current_time()
+        if not all([each.stored for each in receipts]):  # noqa: C419  a generator costs more
+            inputs = enumerate(self.batch.inputs())
+            rows = {at: row for at, row in inputs if isinstance(row, int) and receipts[at].stored}
+            self.positions, self.batch = list(rows), self.batch.select(list(rows.values()))
+            self.claim.ids = [each.content_id for each in self.batch.headers]
+            self.claim.receipts.clear()
+            self.claim.awaited.clear()
+        self._collector.watch(self)
+
+    def close(self) -> None:
+        """See `ReplicaWait`."""
+        self.claim.over = True
+        for scope in self.asking.values():
+            scope.cancel()
+        self._collector.forget(self)
+
+    def whole(self) -> list[str]:
+        """Return the relays that have signed for every message."""
+        size = len(self.claim.ids)
+        return [relay for relay, x in self.claim.receipts.items() if len(x.messages) == size]
+
+    def copies(self) -> int:
+        """Return the number of copies of the message that has the fewest."""
+        receipts = self.claim.receipts
+        if len(self.whole()) == len(receipts):
+            return len(receipts)
+        counts = Counter(at for each in receipts.values() for at in each.messages)
+        return min(counts.values()) if len(counts) == len(self.claim.ids) else 0
+
+    def copies_of(self, wanted: Iterable[int]) -> Iterator[Copy]:
+        """Return the frames that bring a peer some of the stored messages."""
+        batch = self.batch
+
+        def message(row: int) -> WireMessage:
+            blob, sidecar = batch.blobs[row] or b"", batch.sidecars[row] or b""
+            return WireMessage(header=batch.headers[row].encode(), blob=blob, sidecar=sidecar)
+
+        return copies((batch.parents[row], message(row)) for row in wanted)
+
+    def answer(self, relays: Sequence[str]) -> ReplicatedAnswer:
+        """Return the receipts with the positions that their messages have in the request."""
+        receipts, fewest = list(self.claim.receipts.values()), self.copies()
+        if (positions := self.positions) is not None:
+            receipts = [
+                replace(each, messages=tuple([positions[at] for at in each.messages]))
+                for each in receipts
+            ]
+        short = self.claim.ids and fewest < self.request.replicas
+        return ReplicatedAnswer(
+            receipts=self.published,
+            storage_receipts=receipts,
+            relays=relays,
+            shortfall=self._shortfall() if short else "",
+            copies=fewest,
+        )
+
+    def _shortfall(self) -> str:
+        lacking = [each for each in self.claim.counted if each not in self.whole()]
+        return "; ".join(f"{x} {self.troubles.get(x, 'has not answered')}" for x in lacking)
+
+
+class ReplicaCollector:
+    """Publishes with replicas, for every transport; on the loop, but for `committed`.
+
+    Args:
+        signer: Signs this relay's own receipts.
+        links: Asks peers for theirs.
+        relays: This relay's peer id, then those that its configuration names.
+        random: Returns so many unpredictable bytes.
+        may_have: Whether a peer may learn anything of a topic; None if all may.
+        holds_back: Whether a peer must get no copies for now.
+        default: The replicas of a request that names none; None for those of a cluster.
+
+    """
+
+    def __init__(
+        self,
+        signer: StorageSigner,
+        links: StorageLinks,
+        relays: Sequence[str],
+        random: Callable[[int], bytes],
+        may_have: Callable[[bytes, NamespaceId], bool] | None = None,
+        *,
+        holds_back: Callable[[bytes], bool] = lambda _: False,
+        default: int | None = 1,
+    ) -> None:
+        self._may_have, self._holds_back = may_have, holds_back
+        self.counters = ReplicaCounters()
+        self.signer = signer
+        self.links = links
+        self._default = default
+        self._named = tuple(dict.fromkeys(relays))
+        self._light: set[str] = set()
+        self.relays = self._named
+        """Those whose receipts count, unless a request lists its own."""
+        self.commits: Observers[Commit, CommitClaims | None] = Observers()
+        """Notified of each commit with its claims, in the thread that wrote it."""
+        self._random = random
+        self._places: Counter[Hashable] = Counter()
+        self._waiting: dict[Claim, _Collection] = {}
+        """Those that are stored, the oldest first."""
+        self._sweeping = False
+
+    @property
+    def default_replicas(self) -> int:
+        """The number of disks that a receipt means if its publisher has named none."""
+        return self._default or min(CLUSTER_REPLICAS, len(self.relays))
+
+    def note_role(self, relay: str, *, is_light: bool) -> None:
+        """Leave out a named peer while it is a light node, which keeps messages for minutes."""
+        if relay in self._named[1:]:
+            (self._light.add if is_light else self._light.discard)(relay)
+            self.relays = tuple(each for each in self._named if each not in self._light)
+
+    def committed(self, commit: Commit) -> None:
+        """Have the links send a commit, and sign for its claims; any thread."""
+        claims = None
+        if commit.batch.claims:
+            stored = {each.content_id for each in commit.stored.headers}
+            if new := [each for each in commit.batch.claims if stored.issuperset(each.ids)]:
+                claims = CommitClaims(new, self._random(SEED_BYTES))
+        self.commits.notify(commit, claims)
+        if claims is not None:
+            claims.add(self.relays[0], self.signer.sign_claims(claims.statements))
+
+    def open(
+        self, wanted: WantedReplicas, caller: Hashable, *, user: bytes = b""
+    ) -> _Collection | None:
+        """Return the wait for a request's replicas, which counts against limits until its `close`.
+
+        None if this relay's disk is enough. If ``caller`` stands for many untrusted ones, ``user``
+        says which of them this is.
+
+        Raises:
+            GatewayError: this relay names too few peers, or too many requests wait.
+
+        """
+        request = self._default_request() if wanted is None else wanted
+        if not isinstance(request, ReplicaRequest):
+            return None
+        counted = tuple(dict.fromkeys(request.relays)) if request.relays else self.relays
+        if len(counted) < request.replicas:
+            raise GatewayError(
+                f"{request.replicas} replicas were asked for, but this relay names only "
+                f"{len(counted)}, itself included",
+                where="replicas",
+                hint="add relays to its gossip.peers, or give the peer ids that you trust",
+            )
+        limits: dict[Hashable, int] = {None: REQUESTS_MAX, caller: REQUESTS_MAX // 2}
+        if user:
+            limits[caller, user] = USER_REQUESTS_MAX
+        for place, most in limits.items():
+            if self._places[place] >= most:
+                what = "too many requests wait for replicas"
+                raise GatewayError(what, where="replicas", code="gateway.busy")
+        for place in limits:
+            self._places[place] += 1
+        claim = Claim(request.nonce, request.proof, counted, self._on_changed)
+        return _Collection(self, request, claim, list(limits), is_default=wanted is None)
+
+    def _default_request(self) -> ReplicaRequest | None:
+        if (replicas := self.default_replicas) == 1:
+            return None
+        # With proofs, all requests of a commit share one signature of each relay.
+        nonce = self._random(NONCE_BYTES)
+        return ReplicaRequest(
+            replicas=replicas, nonce=nonce, timeout_ms=DEFAULT_WAIT_MS, proof=True
+        )
+
+    def forget(self, collection: _Collection) -> None:
+        """Stop counting a wait that has ended."""
+        self._waiting.pop(collection.claim, None)
+        for place in collection.places:
+            self._places[place] -= 1
+            if not self._places[place]:
+                del self._places[place]
+
+    def watch(self, collection: _Collection) -> None:
+        """Answer a stored request when enough relays have signed, or its time is over."""
+        self._waiting[collection.claim] = collection
+        self._advance(collection)
+        if self._waiting and not self._sweeping:
+            self._sweeping = True
+            trio.lowlevel.spawn_system_task(self._sweep)
+
+    def _on_changed(self, claim: Claim) -> None:
+        if (collection := self._waiting.get(claim)) is not None:
+            self._advance(collection)
+
+    def _advance(self, collection: _Collection, *, patient: bool = True) -> None:
+        """Answer a request that has its copies, or ask those from which none is on its way."""
+        claim, wanted = collection.claim, collection.request.replicas
+        if not claim.ids or (len(claim.receipts) >= wanted and collection.copies() >= wanted):
+            self._finish(collection)
+            return
+        settled = {*collection.whole(), *claim.awaited}
+        if patient and len(settled) >= wanted:
+            return
+        for relay in claim.counted:
+            if relay not in settled and relay not in collection.asking:
+                collection.asking[relay] = trio.CancelScope()
+                collection.unheard += 1
+                work = self._sign if relay == self.relays[0] else self._ask
+                trio.lowlevel.spawn_system_task(self._run, work, collection, relay)
+
+    def _finish(self, collection: _Collection) -> None:
+        if collection.claim.over or collection.submitted is None:
+            return
+        answer = collection.answer(self.relays)
+        self.counters.timed_out += bool(answer.shortfall)
+        self.counters.replicated += bool(collection.claim.ids) and not answer.shortfall
+        confirmed = answer.copies >= collection.request.replicas
+        outcome = _plain(answer, collection.request) if collection.is_default else answer
+        try:
+            collection.submitted.answer(outcome, confirmed=confirmed)
+        except Exception as fault:  # noqa: BLE001  the others must still be answered
+            _FAULTS.note("publish", fault)
+
+    async def _sweep(self) -> None:
+        """End the waits that are over; it outlasts a short lull, to spare the next request."""
+        idle = 0
+        try:
+            while idle < _IDLE_SWEEPS:
+                await trio.sleep(_SWEEP_S)
+                idle = 0 if self._waiting else idle + 1
+                now = trio.current_time()
+                for each in list(self._waiting.values()):
+                    waited_s = now - each.stored_at
+                    timed_out = 1000 * waited_s >= each.request.timeout_ms and not each.unheard
+                    if timed_out or (each.submitted is not None and each.submitted.withdrawn):
+                        self._finish(each)
+                    elif waited_s >= _PATIENCE_S:
+                        self._advance(each, patient=False)
+        finally:
+            self._sweeping = False
+
+    async def _run(
+        self,
+        work: Callable[[_Collection, str], Awaitable[None]],
+        collection: _Collection,
+        relay: str,
+    ) -> None:
+        with collection.asking[relay], _FAULTS.contained("replicas"):
+            await work(collection, relay)
+            collection.exhausted.add(relay)
+            if collection.exhausted.union(collection.whole()).issuperset(collection.claim.counted):
+                self._finish(collection)
+
+    def _add(self, collection: _Collection, receipt: StorageReceipt) -> None:
+        collection.claim.receipts[receipt.relay] = receipt
+        self._on_changed(collection.claim)
+
+    async def _sign(self, collection: _Collection, relay: str) -> None:
+        try:
+            receipt = await self.signer.sign(collection.claim.nonce, collection.claim.ids)
+        finally:
+            collection.unheard -= 1
+        collection.troubles[relay] = "has not kept the message with its blob"
+        if receipt is not None:
+            self._add(collection, receipt)
+
+    async def _ask(self, collection: _Collection, relay: str) -> None:
+        """Ask one peer until it has signed for everything."""
+        collection.unheard -= 1  # that it is not connected is known without a wait
+        peer, nonce, ids = peer_id_of(peer_key(relay)), collection.claim.nonce, collection.claim.ids
+        wanted: list[int] = []
+        may_have, topics = self._may_have, set(collection.batch.parents)
+        if may_have is not None and not all(may_have(peer, each) for each in topics):
+            collection.troubles[relay] = "is no relay that this topic is shared with"
+            return
+        sent: Counter[int] = Counter()
+        for attempt in count(1):
+            # A client may name relays that never sign, and nobody pays for these turns of the loop.
+            again_at = trio.current_time() + doubled(_PAUSE_S, attempt, _PAUSE_MAX_S)
+            self.counters.asked += 1
+            try:
+                answer = await self.links.ask(
+                    peer, nonce, collection.batch.parents, ids, collection.copies_of(wanted)
+                )
+            except NetError as error:
+                collection.troubles[relay], wanted = error.what, []
+            else:
+                sent.update(wanted)
+                collection.troubles[relay] = "has not stored the message with its blob"
+                if synced := tuple(answer.positions(Holding.SYNCED)):
+                    receipt = StorageReceipt(
+                        relay=relay, messages=synced, signature=answer.signature
+                    )
+                    if not receipt.verify(nonce, ids):
+                        collection.troubles[relay] = "has sent an invalid storage receipt"
+                        return
+                    self._add(collection, receipt)
+                    if len(synced) == len(ids):
+                        return
+                wanted = [at for at in answer.positions(Holding.WANTED) if sent[at] < _COPIES_MAX]
+            wanted = [] if self._holds_back(peer) else wanted
+            if all(sent[at] for at in wanted):  # only a first copy goes at once
+                await trio.sleep_until(again_at)
+
+
+def _plain(answer: ReplicatedAnswer, request: ReplicaRequest) -> CommitOutcome:
+    """Return the receipts, or an error without them: a client would take them for success."""
+    if (error := shortfall_error(answer, request)) is None:
+        return answer.receipts
+    error.hint = (
+        "send the same bytes again, to any relay; check that the peers are up and carry the topic, "
+        "or accept one disk with replicas=1"
+    )
+    return error
+
+
+def shortfall_error(answer: ReplicatedAnswer, request: ReplicaRequest) -> GatewayError | None:
+    """Return the error for a stored message with too few copies, if there is one."""
+    if not answer.shortfall:
+        return None
+    error = GatewayError(
+        copies_text(answer.copies, request.replicas),
+        where=answer.shortfall,
+        code="gateway.replicas",
+    )
+    error.retry_after_ms = round(1000 * _PAUSE_S)
+    return error

@@ -1,0 +1,1 @@
+"""The sections of a relay's configuration; `luxrelay.node.config.loading` loads them."""

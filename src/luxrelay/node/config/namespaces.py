@@ -1,0 +1,279 @@
+"""The ``[[namespace]]`` tables, and the ``[[retention]]`` tables that give them defaults."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+from luxrelay.base.parsing.wire import from_hex
+from luxrelay.base.settings.checks import boolean, list_of, match, one_of, text
+from luxrelay.base.settings.field import arguments_for, setting
+from luxrelay.base.settings.load import Document
+from luxrelay.base.settings.paths import path_text
+from luxrelay.base.settings.units import YEAR_MS
+from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.model.groups import GROUP_NAME, GROUP_NAME_RULE
+from luxrelay.bus.policy import default_policy
+from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
+from luxrelay.errors import BusArgumentError, ConfigError
+from luxrelay.node.store.topic_rules import TopicRule, TopicRules, WhenFull, default_choice
+
+NAMESPACES_MAX: Final = 1024
+"""Most [[namespace]] tables in one file."""
+PATTERNS_MAX: Final = 256
+"""Most of them with a pattern."""
+_QUEUE_GROUPS_MAX: Final = 16
+_TTL_MS_MIN: Final = 1000
+_SHORT_TTL: Final = "ttl_ms is below a second", 'give milliseconds, or a duration such as "7d"'
+
+
+def _boolean_or_empty(value: object) -> str | None:
+    return None if isinstance(value, str) and not value else boolean(value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamespaceTable:
+    """One table as the file gives it."""
+
+    content_topic: str = setting("", key="namespace.content_topic", check=text(0, 1024))
+    """Content topic from which the namespace id is derived."""
+    id: str = setting(
+        "", key="namespace.id", unit="hex", check=match(r"|(0x)?[0-9a-fA-F]{40}", "40 hex digits")
+    )
+    """Namespace id, as an alternative to content_topic."""
+    pattern: str = setting("", key="namespace.pattern", check=text(0, NAME_BYTES_MAX))
+    """Carries every topic whose name matches, as an alternative to content_topic: `*` is one part
+    of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
+    and travel between relays that list each other in gossip.peers, and to the members of a
+    consortium if they are shared. A topic's own table comes first.
+    Of the other keys, packs, quota_bytes, ttl_ms and when_full apply."""
+    policy_hash: str = setting(
+        "",
+        key="namespace.policy_hash",
+        unit="hex",
+        check=match(r"|(0x)?[0-9a-fA-F]{64}", "64 hex digits"),
+        reloadable=True,
+    )
+    """Hash of the policy in force; if empty, that of the namespace's default open policy."""
+    policy_file: Path | None = setting(
+        None, key="namespace.policy_file", unit="path", check=path_text(), reloadable=True
+    )
+    """File of signed policy documents; with it the node also checks writers, signature schemes and
+    sidecars. A relative path starts at the configuration file's folder."""
+    quota_bytes: int = setting(0, key="namespace.quota_bytes", unit="bytes", high=2**50)
+    """Maximum size of this namespace with its lanes; 0 for that of its prefix, else
+    store.namespace_quota_bytes. With a pattern: of all its topics together."""
+    when_full: str = setting("", key="namespace.when_full", check=one_of("", "evict", "refuse"))
+    """What it does when its quota is full. If empty, a topic whose name ends in /replies evicts,
+    and any other follows store.when_full. Topics that share a pattern's quota follow that
+    pattern."""
+    packs: bool | str = setting("", key="namespace.packs", check=_boolean_or_empty)
+    """true or false: whether senders may pack records unasked. If empty, a matching pattern
+    decides, else node.packs."""
+    headers_only: bool = setting(False, key="namespace.headers_only")
+    """Receive headers from headers/global instead of the namespace's own topic, and fetch a payload
+    when a reader requests it; for validators and indexers (LP-6420 §2.2)."""
+    thin_ratio: int = setting(0, key="namespace.thin_ratio", high=1_000_000)
+    """Keep only every Nth message (2 or more) once older than store.thin_after_ms; 0 keeps all. A
+    policy file must have the retention class Ephemeral."""
+    ttl_ms: int = setting(0, key="namespace.ttl_ms", unit="milliseconds", high=YEAR_MS)
+    """Time to live of its messages, a second or more; 0 for that of its prefix, else store.ttl_ms,
+    or that of a matching pattern if it is longer. A change applies to stored messages at the next
+    start."""
+    queue_groups: tuple[str, ...] = setting(
+        (),
+        key="namespace.queue_groups",
+        unit="group names",
+        check=list_of(match(GROUP_NAME.pattern, GROUP_NAME_RULE), _QUEUE_GROUPS_MAX),
+    )
+    """Makes the topic a queue for these consumer groups. When its quota is full, messages that all
+    of them have finished are deleted; if there are none, clients are refused and peers are not."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetentionTable:
+    """Defaults for the topics that begin alike."""
+
+    prefix: str = setting("", key="retention.prefix", check=text(0, 1024))
+    """Beginning of the content topics that the table applies to; the longest match counts, and a
+    value in a topic's own table comes first. It applies to the topics that a [[namespace]]
+    table names or matches; a pattern's value counts unless the prefix is longer than its literal
+    beginning."""
+    ttl_ms: int = setting(0, key="retention.ttl_ms", unit="milliseconds", high=YEAR_MS)
+    """Time to live of their messages, a second or more; 0 for store.ttl_ms."""
+    quota_bytes: int = setting(0, key="retention.quota_bytes", unit="bytes", high=2**50)
+    """Maximum size of each of them; 0 for store.namespace_quota_bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceEntry:
+    """A namespace this node carries."""
+
+    namespace_id: NamespaceId
+    """The parent namespace; its lanes are carried with it."""
+    policy_hash: bytes
+    """Hash of the policy in force, 32 bytes; empty when ``policy_file`` says it."""
+    content_topic: str
+    """The content topic it was derived from, or an empty text."""
+    policy_file: Path | None = None
+    """Signed policy documents, or None when only the hash is known."""
+    quota_bytes: int = field(default=0, compare=False)
+    """Bytes of the namespace with its lanes; 0 for the quota that all others have."""
+    thin_ratio: int = field(default=0, compare=False)
+    """Every Nth of the older messages is kept; 0 keeps all."""
+    headers_only: bool = field(default=False, compare=False)
+    """Its headers come from ``headers/global``; its own topic is not subscribed."""
+    ttl_ms: int = field(default=0, compare=False)
+    """0 for the time to live that all others have."""
+    queue_groups: tuple[str, ...] = field(default=(), compare=False)
+    """The groups for which it is a queue."""
+    table: int = field(default=0, compare=False, repr=False)
+    """Which of the file's tables it is, counted from 0; `NAMESPACES_MAX` for none."""
+    when_full: WhenFull | None = field(default=None, compare=False)
+    """None for what the store does."""
+    packs: bool | None = field(default=None, compare=False)
+    """Whether senders may pack unasked; None if the table does not say."""
+
+
+def namespaces_of(
+    document: Document, base: Path, ttl_ms: int, shared: Sequence[str] = ()
+) -> tuple[tuple[NamespaceEntry, ...], TopicRules]:
+    """Return the valid entries and patterns, and report the others to the document.
+
+    ``ttl_ms`` is the store's. What is ``shared`` with partners is carried without a table too.
+    """
+    entries: dict[NamespaceId, NamespaceEntry] = {}
+    patterns: list[TopicRule] = []
+    for index, values in enumerate(document.tables("namespace", NAMESPACES_MAX)):
+        where = document.where("namespace", occurrence=index)
+        try:
+            table = NamespaceTable(**arguments_for(NamespaceTable, values, base))
+            if table.pattern:
+                patterns.append(_pattern(table, patterns, where))
+                continue
+            entry = replace(_entry(table, where), table=index)
+        except ConfigError as error:
+            document.report(error)
+            continue
+        if entry.namespace_id in entries:
+            problem = f"namespace {entry.namespace_id.hex()} is listed twice"
+            document.report(ConfigError(problem, where=where, hint="remove one of the tables"))
+        entries[entry.namespace_id] = entry
+    for each in shared:
+        if not looks_like_pattern(each):
+            # A pattern's quota would no longer apply to a topic that has an entry.
+            if not any(TopicPattern.parse(rule.text).matches(each) for rule in patterns):
+                entry = _entry(NamespaceTable(content_topic=each), document.where("consortium"))
+                entries.setdefault(entry.namespace_id, replace(entry, table=NAMESPACES_MAX))
+        elif all(rule.text != each for rule in patterns):
+            patterns.append(TopicRule(each))
+    prefixes = _prefixes(list(entries.values()), patterns, document, base)
+    by_prefix = tuple(TopicRule(x.prefix, x.ttl_ms, x.quota_bytes) for x in prefixes.values())
+    rules = TopicRules(tuple(patterns), by_prefix, frozenset(entries)) if patterns else TopicRules()
+    return tuple(_completed(each, prefixes, rules, ttl_ms) for each in entries.values()), rules
+
+
+def _prefixes(
+    entries: list[NamespaceEntry], patterns: list[TopicRule], document: Document, base: Path
+) -> dict[str, RetentionTable]:
+    rules: dict[str, RetentionTable] = {}
+    for index, values in enumerate(document.tables("retention", NAMESPACES_MAX)):
+        rule = RetentionTable(**arguments_for(RetentionTable, values, base))
+        problem, hint = "", ""
+        if not rule.prefix or rule.prefix in rules:
+            problem, hint = "the prefix is missing or listed twice", "give each table its own"
+        elif 0 < rule.ttl_ms < _TTL_MS_MIN:
+            problem, hint = _SHORT_TTL
+        elif not any(each.content_topic.startswith(rule.prefix) for each in entries) and not any(
+            TopicPattern.parse(each.text).under(rule.prefix) for each in patterns
+        ):
+            problem = f"no content_topic of a [[namespace]] table begins with {rule.prefix!r}"
+            hint = "add a table for its topics, or one with a pattern; a prefix takes no wildcard"
+        if problem:
+            where = document.where("retention", occurrence=index)
+            document.report(ConfigError(problem, where=where, hint=hint))
+        rules[rule.prefix] = rule
+    return rules
+
+
+def _completed(
+    entry: NamespaceEntry, prefixes: dict[str, RetentionTable], rules: TopicRules, store_ms: int
+) -> NamespaceEntry:
+    name = entry.content_topic
+    matches = (x for x in prefixes if x and name.startswith(x))
+    prefix = prefixes.get(max(matches, key=len, default=""), RetentionTable())
+    inherited_ms = rules.inherited_ttl_ms(entry.namespace_id, name, prefix.ttl_ms or store_ms)
+    return replace(
+        entry,
+        ttl_ms=entry.ttl_ms or inherited_ms or prefix.ttl_ms,
+        quota_bytes=entry.quota_bytes or prefix.quota_bytes,
+    )
+
+
+def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
+    choice = WhenFull(table.when_full) if table.when_full else None
+    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, _packs(table))
+    others = replace(table, packs="", ttl_ms=0, quota_bytes=0, when_full="")
+    if others != NamespaceTable(pattern=rule.text):
+        what = "a pattern takes only packs, ttl_ms, quota_bytes and when_full"
+        hint = "a topic with a policy, a queue or a thin_ratio needs a table of its own"
+        raise ConfigError(what, where=where, hint=hint)
+    try:
+        TopicPattern.parse(rule.text)
+    except BusArgumentError as error:
+        raise ConfigError(error.what, where=where, hint=error.hint) from error
+    if 0 < rule.ttl_ms < _TTL_MS_MIN:
+        raise ConfigError(_SHORT_TTL[0], where=where, hint=_SHORT_TTL[1])
+    if any(each.text == rule.text for each in earlier):
+        raise ConfigError("the pattern is listed twice", where=where, hint="remove one table")
+    if len(earlier) == PATTERNS_MAX:
+        raise ConfigError(f"more than {PATTERNS_MAX} patterns", where=where, hint="use wider ones")
+    return rule
+
+
+def _packs(table: NamespaceTable) -> bool | None:
+    return table.packs if isinstance(table.packs, bool) else None
+
+
+def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
+    topic = table.content_topic
+    if bool(topic) == bool(table.id):
+        raise ConfigError(
+            "a namespace needs either content_topic or id",
+            where=where,
+            hint="give one of the two, or a pattern",
+        )
+    namespace = topic_namespace(topic) if topic else NamespaceId(from_hex(table.id))
+    if not any(namespace):
+        raise ConfigError("the all-zero namespace is invalid", where=where, hint="give another id")
+    if table.thin_ratio == 1:
+        raise ConfigError("thin_ratio is 1", where=where, hint="0 keeps all, 2 every second one")
+    if 0 < table.ttl_ms < _TTL_MS_MIN:
+        raise ConfigError(_SHORT_TTL[0], where=where, hint=_SHORT_TTL[1])
+    if table.queue_groups and (not topic or table.thin_ratio or table.when_full == WhenFull.EVICT):
+        hint = "groups name their topic by content_topic, and thinning or eviction deletes jobs"
+        raise ConfigError("this namespace cannot be a queue", where=where, hint=hint)
+    if table.policy_file and table.policy_hash:
+        raise ConfigError(
+            "policy_file and policy_hash exclude each other",
+            where=where,
+            hint="give one of the two",
+        )
+    policy_hash = from_hex(table.policy_hash)
+    if not policy_hash and not table.policy_file:
+        policy_hash = default_policy(namespace).policy_hash
+    return NamespaceEntry(
+        namespace,
+        policy_hash,
+        topic,
+        table.policy_file,
+        table.quota_bytes,
+        table.thin_ratio,
+        table.headers_only,
+        table.ttl_ms,
+        tuple(dict.fromkeys(table.queue_groups)),
+        when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
+        packs=_packs(table),
+    )

@@ -1,0 +1,593 @@
+"""`Dispatcher`: gives jobs to the members of a group and takes them back, without I/O.
+
+A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, the
+expired jobs, or a member. The oldest job of a queue is given out first, also one that has come
+back. A pack goes to `open_packs` instead of a queue, and its records come back as jobs.
+
+*Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
+one that times out goes from member to member at once, so a periodic check would never find it free.
+
+*Timeouts.* A member that works on several jobs at once has a timer for each. Any other works
+through its jobs one at a time, so it has one timer, which starts again whenever it finishes a job;
+when that ends, all its jobs are revoked. After either, its window is 0 until it shows that it is
+alive.
+
+*Blame.* If a member fails with several jobs, nobody knows which of them was the cause. Each is then
+a suspect. Only a nak, a job's own timeout or a failure with a single job makes a dead letter, so a
+message that kills workers takes no other with it. Most suspects are harmless, so a member that
+works on several jobs at once gets one suspect beside its other jobs, and only a last attempt runs
+alone. At most half of the members are kept free for that.
+
+*Reservations.* A member with a name outlives its connection and a restart of the relay: it is then
+absent, and keeps its jobs for a few seconds, with their timers stopped. A new connection of that
+name takes them over, and says which it still works on. The others were finished or never arrived,
+so they stay reserved until its report, and then go back without an attempt. A member that does not
+return has failed its jobs, unless it was the relay that went away, or another relay has taken the
+group over. Each absent member has a job, so the limit on jobs bounds their number.
+
+Does no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Final
+
+from luxrelay.bus import ContentId
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.model.events import Missed
+from luxrelay.bus.model.groups import Blocked
+from luxrelay.node.core.groups.jobs.records import (
+    Delivery,
+    GroupJob,
+    JobQueue,
+    MemberRecord,
+    Output,
+    PackOfJobs,
+)
+from luxrelay.node.core.groups.values import Counts, GroupSettings, LaneKey
+from luxrelay.node.store import StoredMessage
+
+GAPS_MAX: Final = 1024
+"""The most gaps that wait to be sent to a member; the group's counter and the log have the rest."""
+DEAD_LETTER_RETRY_S: Final = 2.0
+RESERVED_S: Final = 10.0
+"""How long jobs wait for a member whose connection has ended, unless their timeout is shorter.
+It covers an outage of some seconds and the client's backoff, and delays a killed worker's jobs."""
+RESTART_RESERVED_S: Final = 15.0
+"""The same after a restart, from the first join: all members reconnect, some from other relays."""
+REQUEST_RESERVED_SHARE: Final = 0.25
+"""Of the time to a request's deadline; another member must still be able to answer it."""
+REQUEST_RESERVED_S_MIN: Final = 0.5
+"""Enough to reconnect after a proxy's reload."""
+PAYLOAD_WAIT_S: Final = 5.0
+"""How long a payload may be on its way before its job is reported as blocked."""
+SMALL_BYTES_MAX: Final = 4096
+"""A job keeps a payload up to this size until it is finished, a larger one until its delivery."""
+KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Of the larger payloads of one group; beyond it, members fetch them by their commitment."""
+_FAILED_UNREAD_MAX: Final = 4096
+
+__all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
+
+
+class Dispatcher:
+    """The members of one group and the jobs that may be delivered.
+
+    Args:
+        settings: Of the group; the attribute may be replaced.
+        counts: Where redeliveries are counted.
+        changed: Called with each job whose attempts, delay or named member have changed.
+
+    """
+
+    def __init__(
+        self, settings: GroupSettings, counts: Counts, changed: Callable[[GroupJob], None]
+    ) -> None:
+        self.settings = settings
+        self._counts = counts
+        self._changed = changed
+        self.members: OrderedDict[MemberRecord, None] = OrderedDict()
+        """The one whose turn is next comes first."""
+        self._named: dict[str, MemberRecord] = {}
+        """Connected or absent."""
+        self.ready = JobQueue()
+        self._suspects = JobQueue()
+        self._last_attempts = JobQueue()
+        """Suspects that become dead letters if they fail alone."""
+        self.delayed: dict[GroupJob, None] = {}
+        self.lacking: dict[GroupJob, float | None] = {}
+        """Those without a payload, with the time at which they will be reported."""
+        self.dead: dict[GroupJob, None] = {}
+        """To be published as dead letters."""
+        self.expired: dict[GroupJob, None] = {}
+        """To be reported as lost."""
+        self._first_expiry_ms = math.inf
+        """No queued job expires earlier, so most dispatches need not look at each."""
+        self.opening: dict[GroupJob, None] = {}
+        """The packs whose records may be delivered; `OpenPacks` empties it."""
+        self.splits = True
+        """False while packs are delivered whole."""
+        self.holds_begun = True
+        """Meanwhile, whether begun packs wait for a member that takes records."""
+        self.blocked: dict[GroupJob, Blocked] = {}
+        self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
+        """The latest gaps that no member has confirmed."""
+        self._restart_until: float | None = None
+        self._claims: dict[ContentId, MemberRecord] = {}
+        self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
+        """Claims that have failed before they were read: the end of each wait, and the error."""
+        self.failed: list[GroupJob] = []
+        """The jobs that have had a failed attempt here; the driver empties it."""
+        self.coordinates = True
+        """False while another relay serves the group, where absent members may have gone on."""
+        self.kept_bytes = 0
+        self.woken: set[MemberRecord] = set()
+        """The members with new output; the driver empties it."""
+
+    # Jobs.
+
+    def keep_payload(self, job: GroupJob) -> None:
+        """Account for the payload of a new job, or drop it if there is no room."""
+        if job.pack is None and (size_bytes := len(job.message.blob or b"")) > SMALL_BYTES_MAX:
+            job.kept_bytes = size_bytes
+            self.kept_bytes += size_bytes
+            if self.kept_bytes > KEPT_BYTES_MAX:
+                self._drop_payload(job)
+
+    def _drop_payload(self, job: GroupJob) -> None:
+        if job.kept_bytes:
+            self.kept_bytes -= job.kept_bytes
+            job.message, job.kept_bytes = replace(job.message, blob=None), 0
+
+    def add(self, job: GroupJob, now: float) -> None:
+        """Take a job that may be delivered, once its payload is here and its delay is over."""
+        if self._failed_unread and job.content_id in self._failed_unread:
+            due, job.error = self._failed_unread.pop(job.content_id)
+            job.is_early = job.is_copy = False  # a member has got it at another relay
+            self.nak(job, max(0.0, (due or now) - now), now, final=due is None)
+            return
+        if (member := self._claims.get(job.content_id)) is not None:
+            self._hold(member, job, now)
+            return
+        if job.reserved_for and self._restore(job, now):
+            return
+        if job.due > now or job.is_early or job.is_copy:
+            self.delayed[job] = None
+            self._drop_payload(job)
+        elif job.lacks_payload and not job.reason:
+            self.lacking[job] = now + PAYLOAD_WAIT_S
+        else:
+            job.due = 0.0
+            if job.reason:
+                self.dead[job] = None
+            elif job.pack and job.record is None and not self._goes_whole(job.pack):
+                self.opening[job] = None
+            else:
+                self._queue_of(job).add(job)
+                self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
+
+    def _goes_whole(self, pack: PackOfJobs) -> bool:
+        return not (self.splits or pack.job.message.excerpt or (self.holds_begun and pack.is_begun))
+
+    def _queue_of(self, job: GroupJob) -> JobQueue:
+        if not job.suspect:
+            return self.ready
+        is_last = 0 < self.settings.max_attempts <= job.attempts + 1
+        return self._last_attempts if is_last else self._suspects
+
+    def is_queued(self, job: GroupJob) -> bool:
+        """Return whether a job waits only for a member, or to be opened."""
+        places = self.ready, self._suspects, self._last_attempts, self.opening
+        return any(job in each for each in places)
+
+    @property
+    def suspects(self) -> int:
+        """How many wait for a member."""
+        return len(self._suspects) + len(self._last_attempts)
+
+    def _restore(self, job: GroupJob, now: float) -> bool:
+        """Reserve a job for the member that had it before a restart, if that may still claim it."""
+        name, job.reserved_for, until = job.reserved_for, "", self._restart_until or now
+        member = self._named.get(name) or MemberRecord(name)
+        if until <= now or (member.reported and member in self.members):
+            return False
+        if not member.reserved:
+            member.reserved_until = until
+        self._named[name] = member
+        self._hold(member, job, now)
+        member.reserved.add(job.content_id)
+        return True
+
+    def supply(self, job: GroupJob, message: StoredMessage) -> bool:
+        """Give a job the payload that it waits for; `keep_payload` and `add` must then follow."""
+        if job not in self.lacking:
+            return False
+        del self.lacking[job]
+        self.blocked.pop(job, None)
+        job.message, job.lacks_payload = message, False
+        return True
+
+    def _take(self, job: GroupJob, now: float) -> None:
+        """Take a job from wherever it is."""
+        job.due, job.reserved_for = 0.0, ""
+        if (member := job.holder) is not None:
+            del member.jobs[job.content_id]
+            job.holder, member.active_at, member.isolated = None, now, False
+            member.reserved.discard(job.content_id)
+            self._forget_if_idle(member)
+        else:
+            self.ready.discard(job)
+            self._suspects.discard(job)
+            self._last_attempts.discard(job)
+            for place in (self.delayed, self.lacking, self.dead, self.expired, self.opening):
+                place.pop(job, None)
+
+    def remove(self, job: GroupJob, now: float) -> None:
+        """Forget a job."""
+        self._take(job, now)
+        self._drop_payload(job)
+        self.blocked.pop(job, None)
+
+    def clear(self) -> None:
+        """Revoke and forget all jobs."""
+        for member in {*self.members, *self._named.values()}:
+            self._revoke(member)
+        self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
+        for place in (self.delayed, self.lacking, self.dead, self.blocked, self._failed_unread):
+            place.clear()
+        self.expired.clear()
+        self.opening.clear()
+        self.kept_bytes = 0
+
+    # Notices.
+
+    def tell(self, gaps: list[Gap]) -> None:
+        """Report gaps to every member, and to those that join until one has confirmed them."""
+        self._keep_untold(gaps)
+        for member in self.members if gaps else ():
+            member.output.gaps += gaps[: GAPS_MAX - len(member.output.gaps)]
+            self.woken.add(member)
+
+    def _keep_untold(self, gaps: Iterable[Gap | Missed]) -> None:
+        self._untold |= {each: each for each in gaps}
+        while len(self._untold) > GAPS_MAX:
+            self._untold.popitem(last=False)
+
+    def confirm(self, gaps: Iterable[Gap | Missed]) -> None:
+        """Note that a member has got these gaps."""
+        for gap in gaps:
+            if self._untold.get(gap) is gap:  # a loss that has grown gives an equal event
+                del self._untold[gap]
+
+    def untold_gaps(self) -> list[Gap]:
+        """Return the gaps that no member has confirmed."""
+        return [each for each in self._untold.values() if isinstance(each, Gap)]
+
+    def replace_untold(self, gaps: Iterable[Gap]) -> None:
+        """Keep these in place of `untold_gaps`, for the members that join later."""
+        self._untold = OrderedDict((each, each) for each in self.untold_missed())
+        self._keep_untold(gaps)
+
+    def untold_missed(self) -> list[Missed]:
+        """Return the losses of partners that no member has confirmed."""
+        return [each for each in self._untold.values() if isinstance(each, Missed)]
+
+    def tell_missed(self, events: list[Missed]) -> None:
+        """Report the losses of partners like gaps."""
+        self._keep_untold(events)
+        for member in self.members:
+            member.output.missed += events[: GAPS_MAX - len(member.output.missed)]
+            self.woken.add(member)
+
+    def block(self, job: GroupJob, reason: str, detail: str) -> None:
+        """Report, once, that a job can be neither delivered nor finished."""
+        known = job in self.blocked
+        notice = Blocked(job.message.namespace_id, job.seq, job.content_id, reason, detail)
+        self.blocked[job] = notice
+        for member in () if known else self.members:
+            self._tell_blocked(member, [notice])
+
+    def _tell_blocked(self, member: MemberRecord, notices: list[Blocked]) -> None:
+        if member.name and notices:  # only a member with a name takes this notice
+            member.output.blocked += notices[: GAPS_MAX - len(member.output.blocked)]
+            self.woken.add(member)
+
+    # Members.
+
+    def join(
+        self, member: MemberRecord, holding: Iterable[tuple[ContentId, GroupJob | None]], now: float
+    ) -> None:
+        """Add a member, with what it still works on and the job of each, if that is known."""
+        if self._restart_until is None:
+            self._restart_until = self._reservation_end(RESTART_RESERVED_S, now)
+        self.members[member] = None
+        away_s = 0.0
+        if (earlier := self._named.get(member.name)) is not None:
+            away_s = 0.0 if earlier.left_at is None else now - earlier.left_at
+            self._take_over(earlier, member, now)
+        if member.name:
+            self._named[member.name] = member
+        for content_id, known in holding:
+            if known is None:
+                member.claims.add(content_id)
+                self._claims[content_id] = member
+            elif content_id in member.reserved:
+                member.reserved.remove(content_id)
+            elif self._is_free(known):
+                self._take(known, now)
+                self._hold(member, known, now)
+        self._resume_timers(member, away_s, now)
+        if self._untold:
+            member.output.gaps += self.untold_gaps()
+            member.output.missed += self.untold_missed()
+            self.woken.add(member)
+        self._tell_blocked(member, list(self.blocked.values()))
+
+    def has(self, name: str) -> bool:
+        """Return whether a member of this name is connected, as far as the relay knows."""
+        return self._named.get(name) in self.members
+
+    def _reservation_end(self, most_s: float, now: float) -> float:
+        return now + min(most_s, self.settings.ack_wait_ms / 1000)
+
+    def _take_over(self, earlier: MemberRecord, member: MemberRecord, now: float) -> None:
+        """Move the jobs of a name to its new connection."""
+        member.jobs, member.isolated = earlier.jobs, earlier.isolated
+        for job in member.jobs.values():
+            job.holder = member
+        member.reserved = set(member.jobs)
+        member.reserved_until = self._reservation_end(RESERVED_S, now)
+        earlier.jobs, earlier.reserved = OrderedDict(), set()
+        if earlier in self.members:  # the relay has not noticed yet that this connection is lost
+            self._disconnect(earlier, now)
+            earlier.replaced = True
+            self.woken.add(earlier)
+
+    def _is_free(self, job: GroupJob) -> bool:
+        """Return whether any member may claim a job; a saved holder may be out of date."""
+        holder = job.holder
+        if holder is None:
+            return not job.reason
+        return holder.left_at is None and holder not in self.members
+
+    def _resume_timers(self, member: MemberRecord, away_s: float, now: float) -> None:
+        # A report of progress may be lost with its connection, so a timer starts again; but only
+        # once, or a job that hangs would never time out behind a proxy that reloads often.
+        for job in member.jobs.values():
+            goes_on = job.resumed and job.content_id not in member.reserved
+            job.given_at = min(now, job.given_at + away_s) if goes_on else now
+            job.resumed = True
+        jobs = sorted(member.jobs.values(), key=lambda job: job.given_at)
+        member.jobs = OrderedDict((job.content_id, job) for job in jobs)
+        member.active_at = jobs[-1].given_at if jobs else now
+
+    def set_window(self, member: MemberRecord, window: int, now: float) -> None:
+        """Set a member's window; what it has not claimed or settled by now never reached it."""
+        member.window, member.reported = window, True
+        if member.reserved:
+            self._release_reserved(member, now)
+
+    def _release_reserved(self, member: MemberRecord, now: float) -> None:
+        for content_id in list(member.reserved):
+            self.release(member.jobs[content_id], 0.0, now)
+
+    def unclaim(self, member: MemberRecord, content_ids: Iterable[ContentId]) -> None:
+        """Forget that a member works on messages that the group has not read yet."""
+        for content_id in member.claims.intersection(content_ids):
+            member.claims.remove(content_id)
+            if self._claims.get(content_id) is member:
+                del self._claims[content_id]
+
+    def extend(self, job: GroupJob, member: MemberRecord, now: float) -> None:
+        """Start the timer of a member's job again."""
+        job.given_at = member.active_at = now
+        job.resumed = False
+        member.reserved.discard(job.content_id)
+        member.jobs.move_to_end(job.content_id)
+
+    def nak(self, job: GroupJob, delay_s: float, now: float, *, final: bool = False) -> None:
+        """Count a failed attempt of a member's job; a ``final`` one is its last."""
+        self._take(job, now)
+        job.suspect = False  # its member has survived it
+        self._fail(job, "reject" if final else "nak", delay_s, now)
+
+    def nak_unread(self, content_id: ContentId, due: float | None, error: str) -> None:
+        """Do as `nak` does once a claimed job is read; a rejection has no ``due``."""
+        self._failed_unread[content_id] = due, error
+        if len(self._failed_unread) > _FAILED_UNREAD_MAX:
+            self._failed_unread.popitem(last=False)
+
+    def release(self, job: GroupJob, delay_s: float, now: float) -> None:
+        """Put a job back without counting an attempt."""
+        self._take(job, now)
+        job.due = now + delay_s if delay_s else 0.0
+        self._changed(job)
+        self.add(job, now)
+
+    def leave(self, member: MemberRecord, now: float) -> None:
+        """End a member's connection; without a name it cannot return, and has failed its jobs."""
+        if member not in self.members:  # it was replaced
+            return
+        self._disconnect(member, now)
+        if not member.name:
+            self._fail_all(member, "disconnect", now)
+        member.reserved = set(member.jobs)
+        left_s = min((job.deadline for job in member.jobs.values()), default=math.inf) - now
+        most_s = min(RESERVED_S, max(REQUEST_RESERVED_SHARE * left_s, REQUEST_RESERVED_S_MIN))
+        member.reserved_until = self._reservation_end(most_s, now)
+        self._forget_if_idle(member)
+        self.woken.discard(member)
+
+    def _disconnect(self, member: MemberRecord, now: float) -> None:
+        self.unclaim(member, member.claims)
+        del self.members[member]
+        member.left_at, member.window, member.output = now, 0, Output()
+
+    def _forget_if_idle(self, member: MemberRecord) -> None:
+        if not (member.jobs or member in self.members) and self._named.get(member.name) is member:
+            del self._named[member.name]
+
+    def _revoke(self, member: MemberRecord) -> list[GroupJob]:
+        self.unclaim(member, member.claims)
+        jobs = list(member.jobs.values())
+        for job in jobs:
+            job.holder = None
+        member.jobs, member.window, member.isolated = OrderedDict(), 0, False
+        member.reserved = set()
+        self._forget_if_idle(member)
+        member.output.revoked, member.output.deliveries, member.output.size_bytes = True, [], 0
+        self.woken.add(member)
+        return jobs
+
+    def _fail_all(self, member: MemberRecord, reason: str, now: float) -> None:
+        jobs = self._revoke(member)
+        for job in jobs:
+            if not self.coordinates:
+                self.release(job, 0.0, now)
+                continue
+            # Workers die for many reasons, and running their concurrent jobs one by one is slow.
+            job.suspect, job.error = not member.job_timers or job.attempts > 0, ""
+            self._fail(job, reason if len(jobs) == 1 else "", 0.0, now)
+
+    def _time_out(self, member: MemberRecord, jobs: list[GroupJob], now: float) -> None:
+        output, void = member.output, {job.content_id for job in jobs}
+        output.deliveries = [x for x in output.deliveries if x.content_id not in void]
+        output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-GAPS_MAX:]
+        member.window = 0
+        self.woken.add(member)
+        for job in jobs:
+            job.error = ""
+            self._fail(job, "timeout", 0.0, now)
+
+    def _fail(self, job: GroupJob, reason: str, delay_s: float, now: float) -> None:
+        """Count an attempt; ``reason`` is empty if another job may have caused the failure."""
+        settings = self.settings
+        job.attempts += 1
+        self.failed.append(job)
+        if reason == "reject" or (reason and 0 < settings.max_attempts <= job.attempts):
+            if settings.dead_letters:
+                job.reason, delay_s = reason, 0.0
+            else:
+                delay_s = max(delay_s, settings.ack_wait_ms / 1000)
+                detail = "it has failed for good, and the group has no topic for dead letters"
+                self.block(job, "dead_letter", detail)
+        self.release(job, delay_s, now)
+
+    def _set_aside_expired(self, expired_ms: int) -> None:
+        self._first_expiry_ms = math.inf
+        for queue in (self.ready, self._suspects, self._last_attempts):
+            for job in list(queue):
+                if job.expires_ms <= expired_ms:
+                    queue.discard(job)
+                    self.expired[job] = None
+                else:
+                    self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
+
+    def dispatch(self, now: float, until: LaneKey | None, held_max: int, expired_ms: int) -> None:
+        """Give out what the members have room for, but no ready job after a timestamp and lane.
+
+        The jobs that expire up to ``expired_ms`` go to `expired` instead.
+        """
+        if self._first_expiry_ms <= expired_ms:
+            self._set_aside_expired(expired_ms)
+        spared = self._give_suspects(now, held_max) if self.suspects else ()
+        free = [member for member in self.members if member.room and member not in spared]
+        left = held_max - self._held() if free and self.ready else 0
+        # Those with the least room come first, so that the others share what they cannot take.
+        for index, member in enumerate(sorted(free, key=lambda x: (x.room, len(x.jobs)))):
+            share = -(-min(left, self.ready.count(until)) // (len(free) - index))
+            if (count := min(share, member.room)) > 0:
+                left -= self._give(member, self.ready, count, now)
+
+    def _held(self) -> int:
+        return sum(len(member.jobs) for member in self.members)
+
+    def _give_suspects(self, now: float, held_max: int) -> set[MemberRecord]:
+        """Give out suspects; return the members that get nothing, so that they run out of jobs."""
+        asking = sorted((x for x in self.members if x.window), key=lambda x: len(x.jobs))
+        if any(job.record is not None for job in (*self._suspects, *self._last_attempts)):
+            asking = [each for each in asking if each.takes_records]
+        places = -(-len(asking) // 2) - sum(x.isolated for x in asking)
+        spared, left = set[MemberRecord](), held_max - self._held()
+        for member in (x for x in asking if not x.isolated):
+            # One that works through its jobs in turn loses nothing while no other job is ready.
+            has_place = places > 0 or not (member.job_timers or self.ready)
+            alone = len(self._last_attempts) if member.job_timers else self.suspects
+            may_get = member.room and left > 0
+            if has_place and alone > len(spared):
+                places -= 1
+                if may_get and not member.jobs:
+                    self._give(member, self._last_attempts or self._suspects, 1, now)
+                    member.isolated, left = True, left - 1
+                else:
+                    spared.add(member)
+            elif member.job_timers and may_get and self._suspects and not member.has_suspect:
+                self._give(member, self._suspects, 1, now)
+                left -= 1
+        return spared
+
+    def _give(self, member: MemberRecord, queue: JobQueue, count: int, now: float) -> int:
+        """Give a member up to so many of the oldest jobs; return how many it has got."""
+        output, given = member.output, 0
+        while given < count and not output.is_full:
+            if not member.takes_records and queue.first().record is not None:
+                break
+            job = queue.take()
+            output.add(job)
+            self._hold(member, job, now)
+            self._counts.redelivered += job.attempts > 0
+            given += 1
+        if given:
+            self.members.move_to_end(member)
+            self.woken.add(member)
+        return given
+
+    def _hold(self, member: MemberRecord, job: GroupJob, now: float) -> None:
+        if not member.jobs:
+            member.active_at = now
+        if member.claims:
+            self.unclaim(member, [job.content_id])
+        job.holder, job.given_at, job.due, job.reserved_for = member, now, 0.0, ""
+        job.held_since, job.resumed = now, False
+        job.is_early = job.is_copy = False  # a member may have got it at another relay
+        member.jobs[job.content_id] = job
+        self._drop_payload(job)
+        if member.name:
+            self._changed(job)
+
+    # Timers.
+
+    def wake_at(self) -> float | None:
+        """Return when `wake` is due."""
+        wait_s = self.settings.ack_wait_ms / 1000
+        timeouts = (member.timer_began + wait_s for member in self.members if member.jobs)
+        reservations = (x.reserved_until for x in self._named.values() if x.reserved)
+        delays = (job.due for job in self.delayed)
+        payloads = filter(None, self.lacking.values())
+        return min((*timeouts, *reservations, *delays, *payloads), default=None)
+
+    def wake(self, now: float) -> None:
+        """Take back the jobs whose time is over, and end the delays and waits that are."""
+        wait_s = self.settings.ack_wait_ms / 1000
+        for member in [x for x in self._named.values() if x.reserved and x.reserved_until <= now]:
+            if member.left_at is None:
+                self._release_reserved(member, now)
+            else:
+                self._fail_all(member, "disconnect", now)
+        for member in self.members:
+            if member.job_timers:
+                if over := [x for x in member.jobs.values() if x.given_at + wait_s <= now]:
+                    self._time_out(member, over, now)
+            elif member.jobs and member.active_at + wait_s <= now:
+                self._fail_all(member, "timeout", now)
+        for job in [job for job in self.delayed if job.due <= now]:
+            self.release(job, 0.0, now)
+        for job in [job for job, at in self.lacking.items() if at is not None and at <= now]:
+            self.lacking[job] = None
+            self.block(
+                job, "payload", "its payload is neither at this relay nor at a reachable peer"
+            )

@@ -1,0 +1,324 @@
+"""What a group's dispatcher keeps of each job and each member."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64
+from luxrelay.bus.model.events import Missed
+from luxrelay.bus.model.groups import Blocked, id_of_job
+from luxrelay.bus.records.recent_packs import RecentPacks
+from luxrelay.node.core.groups.values import JobId, LaneKey, SavedJob
+from luxrelay.node.store import StoredMessage
+
+OUTPUT_BYTES_MAX: Final = 1024 * 1024
+"""A member gets no further job while payloads of this size wait to be sent to it."""
+
+Order = tuple[int, NamespaceId, int, ContentId]
+"""Timestamp, lane, sequence and content: the order of history. A record's index follows the id."""
+
+
+@dataclass(slots=True, eq=False)
+class GroupJob:
+    """A message that was read and is not finished, or a record of one."""
+
+    message: StoredMessage
+    order: Order
+    late: bool = False
+    attempts: int = 0
+    """Deliveries that have failed."""
+    suspect: bool = False
+    reason: str = ""
+    """How the last attempt ended, if that made it a dead letter."""
+    holder: MemberRecord | None = None
+    error: str = ""
+    """What a member has reported of the last failure."""
+    contested: bool = False
+    """Its slot may have another content."""
+    held_since: float = 0.0
+    """When its holder got it; neither a sign of progress nor a reconnect changes this."""
+    given_at: float = 0.0
+    """When its own timer last started."""
+    resumed: bool = False
+    """That was for a reconnect, and not for a sign of progress."""
+    due: float = 0.0
+    """The end of its delay; 0 without one."""
+    deadline: float = math.inf
+    """Of a request: when its caller stops waiting."""
+    reserved_for: str = ""
+    """The name of the member that had it before a restart, until the dispatcher has it."""
+    lacks_payload: bool = False
+    """The store had only its header."""
+    kept_bytes: int = 0
+    """What it counts towards `KEPT_BYTES_MAX`."""
+    job_id: JobId | None = None
+    is_first: bool = False
+    """It runs for its id."""
+    is_copy: bool = False
+    """It waits for another job with its id."""
+    is_void: bool = False
+    """It is finished without a delivery when its turn in an ordered group comes."""
+    first_due_ms: int | None = None
+    """When the first of its id is due, if that was on disk when this one was read."""
+    not_before_ms: int = 0
+    """The end of the delay that its sender has asked for, Unix milliseconds."""
+    is_early: bool = False
+    """It waits for that time."""
+    pack: PackOfJobs | None = None
+    """The pack that it is, or that it is a record of."""
+    record: int | None = None
+    """Its index, if it is a record."""
+    seq: int = field(init=False)
+    content_id: ContentId = field(init=False)
+
+    def __post_init__(self) -> None:
+        _, _, self.seq, self.content_id = self.order
+        if self.record is not None:
+            self.content_id = id_of_job(ContentId(self.content_id[:HASH_BYTES]), self.record)
+
+    @property
+    def parts(self) -> list[GroupJob]:
+        """Itself, and the jobs of its records; any thread may read it."""
+        pack = self.pack
+        return (
+            [self] if pack is None or pack.job is not self else [self, *pack.jobs.copy().values()]
+        )
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a member has it, or one of its records."""
+        return any(each.holder is not None for each in self.parts)
+
+    @property
+    def size(self) -> int:
+        """How many unfinished records it stands for; 1 unless it is a pack."""
+        pack = self.pack
+        return 1 if pack is None or pack.job is not self else pack.unfinished.bit_count()
+
+    @property
+    def since_ms(self) -> int:
+        """From when its age counts, Unix milliseconds."""
+        return max(sent_ms(self.message), self.not_before_ms)
+
+    @property
+    def expires_ms(self) -> float:
+        """When its message expires, Unix milliseconds."""
+        return self.message.expires_at or math.inf
+
+    def retry_ms(self, epoch_ms: int) -> int:
+        """Return the end of a wait that its message does not show, Unix milliseconds; or 0."""
+        is_retry = self.due and not (self.is_early or self.is_copy)
+        return round(epoch_ms + 1000 * self.due) if is_retry else 0
+
+
+@dataclass(slots=True, eq=False)
+class PackOfJobs:
+    """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``."""
+
+    job: GroupJob
+    unfinished: int
+    unmade: int = field(init=False)
+    """The unfinished ones that have no job."""
+    stored: int = 0
+    """Those that the message has; 0 while its payload is missing."""
+    is_open: bool = False
+    """Its records are delivered, and the dispatcher does not have the pack itself."""
+    jobs: dict[int, GroupJob] = field(default_factory=dict)
+    attempts: dict[int, int] = field(default_factory=dict)
+    """Like ``states``, of records that have no job."""
+    states: dict[int, SavedJob] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self.unmade = self.unfinished
+
+    @property
+    def is_begun(self) -> bool:
+        """Whether its message alone would not restore it."""
+        return bool(self.jobs or self.attempts or self.states or self.unfinished != self.stored)
+
+    def keep(self, records: int) -> None:
+        """Forget all other records of a pack that is not open."""
+        self.unmade = self.unfinished = self.unfinished & records
+        self.attempts = {x: n for x, n in self.attempts.items() if self.unfinished >> x & 1}
+        self.states = {x: state for x, state in self.states.items() if self.unfinished >> x & 1}
+
+
+def sent_ms(message: StoredMessage) -> int:
+    """Return when a message was published."""
+    # The arrival alone would make old jobs new at a relay that has refilled its store.
+    return min(message.header.timestamp, message.received_at)
+
+
+class JobQueue:
+    """Jobs, the oldest first."""
+
+    def __init__(self) -> None:
+        self._orders: list[Order] = []
+        self._jobs: dict[ContentId, GroupJob] = {}
+
+    def __len__(self) -> int:
+        return len(self._orders)
+
+    def __iter__(self) -> Iterator[GroupJob]:
+        return iter(self._jobs.values())
+
+    def __contains__(self, job: GroupJob) -> bool:
+        return job.order[3] in self._jobs
+
+    def add(self, job: GroupJob) -> None:
+        """Add a job that it does not have."""
+        self._jobs[job.order[3]] = job
+        insort(self._orders, job.order)
+
+    def discard(self, job: GroupJob) -> None:
+        """Remove a job, if it has it."""
+        if self._jobs.pop(job.order[3], None) is not None:
+            del self._orders[bisect_left(self._orders, job.order)]
+
+    def first(self) -> GroupJob:
+        """Return the oldest."""
+        return self._jobs[self._orders[0][3]]
+
+    def count_up_to(self, job: GroupJob) -> int:
+        """Return how many come before a message, or are records of it."""
+        return bisect_left(self._orders, (*job.order[:3], job.content_id + b"\xff"))
+
+    def take(self) -> GroupJob:
+        """Remove and return the oldest."""
+        return self._jobs.pop(self._orders.pop(0)[3])
+
+    def count(self, until: LaneKey | None) -> int:
+        """Return how many are not after a timestamp and lane, or with None how many it has."""
+        return len(self) if until is None else bisect_left(self._orders, (*until, MAX_U64 + 1))
+
+
+class Delivery(NamedTuple):
+    """A message for a member; ``attempt`` counts from 1."""
+
+    message: StoredMessage
+    attempt: int
+    late: bool
+    record: int | None = None
+    """The index of the one record of a pack that is delivered; None for the whole message."""
+
+    @property
+    def content_id(self) -> ContentId:
+        """The id by which the member reports it."""
+        return id_of_job(self.message.header.content_id, self.record)
+
+
+@dataclass(slots=True, kw_only=True)
+class Output:
+    """What is to be sent to a member, in this order."""
+
+    revoked: bool = False
+    """All earlier deliveries are void, and its window is 0."""
+    timed_out: list[ContentId] = field(default_factory=list)
+    """These deliveries are void, and its window is 0."""
+    gaps: list[Gap] = field(default_factory=list)
+    missed: list[Missed] = field(default_factory=list)
+    blocked: list[Blocked] = field(default_factory=list)
+    deliveries: list[Delivery] = field(default_factory=list)
+    size_bytes: int = 0
+    """Of the payloads."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has to be sent before the member gets more."""
+        return self.size_bytes >= OUTPUT_BYTES_MAX
+
+    def add(self, job: GroupJob) -> None:
+        """Add a delivery; consecutive records of a pack share its payload."""
+        message = job.message
+        if job.record is None or not (self.deliveries and self.deliveries[-1].message is message):
+            self.size_bytes += len(message.blob or message.excerpt)
+        self.deliveries.append(Delivery(message, job.attempts + 1, job.late, job.record))
+
+
+@dataclass(slots=True, eq=False)
+class MemberRecord:
+    """One connection to a group, or what is left of it while its jobs are reserved."""
+
+    name: str = ""
+    job_timers: bool = False
+    window: int = 0
+    jobs: OrderedDict[ContentId, GroupJob] = field(default_factory=OrderedDict)
+    """The one whose timer started first comes first."""
+    claims: set[ContentId] = field(default_factory=set)
+    """What it works on, and the group has not read yet."""
+    reserved: set[ContentId] = field(default_factory=set)
+    """Those of its jobs that this connection has not said it works on."""
+    reserved_until: float = math.inf
+    left_at: float | None = None
+    """When its connection ended; None while it has one, or if that was before a restart."""
+    replaced: bool = False
+    """A newer connection has its name, so this one is to be ended."""
+    isolated: bool = False
+    """Its only job is a suspect."""
+    active_at: float = 0.0
+    """When its timer last started."""
+    awaits_save: bool = False
+    """A report of its is still to be confirmed."""
+    reported: bool = False
+    """It has set its window, which a client does after it has repeated its acknowledgements."""
+    output: Output = field(default_factory=Output)
+    failure: str = ""
+    """The code of the store's error that ends its connection."""
+    takes_records: bool = False
+    """Otherwise a pack is one job for it."""
+    packs: RecentPacks[bool] = field(default_factory=RecentPacks)
+    """The last packs that it was sent with their blobs."""
+
+    @property
+    def room(self) -> int:
+        """How many more jobs it may get; none while it does not read what it was sent."""
+        used = max(len(self.jobs), len(self.output.deliveries))
+        return 0 if self.isolated or self.output.is_full else max(0, self.window - used)
+
+    @property
+    def has_suspect(self) -> bool:
+        """Whether one of its jobs may have killed a member."""
+        return any(job.suspect for job in self.jobs.values())
+
+    @property
+    def timer_began(self) -> float:
+        """When the oldest of its timers started; it must have a job."""
+        return next(iter(self.jobs.values())).given_at if self.job_timers else self.active_at
+
+    def drain(self) -> Output:
+        """Remove and return what is to be sent."""
+        output, self.output = self.output, Output()
+        if self.takes_records:
+            output.deliveries = list(self._with_each_pack_once(output.deliveries))
+        return output
+
+    def _with_each_pack_once(self, deliveries: list[Delivery]) -> Iterator[Delivery]:
+        """Leave out the blobs that the member has, and an excerpt after its first record."""
+        last = bare = None
+        for each in deliveries:
+            message, attempt, late, record = each
+            if record is None:
+                last = None
+                yield each
+            elif bare is not None and message is last:
+                yield Delivery(bare, attempt, late, record)
+            else:
+                last, bare = message, replace(message, blob=None, excerpt=b"")
+                yield Delivery(bare if self._has_blob(message) else message, attempt, late, record)
+
+    def _has_blob(self, pack: StoredMessage) -> bool:
+        """Return whether it was sent lately; otherwise it counts as sent from now."""
+        if pack.blob is None:
+            return False
+        if self.packs.get(pack.header):
+            return True
+        self.packs.put(pack.header, True)
+        return False

@@ -1,0 +1,1 @@
+"""Dead letters: the jobs that a group has given up on."""

@@ -1,0 +1,72 @@
+"""`GroupLetters`: makes the dead letters of one group, and notices when they are evicted."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.node.core.access.auth import Caller
+from luxrelay.node.core.groups.access import MemberTokens
+from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
+from luxrelay.node.core.groups.lanes.reading import heads_of
+from luxrelay.node.core.groups.letters.dead_letters import DeadLetters
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.values import GroupRecord
+from luxrelay.node.core.groups.warnings import GroupWarnings
+from luxrelay.node.core.limits.work import WorkerPool
+from luxrelay.node.core.parts import RelayParts
+
+
+class GroupLetters:
+    """On the loop, while nothing else changes the group's lanes."""
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        work: WorkerPool,
+        letters: DeadLetters,
+        state: GroupMachine,
+        warnings: GroupWarnings,
+    ) -> None:
+        self._parts, self._work, self._letters = parts, work, letters
+        self._state, self._warnings = state, warnings
+        self.tokens = MemberTokens()
+        self.callers: dict[MemberRecord, Caller] = {}
+        """The present token of each member."""
+        self._topic, self._floors = "", dict[NamespaceId, int]()
+        self.evicted = self.evicted_at_ms = 0
+        """Messages that a full topic or store has evicted since the start, and when it last did."""
+
+    async def publish(self, record: GroupRecord) -> None:
+        """Store the dead letters of the jobs that are given up, or have them tried again later."""
+        self._state.jobs.packs.divide_dead(trio.current_time())
+        jobs = list(self._state.dispatcher.dead)
+        faults = ["no member has shown a valid token that may publish there"] * len(jobs)
+        # A peer may have stopped vouching for a token that a member elsewhere still uses.
+        for caller in self.callers.values():
+            self.tokens.add(caller)
+        if self.tokens.allow(record.settings.dead_letters):
+            await self.check_evictions()  # these may be the first, and evict each other
+            faults = await self._work.wait_and_run(partial(self._letters.publish, record, jobs))
+        for job, fault in zip(jobs, faults, strict=False):
+            self._state.dead_lettered(job, trio.current_time(), fault=fault)
+        if fault := next(filter(None, faults), ""):
+            words = "a dead letter is not stored yet, and stays in its group"
+            self._warnings.warn(words, why=fault)
+
+    async def check_evictions(self) -> None:
+        """Count what was evicted from the dead-letter topic since the last call."""
+        if not (topic := self._state.dispatcher.settings.dead_letters):
+            return
+        read = partial(heads_of, self._parts.store, topic_namespace(topic))
+        heads, before = await self._work.wait_and_run(read), self._floors
+        # What had expired by the last call is no loss.
+        evicted = sum(max(0, x.evicted_seq - before.get(x.namespace_id, 0)) for x in heads)
+        if evicted and topic == self._topic:
+            self.evicted, self.evicted_at_ms = self.evicted + evicted, self._parts.clock_ms()
+            words = "dead letters were evicted, and cannot be put back"
+            self._warnings.warn(words, dead_letters=topic)
+        self._topic = topic
+        self._floors = {x.namespace_id: max(x.floor, x.evicted_seq) for x in heads}

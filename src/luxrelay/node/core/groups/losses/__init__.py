@@ -1,0 +1,1 @@
+"""Jobs that left the store unfinished, and how they are reported."""

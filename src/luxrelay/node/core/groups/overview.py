@@ -1,0 +1,164 @@
+"""`GroupOverview`: one group as operators and the other relays see it."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from dataclasses import asdict
+from typing import Final
+
+import trio
+
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus.model.groups import Blocked
+from luxrelay.node.core.groups.jobs.oldest import overdue_job
+from luxrelay.node.core.groups.lanes.reading import heads_of
+from luxrelay.node.core.groups.ports import GroupRole, Peers
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.values import (
+    GroupActivity,
+    GroupKey,
+    GroupRecord,
+    GroupStatus,
+    JobStatus,
+)
+from luxrelay.node.core.groups.waiting.driver import WaitingDriver
+from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.store.quotas import WARN_BYTES_PERCENT
+
+_BLOCKED_SENT_MAX: Final = 256
+_EXPIRING_SHARE: Final = 3
+"""A job is *expiring* once it has been due for a third of the time to live. A delay takes half of
+that time at most, so a sixth is always left."""
+_EXPIRING_CHECKS: Final = 30
+"""Checks within a time to live, since each may read a backlog."""
+_EXPIRING_PAUSE_MS_MAX: Final = 60_000
+
+
+class GroupOverview:
+    """Created on the loop; any thread may call it. ``members`` are those that this relay serves."""
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        key: GroupKey,
+        state: GroupMachine,
+        waiting: WaitingDriver,
+        members: Sized,
+        *,
+        peers: Peers,
+        role: GroupRole | None,
+    ) -> None:
+        self._parts, self._key, self._state, self._waiting = parts, key, state, waiting
+        self._members, self._peers, self._role = members, peers, role
+        self._clock = trio.lowlevel.current_clock()
+        self.expiring: tuple[MsgHeader, int] | None = None
+        """The oldest job and when it expires, if it has waited for long; see `check_expiring`."""
+        self._checked_ms = 0
+        self.filled_percent = 0
+        """Of a queue's quota, by the group's unfinished jobs; 0 while the queue has much room."""
+
+    def _at_coordinator(self) -> GroupActivity | None:
+        return self._role.activity(self._key) if self._role else None
+
+    def members_elsewhere(self) -> int:
+        """Return how many members other relays serve."""
+        shared = self._at_coordinator()
+        return max(self._peers.members(self._key), shared.members if shared else 0)
+
+    def blocked(self) -> list[Blocked]:
+        """Return the messages that it can neither deliver nor finish."""
+        if shared := self._at_coordinator():
+            return list(shared.blocked)
+        return list(self._state.dispatcher.blocked.copy().values())
+
+    def overdue(self) -> JobStatus | None:
+        """Return a job that a member has held so long that its handler may hang."""
+        if shared := self._at_coordinator():
+            return shared.overdue
+        return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
+
+    def activity(self) -> GroupActivity:
+        """Return what its coordinator sends to the other relays; blocks."""
+        state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
+        return GroupActivity(
+            members=len(self._members),
+            unacknowledged=state.unacknowledged,
+            totals=state.counts.totals,
+            duplicates=state.jobs.ids.duplicates,
+            blocked=self.blocked()[:_BLOCKED_SENT_MAX],
+            oldest=self._waiting.census.oldest_read(now, now_ms),
+            overdue=overdue_job(state, now, now_ms),
+        )
+
+    def _running(self, shared: GroupActivity | None) -> int:
+        if self._peers.members(self._key):
+            return self._peers.running(self._key)
+        if shared:  # a coordinator that is no peer of this relay does not count them apart
+            return max(0, shared.unacknowledged - self._state.unacknowledged)
+        return sum(job.holder is not None for job in self._state.jobs.with_records())
+
+    def has_due_jobs(self, now: float) -> bool:
+        """Return whether a job waits for a member; blocks."""
+        heads = heads_of(self._parts.store, topic_namespace(self._key[0]))
+        return self._waiting.census.count(heads, now, self._parts.clock_ms()).oldest is not None
+
+    def check_expiring(self, record: GroupRecord, lag: int) -> None:
+        """Renew `filled_percent`, and `expiring` if that is due; blocks."""
+        ttl_ms = self._parts.store.config.ttl_ms_of(topic_namespace(record.topic), record.topic)
+        pause_ms = min(ttl_ms // _EXPIRING_CHECKS, _EXPIRING_PAUSE_MS_MAX)
+        self.filled_percent = self._filled_percent(topic_namespace(record.topic), lag)
+        if not lag:
+            self.expiring = None
+        elif self.expiring or abs(self._parts.clock_ms() - self._checked_ms) >= pause_ms:
+            self._checked_ms, status = self._parts.clock_ms(), self.status(record, 0)
+            job = status.oldest if status.due else None
+            if job is not None and _EXPIRING_SHARE * job.age_ms >= ttl_ms:
+                self.expiring = job.header, job.header.timestamp + ttl_ms
+            else:
+                self.expiring = None
+
+    def _filled_percent(self, topic: NamespaceId, lag: int) -> int:
+        """Return an estimate, for which all jobs have the same size."""
+        store = self._parts.store
+        if topic not in store.config.queues or not (quota := store.quota_of(topic)):
+            return 0
+        percent = 100 * store._size_of(topic) // quota  # noqa: SLF001
+        if percent < WARN_BYTES_PERCENT:
+            return 0
+        jobs = sum(each.messages for each in heads_of(store, topic))
+        return percent * min(lag, jobs) // max(jobs, 1)
+
+    def status(self, record: GroupRecord, dead_letters_evicted: int) -> GroupStatus:
+        """Return its numbers; blocks."""
+        state, store, members = self._state, self._parts.store, len(self._members)
+        heads, shared = heads_of(store, topic_namespace(record.topic)), self._at_coordinator()
+        now, now_ms = self._clock.current_time(), self._parts.clock_ms()
+        clients = self._role.clients(record.key) if self._role else members
+        figures = self._waiting.census.count(heads, now, now_ms)
+        lag = figures.lag
+        running = min(lag, self._running(shared))
+        return GroupStatus(
+            topic=record.topic,
+            name=record.name,
+            owner=record.owner,
+            created_ms=record.created_ms,
+            members=clients,
+            lag=lag,
+            delayed=min(figures.delayed, lag - running),
+            running=running,
+            unacknowledged=(shared or state).unacknowledged,
+            redelivered=state.counts.redelivered,
+            dead_lettered=state.counts.dead_lettered,
+            totals=(shared or state.counts).totals,
+            dead_letters_evicted=dead_letters_evicted,
+            expired=state.counts.expired,
+            duplicates=state.jobs.ids.duplicates,
+            peer_members=max(0, members + self.members_elsewhere() - clients),
+            blocked=self.blocked(),
+            oldest=(shared and shared.oldest) or figures.oldest,
+            # The same reading of the clock, or the overdue job could seem older than the oldest.
+            overdue=shared.overdue if shared else overdue_job(state, now, now_ms),
+            coordinator=self._role.coordinator(record.key) if self._role else "",
+            at_coordinator=shared,
+            **asdict(record.settings),
+        )

@@ -1,0 +1,1 @@
+"""The progress of groups, as relays exchange it."""

@@ -1,0 +1,335 @@
+"""The frames in which relays send each other the progress of their groups; no I/O.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from luxrelay.base.proto import relay_node_pb2 as pb
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
+from luxrelay.bus.model.groups import (
+    ACK_WAIT_MS_MIN,
+    ATTEMPTS_MAX,
+    ERROR_CHARS_MAX,
+    GROUP_NAME,
+    WAIT_MS_MAX,
+)
+from luxrelay.bus.namespace import MAX_PATH_BYTES
+from luxrelay.bus.records.pack import RECORDS_MAX
+from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.errors import FrameError
+from luxrelay.node.core.groups.values import (
+    ID_KEY_BYTES,
+    TIME_MS_MAX,
+    Deleted,
+    FinishedMessage,
+    Generation,
+    GroupRecord,
+    GroupSettings,
+    JobFailure,
+    JobId,
+    LostJobs,
+    LostPeriod,
+    RetriedRun,
+    Totals,
+)
+from luxrelay.node.store.horizons import DeletedMark
+from luxrelay.node.store.runs import ReleasedRun
+
+GROUPS: Final = "/lux/relay/groups/1.0.0"
+FRAME_BYTES_MAX: Final = 1024 * 1024
+LANES_MAX: Final = 64
+"""Lanes in one frame, and groups."""
+RANGES_MAX: Final = 512
+"""Most ranges of one lane in a frame; the lowest are sent."""
+RUNS_MAX: Final = 128
+"""Most released runs of one lane in a frame; the lowest that the peer lacks are sent."""
+CONTENTS_MAX: Final = 2048
+"""Slots whose contents one frame names."""
+FAILURES_MAX: Final = 512
+"""Failed jobs of one group in a frame."""
+RETRIED_MAX: Final = 8192
+"""Runs of retried dead letters in a frame."""
+MARKS_MAX: Final = 12_288
+"""Marks of deleted lanes in a frame; the latest are sent."""
+_NUMBER_MAX: Final = 2**53
+_REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
+
+
+class LaneOffer(NamedTuple):
+    """One lane's progress in a frame."""
+
+    namespace_id: NamespaceId
+    ranges: SeqRanges
+    """Finished by the sender; in an answer, those that the receiver wants contents of."""
+    contents: Sequence[FinishedMessage] = ()
+    """In an answer, those of its ``deleted_jobs`` that a member runs."""
+    newest_ms: int = 0
+    """None of the messages that it speaks of is dated later; 0 if the sender does not say."""
+    deleted: Deleted | None = None
+    """Only in an answer."""
+    deleted_jobs: SeqRanges = ()
+    """They have left the sender's store unfinished; in an answer, those that the receiver has."""
+
+
+class GroupOffer(NamedTuple):
+    """One group's progress in a frame."""
+
+    record: GroupRecord
+    lanes: Sequence[LaneOffer] = ()
+    members: int = 0
+    deleted: bool = False
+    totals: Totals = Totals()
+    failures: Sequence[JobFailure] = ()
+    """In an answer, those whose message has not arrived."""
+    running: int = 0
+    attended_ms: int = 0
+    losses: Sequence[LostJobs] = ()
+    old_member_changes: int = 0
+    """How often it has begun or ceased to have members that know no envelopes: odd while it has
+    some. It only rises, so the greater of two is the later."""
+    told: Sequence[LostJobs] = ()
+    """Losses that a member has confirmed."""
+    told_periods: Sequence[LostPeriod] = ()
+    """The same for the possible losses of partners."""
+
+
+class Frame(NamedTuple):
+    """An offer or its answer; ``GroupExchange`` in relay_node.proto explains the fields."""
+
+    groups: Sequence[GroupOffer] = ()
+    last: bool = False
+    asks: int = 0
+    answers: int = 0
+    refused: bool = False
+    retried: Sequence[RetriedRun] = ()
+    missed_ms: int = 0
+    marks: Sequence[DeletedMark] = ()
+
+
+def encode(frame: Frame, now_ms: int = 0) -> bytes:
+    """Return the bytes of a frame; waits are sent as what is left of them at ``now_ms``."""
+    fields = frame._asdict()
+    fields["groups"] = (_from_group(each, now_ms) for each in frame.groups)
+    fields["retried"] = (pb.RetriedLetters(**each._asdict()) for each in frame.retried)
+    fields["marks"] = (pb.DeletedMark(**each._asdict()) for each in frame.marks)
+    return pb.GroupExchange(format=1, **fields).SerializeToString()
+
+
+def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
+    record = offer.record
+    lanes = (
+        pb.GroupLane(
+            namespace_id=lane.namespace_id,
+            ranges=[seq for each in lane.ranges[:RANGES_MAX] for seq in each],
+            seqs=[each.seq for each in lane.contents],
+            content_ids=b"".join(each.content_id for each in lane.contents),
+            ids=[
+                pb.GroupJobId(index=at, key=each.job_id.key, sent_ms=each.job_id.sent_ms)
+                for at, each in enumerate(lane.contents)
+                if each.job_id is not None
+            ],
+            newest_ms=lane.newest_ms,
+            deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
+            deleted=lane.deleted and _from_deleted(lane.deleted),
+        )
+        for lane in offer.lanes
+    )
+    return pb.GroupState(
+        topic=record.topic,
+        name=record.name,
+        generation=record.generation.number,
+        generation_relay=record.generation.relay,
+        deleted=offer.deleted,
+        owner=record.owner,
+        created_ms=record.created_ms,
+        latest=record.latest,
+        configured_ms=record.configured_ms,
+        members=offer.members,
+        running=offer.running,
+        losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
+        told=(pb.GroupLoss(**each._asdict()) for each in offer.told),
+        told_periods=(pb.GroupLostPeriod(**each._asdict()) for each in offer.told_periods),
+        attended_ms=offer.attended_ms,
+        old_member_changes=offer.old_member_changes,
+        lanes=lanes,
+        failures=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is None),
+        packs=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is not None),
+        **asdict(record.settings),
+        **offer.totals._asdict(),
+    )
+
+
+def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
+    fields = failure._asdict()
+    (name, seq), wait_ms = fields.pop("slot"), fields.pop("due_ms") - now_ms
+    wait_ms = min(max(0, wait_ms), WAIT_MS_MAX)
+    unfinished, record = fields.pop("unfinished") or 0, fields.pop("record")
+    fields["unfinished"] = unfinished.to_bytes((unfinished.bit_length() + 7) // 8, "little")
+    fields["record"] = record or 0
+    return pb.GroupFailure(namespace_id=name, seq=seq, wait_ms=wait_ms, **fields)
+
+
+def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
+    fields = deleted._asdict()
+    fields["runs"] = [number for run in deleted.runs for number in run]
+    return pb.GroupDeleted(**fields)
+
+
+def decode(data: bytes, now_ms: int = 0) -> Frame:
+    """Parse a frame; raises only `FrameError`."""
+    try:
+        frame = pb.GroupExchange.FromString(data)
+    except DecodeError:
+        raise _malformed() from None
+    lanes = sum(len(each.lanes) for each in frame.groups)
+    if frame.format != 1 or max(len(frame.groups), lanes) > LANES_MAX:
+        raise _malformed()
+    groups = [_to_group(each, now_ms) for each in frame.groups]
+    retried = list(map(_to_retried, frame.retried)) or ()
+    marks = [DeletedMark(x.arrived_ms, x.key, x.namespace_id, x.last_seq) for x in frame.marks]
+    state = frame.last, frame.asks, frame.answers, frame.refused
+    return Frame(groups, *state, retried, frame.missed_ms, marks or ())
+
+
+def _to_retried(sent: pb.RetriedLetters) -> RetriedRun:
+    if not (len(sent.topic) == len(sent.lane) == NAMESPACE_BYTES and 0 < sent.first <= sent.last):
+        raise _malformed()
+    names = NamespaceId(sent.topic), NamespaceId(sent.lane)
+    return RetriedRun(*names, sent.first, sent.last, sent.newest_ms)
+
+
+def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
+    texts = state.topic, state.dead_letters, state.owner, state.generation_relay
+    if not (
+        state.topic
+        and state.dead_letters != state.topic
+        and all(len(each.encode()) <= MAX_PATH_BYTES for each in texts)
+        and GROUP_NAME.fullmatch(state.name)
+        and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
+        and state.max_attempts <= ATTEMPTS_MAX
+        and len(state.failures) + len(state.packs) <= FAILURES_MAX
+        and state.old_member_changes <= _NUMBER_MAX
+        and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
+        <= _NUMBER_MAX
+        and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
+    ):
+        raise _malformed()
+    record = GroupRecord(
+        topic=state.topic,
+        name=state.name,
+        owner=state.owner,
+        settings=GroupSettings(
+            ordered=state.ordered,
+            ack_wait_ms=state.ack_wait_ms,
+            max_attempts=state.max_attempts,
+            dead_letters=state.dead_letters,
+            ids_per_sender=state.ids_per_sender,
+        ),
+        created_ms=state.created_ms,
+        latest=state.latest,
+        generation=Generation(state.generation, state.generation_relay),
+        configured_ms=state.configured_ms,
+    )
+    lanes = list(map(_to_lane, state.lanes))
+    failures = [_to_failure(each, now_ms) for each in state.failures]
+    failures += (_to_failure(each, now_ms, of_pack=True) for each in state.packs)
+    return GroupOffer(
+        record,
+        lanes,
+        state.members,
+        state.deleted,
+        totals,
+        failures=failures or (),
+        running=state.running,
+        attended_ms=state.attended_ms,
+        old_member_changes=state.old_member_changes,
+        losses=list(map(_to_loss, state.losses)) or (),
+        told=list(map(_to_loss, state.told)) or (),
+        told_periods=list(map(_to_period, state.told_periods)) or (),
+    )
+
+
+def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) -> JobFailure:
+    if not (
+        len(sent.namespace_id) == NAMESPACE_BYTES
+        and len(sent.content_id) == HASH_BYTES
+        and sent.seq
+        and (sent.attempts or of_pack)
+        and sent.attempts < 2**31
+        and 8 * len(sent.unfinished) <= RECORDS_MAX
+        and sent.record < RECORDS_MAX
+        and sent.wait_ms <= WAIT_MS_MAX
+        and sent.reason in _REASONS
+        and len(sent.error) <= ERROR_CHARS_MAX
+    ):
+        raise _malformed()
+    job = (NamespaceId(sent.namespace_id), sent.seq), ContentId(sent.content_id)
+    due_ms = now_ms + sent.wait_ms if sent.wait_ms else 0
+    failure = JobFailure(*job, sent.attempts, due_ms, sent.suspect, sent.reason, sent.error)
+    if not of_pack:
+        return failure
+    unfinished = int.from_bytes(sent.unfinished, "little")
+    return failure._replace(unfinished=unfinished, record=sent.record if sent.attempts else None)
+
+
+def _to_lane(lane: pb.GroupLane) -> LaneOffer:
+    name, ranges, ids = NamespaceId(lane.namespace_id), _to_ranges(lane.ranges), lane.content_ids
+    gone, numbers = lane.deleted, list(lane.deleted.runs)
+    runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3], strict=False))
+    if not (
+        len(name) == NAMESPACE_BYTES
+        and len(ids) == HASH_BYTES * len(lane.seqs)
+        and all(lane.seqs)
+        and all(len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX for x in lane.ids)
+        and len(lane.deleted.header_hash) in (0, HASH_BYTES)
+        and len(numbers) == 3 * len(runs) <= 3 * RUNS_MAX
+        and all(0 < run.first <= run.last for run in runs)
+        and all(before.last < after.first for before, after in pairwise(runs))
+    ):
+        raise _malformed()
+    job_ids = {each.index: JobId(each.key, each.sent_ms) for each in lane.ids}
+    contents = [
+        FinishedMessage(
+            name, seq, ContentId(ids[at * HASH_BYTES : (at + 1) * HASH_BYTES]), job_ids.get(at)
+        )
+        for at, seq in enumerate(lane.seqs)
+    ]
+    deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
+    word, jobs = deleted if gone.seq or runs else None, _to_ranges(lane.deleted_jobs)
+    return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or ())
+
+
+def _to_ranges(bounds: Sequence[int]) -> SeqRanges:
+    ranges = list(zip(bounds[::2], bounds[1::2], strict=False))
+    if not (
+        len(bounds) == 2 * len(ranges) <= 2 * RANGES_MAX
+        and all(0 < first <= last for first, last in ranges)
+        and all(before[1] < after[0] for before, after in pairwise(ranges))
+    ):
+        raise _malformed()
+    return ranges
+
+
+def _to_loss(sent: pb.GroupLoss) -> LostJobs:
+    if len(sent.lane) != NAMESPACE_BYTES or not 0 < sent.first <= sent.last:
+        raise _malformed()
+    return LostJobs(NamespaceId(sent.lane), sent.first, sent.last, sent.newest_ms, sent.evicted)
+
+
+def _to_period(sent: pb.GroupLostPeriod) -> LostPeriod:
+    if max(len(sent.source), len(sent.reason)) > MAX_PATH_BYTES or sent.since_ms >= sent.until_ms:
+        raise _malformed()
+    return LostPeriod(sent.source, sent.reason, sent.since_ms, sent.until_ms)
+
+
+def _malformed() -> FrameError:
+    return FrameError("the frame is malformed or over a limit", where="progress of groups")

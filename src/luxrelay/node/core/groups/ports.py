@@ -1,0 +1,55 @@
+"""What a group needs of the parts that talk to other relays."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Protocol
+
+from luxrelay.bus import NamespaceId
+from luxrelay.node.core.groups.values import (
+    FinishedMessage,
+    GroupActivity,
+    GroupKey,
+    GroupRecord,
+    JobFailure,
+)
+
+
+class Peers(Protocol):
+    """The other relays, as a group sees them."""
+
+    def changed(
+        self,
+        record: GroupRecord,
+        handled: Sequence[FinishedMessage],
+        lanes: Collection[NamespaceId],
+    ) -> None:
+        """Learn that a group has changed, has finished messages, or has moved on in lanes."""
+
+    def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
+        """Learn of failed attempts."""
+
+    def members(self, key: GroupKey) -> int:
+        """Return how many members a group has there."""
+
+    def running(self, key: GroupKey) -> int:
+        """Return how many jobs those members have."""
+
+    def connected(self) -> tuple[int, int]:
+        """Return how many are connected, and how many are configured."""
+
+
+class GroupRole(Protocol):
+    """This relay's part in a group that other relays share; see `Coordination`."""
+
+    def may_deliver(self, key: GroupKey) -> bool:
+        """Return whether it may hand out jobs, and make dead letters."""
+
+    def clients(self, key: GroupKey) -> int:
+        """Return how many members are connected to it."""
+
+    def coordinator(self, key: GroupKey) -> str:
+        """Return the id of the coordinator."""
+
+    def activity(self, key: GroupKey) -> GroupActivity | None:
+        """Return what the coordinator says, if that is another relay."""

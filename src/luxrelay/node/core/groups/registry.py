@@ -1,0 +1,589 @@
+"""`Groups`: the consumer groups of one relay."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial, reduce
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from luxrelay.base.os import fs
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus.model.fitness import Service
+from luxrelay.bus.model.groups import DEAD_LETTERS, JoinRequest
+from luxrelay.errors import GatewayError, NodeError
+from luxrelay.node.core.access.auth import Caller, Scope, authorize
+from luxrelay.node.core.fitness.rules import REFILL
+from luxrelay.node.core.groups import access
+from luxrelay.node.core.groups.coordination.driver import Coordination
+from luxrelay.node.core.groups.letters.dead_letters import SHARED, DeadLetters
+from luxrelay.node.core.groups.letters.retried import RetriedLetters, runs_of
+from luxrelay.node.core.groups.membership import Member, Membership, MemberSink, cannot_read
+from luxrelay.node.core.groups.peers.exchange import GroupOffer
+from luxrelay.node.core.groups.peers.replication import Replication
+from luxrelay.node.core.groups.runner import GroupRunner
+from luxrelay.node.core.groups.storage.file import (
+    DELETED_FILE,
+    RETRIED_FILE,
+    SUFFIX,
+    GroupFile,
+    SavedGroup,
+    read_deleted,
+    read_group,
+    read_retried,
+    write_deleted,
+)
+from luxrelay.node.core.groups.values import (
+    Counts,
+    Generation,
+    GroupKey,
+    GroupRecord,
+    GroupSettings,
+    GroupStatus,
+    RetriedRun,
+    is_visitor,
+)
+from luxrelay.node.core.limits.refusals import busy_refusal
+from luxrelay.node.core.limits.work import WorkerPool
+from luxrelay.node.core.log import field_log
+from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.net.guarded import Faults
+from luxrelay.node.net.scopes import ReadyReport
+from luxrelay.node.store import NamespaceHead
+from luxrelay.node.store.queues import Releasable
+
+_LOGGER: Final = logging.getLogger("luxrelay.node.gateway")
+log = field_log(_LOGGER)
+
+DELETED_MAX: Final = 1024
+"""Deleted groups that are remembered, so that a peer that was away does not bring them back."""
+ABANDONED_CHECK_S: Final = 5.0
+_JOIN_WAIT_S: Final = 3.0
+"""How long a join waits for the refill before it is refused."""
+_ALONE_S: Final = 5.0
+"""How long after its start a relay waits for a peer to connect before it serves members."""
+
+
+class Groups:
+    """Loads, creates, merges and deletes groups; on the loop, unless a method says otherwise.
+
+    Args:
+        parts: Of the relay.
+        work: Its threads.
+        with_topics: `Relay.with_topics`.
+
+    """
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        work: WorkerPool,
+        with_topics: Callable[[Caller, Iterable[str]], Caller],
+    ) -> None:
+        self._parts, self._work, self._with_topics = parts, work, with_topics
+        self._letters = DeadLetters(parts)
+        self.runners: dict[GroupKey, GroupRunner] = {}
+        self.deleted: dict[GroupKey, Generation] = {}
+        self.retried = RetriedLetters(parts)
+        self._replication = Replication(self, parts)
+        self._coordination = (
+            Coordination(self, parts, parts.group_peers, self._replication)
+            if parts.group_peers is not None and parts.group_peers.listed
+            else None
+        )
+        self._queues = {topic_namespace(topic): topic for topic in parts.queues}
+        self._started_at = 0.0
+        self._changing = trio.Lock()
+        """Held from looking a group up until it is joined, reset or deleted."""
+        self._faults = Faults(logger=_LOGGER)
+        self._nursery: trio.Nursery
+
+    async def run(self, *, task_status: ReadyReport[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Load the saved groups, and serve all until cancelled.
+
+        Raises:
+            NodeError: a file cannot be read, or is of a later release.
+
+        """
+        parts, self._started_at = self._parts, trio.current_time()
+        loaded = await trio.to_thread.run_sync(_load, parts.groups_folder)
+        found, self.deleted, self.retried.runs = loaded
+        async with trio.open_nursery() as self._nursery:
+            for saved in found:
+                # A deletion is recorded before its file is removed.
+                if saved.record.generation >= self.deleted.get(saved.record.key, Generation()):
+                    self.deleted.pop(saved.record.key, None)
+                    self._start(saved)
+            # A queue's groups exist before their first member, so that their backlog is counted.
+            for key in ((topic, name) for topic, names in parts.queues.items() for name in names):
+                if key not in self.runners:
+                    await self._create(self._new_record(key))
+            parts.store.queues.released = self.released
+            parts.store.queues.is_other = self._is_other
+            self._nursery.start_soon(self._replication.run, self._faults)
+            self._nursery.start_soon(self._faults.keep, "group", self._drop_abandoned)
+            if self._coordination is not None:
+                self._nursery.start_soon(self._coordination.run, self._faults)
+            task_status.started(None)
+            await trio.sleep_forever()
+
+    def _start(self, saved: SavedGroup) -> GroupRunner:
+        file = GroupFile(self._parts.groups_folder, *saved.record.key)
+        runner = self.runners[saved.record.key] = GroupRunner(
+            self._parts,
+            self._work,
+            self._letters,
+            file,
+            saved,
+            peers=self._replication,
+            role=self._coordination,
+        )
+        self._nursery.start_soon(runner.run, self._faults)
+        return runner
+
+    # Members.
+
+    async def serve(
+        self,
+        caller: Caller,
+        request: JoinRequest,
+        sink: MemberSink,
+        *,
+        task_status: ReadyReport[Member],
+        hops: int = 0,
+    ) -> None:
+        """Be a member of a group, which is created if need be, until cancelled.
+
+        Args:
+            caller: Whose token it has.
+            request: Which group.
+            sink: Gets its messages.
+            task_status: Gets what takes its reports.
+            hops: How many relays have passed it on; 0 for a client of this one.
+
+        Raises:
+            GatewayError: the caller may not join, a limit is reached, the disk refuses, the relay
+                refuses members, now or later, or the group's coordinator changes.
+
+        """
+        access.require_reader(self._with_topics(caller, [request.topic]), request.topic)
+        key, coordination = (request.topic, request.group), self._coordination
+        if not hops:
+            await self._wait_for_refill()
+            if (runner := self.runners.get(key)) is not None and runner.record.created_ms:
+                named = access.settings_given(request)
+                sink.previous = {name: getattr(runner.record.settings, name) for name in named}
+        # An unfit relay gives up its groups, but may be the only way between two others.
+        with nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS):
+            if coordination is None:
+                await self._serve_here(caller, request, sink, task_status)
+                return
+            if not hops:  # a join that will be refused must not make this relay the coordinator
+                await self._settings(caller, request)
+            with coordination.seat(key, hops) as seat:
+                if (upstream := await coordination.place(key, seat)) is None:
+                    await self._serve_here(caller, request, sink, task_status)
+                else:
+                    await upstream.serve(caller, request, sink, hops, task_status)
+
+    async def _serve_here(
+        self, caller: Caller, request: JoinRequest, sink: MemberSink, joined: ReadyReport[Member]
+    ) -> None:
+        async with self._changing:
+            runner = await self._admit(caller, request)
+            runner.letters.tokens.add(caller)
+            membership = Membership(runner, caller, request)
+        await membership.serve(sink, joined)
+
+    def renew(
+        self, before: Caller, caller: Caller, request: JoinRequest, member: Member | None
+    ) -> None:
+        """Replace the token of a member; raises `GatewayError` if the new one could not join."""
+        if member is not None:  # first, so that the old token ends whatever follows
+            member.renew(caller)
+        if (runner := self.runners.get((request.topic, request.group))) is not None:
+            runner.letters.tokens.discard(before)
+        access.require_reader(self._with_topics(caller, [request.topic]), request.topic)
+        if access.owner_of(caller) != access.owner_of(before):
+            raise GatewayError("the group belongs to another token", code="gateway.scope")
+        if runner is not None:
+            access.require_owner(caller, runner.record)  # its join may still be undecided
+            if letters := runner.record.settings.dead_letters:
+                access.require_dead_letters(caller, letters)
+            runner.letters.tokens.add(caller)
+
+    async def _wait_for_refill(self) -> None:
+        """Refuse members until the relay knows what they have finished at its peers."""
+        peers, alone_at = self._parts.group_peers, self._started_at + _ALONE_S
+        fitness = self._parts.fitness
+        with trio.move_on_after(_JOIN_WAIT_S):
+            while peers is not None and peers.listed and REFILL in fitness.current.troubles:
+                if not self._replication.connected()[0] and alone_at <= trio.current_time():
+                    break
+                await trio.sleep(_JOIN_WAIT_S / 100)
+            return
+        raise GatewayError(
+            "the relay is fetching the progress of groups from its peers",
+            where="join",
+            hint="try again shortly, or at another relay",
+            code="gateway.busy",
+        )
+
+    async def _settings(self, caller: Caller, request: JoinRequest) -> GroupSettings:
+        """Return the settings that a join would leave; raises `GatewayError` to refuse it."""
+        runner = self.runners.get((request.topic, request.group))
+        record, most = (
+            None if runner is None else runner.record,
+            self._parts.config.group_members_max,
+        )
+        if runner is None:
+            self._require_room(access.owner_of(caller))
+        else:
+            access.require_owner(caller, runner.record)
+            if trio.current_time() < runner.failure[1]:
+                raise cannot_read(runner.failure[0])
+            if runner.members >= most and not runner.has_member(request.member):
+                raise busy_refusal("group_members_max", f"the group has {most} members")
+        caller = self._with_topics(caller, access.topics_named(request, record))
+        before = GroupSettings() if record is None else record.settings
+        if request.dead_letters and self._parts.is_shared(request.dead_letters):
+            hint = f"choose a private topic, or one whose name ends in {DEAD_LETTERS}"
+            raise GatewayError(SHARED, where="join.deadLetters", hint=hint)
+        hosts = partial(self._parts.hosted.asked, trusted=caller.trusted)
+        return await self._work.run(partial(access.settings_for, caller, request, before, hosts))
+
+    async def _admit(self, caller: Caller, request: JoinRequest) -> GroupRunner:
+        settings = await self._settings(caller, request)
+        runner = self.runners.get((request.topic, request.group))
+        now_ms, owner = self._parts.clock_ms(), access.owner_of(caller)
+        if runner is None:
+            new = self._new_record((request.topic, request.group))
+            latest = request.latest and not request.member_since_ms
+            new = replace(new, owner=owner, settings=settings, created_ms=now_ms, latest=latest)
+            return await self._create(new)
+        record = runner.record
+        if not record.created_ms:
+            record = replace(record, owner=owner, settings=settings, created_ms=now_ms)
+        elif settings != record.settings:
+            configured_ms = max(now_ms, record.configured_ms + 1)
+            record = replace(record, settings=settings, configured_ms=configured_ms)
+        if record.latest and 0 < request.member_since_ms < record.created_ms:
+            # The group was lost, and a new member has created it again after unhandled messages.
+            record = replace(record, created_ms=request.member_since_ms, latest=False)
+            await runner.reset(record, latest=False)
+        elif record != runner.record:
+            await runner.configure(record)
+        return runner
+
+    def _require_room(self, owner: str) -> None:
+        config, owners = self._parts.config, self._owners_beside(owner)
+        hint = "delete a group that is no longer used, or raise that limit"
+        if len(owners) >= self._room_for(owner):
+            whose = "end users have" if is_visitor(owner) else "the relay has"
+            raise busy_refusal("groups_max", f"{whose} {len(owners)} groups", hint)
+        if owner and (count := owners.count(owner)) >= config.user_groups_max:
+            raise busy_refusal("user_groups_max", f"the token has {count} groups", hint)
+        if owner and 2 * (count := len(owners) - owners.count("")) >= config.groups_max:
+            raise busy_refusal("groups_max", f"restricted tokens have {count} groups", hint)
+
+    def _owners_beside(self, owner: str) -> list[str]:
+        """Return the owners of the groups that share a limit; visitors have one of their own."""
+        owners = (each.record.owner for each in self.runners.values())
+        return [each for each in owners if is_visitor(each) == is_visitor(owner)]
+
+    def _room_for(self, owner: str) -> int:
+        most = self._parts.config.groups_max
+        return (most + 1) // 2 if is_visitor(owner) else most
+
+    def _is_abandoned(self, record: GroupRecord, attended_ms: int) -> bool:
+        """Return whether a visitor's group has had no member since before its topic's horizon."""
+        horizon_ms = self._parts.store.horizon_ms(
+            topic_namespace(record.topic), self._parts.clock_ms()
+        )
+        return is_visitor(record.owner) and 0 < attended_ms <= horizon_ms
+
+    async def _drop_abandoned(self) -> None:
+        """Each relay decides for itself, and leaves no deletion that could undo a later join."""
+        while True:
+            await trio.sleep(ABANDONED_CHECK_S)
+            if REFILL in self._parts.fitness.current.troubles:  # a peer may know of members
+                continue
+            async with self._changing:
+                for runner in list(self.runners.values()):
+                    is_idle = not (runner.members or runner.overview.members_elsewhere())
+                    if is_idle and self._is_abandoned(runner.record, runner.attended_ms):
+                        with suppress(GatewayError):  # it is logged, and tried again
+                            await runner.saver.delete()
+                            self._stop(runner)
+
+    def _new_record(self, key: GroupKey) -> GroupRecord:
+        """Return a group that nobody has joined."""
+        generation = self.deleted[key].after() if key in self.deleted else Generation()
+        return GroupRecord(
+            topic=key[0],
+            name=key[1],
+            owner="",
+            settings=GroupSettings(),
+            created_ms=0,
+            generation=generation,
+        )
+
+    async def _create(self, record: GroupRecord, *, of_peer: bool = False) -> GroupRunner:
+        now_ms = self._parts.clock_ms()
+        saved = SavedGroup(record=record, store_id="", checked_ms=now_ms, counts=Counts(), lanes={})
+        runner = self._start(saved)
+        try:
+            # What a peer has left out comes with its progress.
+            await runner.reset(record, latest=record.latest and not of_peer)
+        except BaseException:
+            self._stop(runner)
+            raise
+        self.deleted.pop(record.key, None)
+        log(logging.INFO, "a group was created", topic=record.topic, group=record.name)
+        return runner
+
+    def _stop(self, runner: GroupRunner) -> None:
+        del self.runners[runner.record.key]
+        runner.scope.cancel()
+
+    # Peers.
+
+    async def pull(self) -> str:
+        """Fetch the progress of the peers' groups; return what is still missing."""
+        return await self._replication.pull()
+
+    def offer(self, key: GroupKey) -> GroupOffer | None:
+        """Return a group without its lanes, as it is sent to peers; None for an unknown one."""
+        if (runner := self.runners.get(key)) is not None:
+            return runner.offer()
+        if key in self.deleted:
+            record = replace(self._new_record(key), generation=self.deleted[key])
+            return GroupOffer(record, deleted=True)
+        return None
+
+    async def merge(self, offer: GroupOffer) -> GroupOffer | None:
+        """Take a peer's group; return the answer, or None if the group is not ours.
+
+        Raises:
+            GatewayError: the disk refuses.
+
+        """
+        theirs = offer.record
+        if not self._carries(theirs.topic):
+            return None
+        if (letters := theirs.settings.dead_letters) and not self._carries(letters):
+            theirs = replace(theirs, settings=replace(theirs.settings, dead_letters=""))
+        async with self._changing:
+            runner = self.runners.get(theirs.key)
+            known = runner.record.generation if runner else self.deleted.get(theirs.key)
+            is_newer = known is None or theirs.generation > known
+            if offer.deleted:
+                if is_newer:
+                    await self._remove(theirs.key, theirs.generation)
+                return None
+            if runner is None:
+                is_full = len(self._owners_beside(theirs.owner)) >= self._room_for(theirs.owner)
+                if not is_newer or is_full or self._is_abandoned(theirs, offer.attended_ms):
+                    return None
+                runner = await self._create(theirs, of_peer=True)
+            elif is_newer:
+                await runner.reset(theirs, latest=False)
+            elif theirs.generation != known or not await _reconcile(runner, theirs):
+                return None
+            runner.hear(offer)
+            wanted = await runner.progress.merge(offer.lanes) if offer.lanes else ()
+            await runner.hear_losses(offer.losses)
+            await runner.hear_told(offer.told)
+            news, early = await runner.failures.merge(offer.failures)
+            # Their relay may be lost before it has told every other.
+            self._replication.failed(runner.record, news)
+            return GroupOffer(offer.record, wanted, failures=early)
+
+    async def merge_deleted(self, answer: GroupOffer) -> None:
+        """Take a peer's word on the finished messages that it has deleted."""
+        async with self._changing:
+            runner = self.runners.get(answer.record.key)
+            if runner is not None and runner.record.generation == answer.record.generation:
+                await runner.progress.merge_deleted(answer.lanes)
+
+    def _carries(self, topic: str) -> bool:
+        return self._parts.hosted.carries_name(topic)
+
+    def released(self, queue: NamespaceId, head: NamespaceHead) -> Releasable:
+        """Return `GroupRunner.released` for all the groups of a queue; any thread may call it."""
+        topic = self._queues[queue]
+        runners = [self.runners.get((topic, name)) for name in self._parts.queues[topic]]
+        found = [Releasable() if each is None else each.released(head) for each in runners]
+        return reduce(Releasable.shared_with, found)
+
+    def _is_other(self, queue: NamespaceId, lane: NamespaceId, seq: int, x: ContentId) -> bool:
+        if (topic := self._queues.get(queue)) is None:
+            return False
+        runners = (self.runners.get((topic, name)) for name in self._parts.queues[topic])
+        return any(each.finished.is_other(lane, seq, x) for each in runners if each is not None)
+
+    # Dead letters that were put back.
+
+    def retried_in(self, caller: Caller, topic: str) -> list[RetriedRun]:
+        """Return those of a dead-letter topic; raises `GatewayError` unless it may be read."""
+        name = topic_namespace(topic)
+        authorize(self._with_topics(caller, [topic]), Scope.READ, topics=[name])
+        return sorted(each for each in self.retried.runs if each.topic == name)
+
+    async def note_retried(self, caller: Caller, topic: str, letters: Sequence[ContentId]) -> None:
+        """Remember some durably; raises `GatewayError` unless the caller may say so."""
+        access.require_retrier(partial(self._with_topics, caller), topic)
+        find = partial(runs_of, self._parts.store, topic_namespace(topic), letters)
+        await self._replication.add_retried(await self._work.run(find))
+
+    # Administration.
+
+    def statuses(self) -> list[GroupStatus]:
+        """Return every group, ordered by topic and name; blocks, and any thread may call it."""
+        return [runner.status() for _, runner in sorted(self.runners.copy().items())]
+
+    def queue_groups(self, topic: str) -> Collection[str]:
+        """Return the groups for which a topic is a queue."""
+        return self._parts.queues.get(topic, ())
+
+    def splits(self) -> Mapping[GroupKey, bool]:
+        """Return `Coordination.splits`; any thread may call it."""
+        return {} if self._coordination is None else self._coordination.splits
+
+    async def reset(self, topic: str, name: str, to: object, *, hops: int = 0) -> None:
+        """Have a group go on from the ``earliest`` or the ``latest`` stored messages, durably.
+
+        Raises:
+            GatewayError: there is no such group, ``to`` is neither, or the disk refuses.
+
+        """
+        if to not in ("earliest", "latest"):
+            raise GatewayError("expected earliest or latest", where="to")
+        # A peer learns of a reset before it learns what is skipped, and would hand that out.
+        key, coordination = (topic, name), self._coordination
+        if coordination is not None and (upstream := coordination.upstream(key, hops)):
+            await upstream.reset(key, hops, latest=to == "latest")
+        else:
+            await self._reset_here(topic, name, to)
+        if coordination is not None:
+            await coordination.spread(key)
+
+    async def _reset_here(self, topic: str, name: str, to: object) -> None:
+        async with self._changing:
+            runner = self._find(topic, name)
+            generation = runner.record.generation.after(self._parts.info.get("peerId", ""))
+            record = replace(runner.record, latest=False, generation=generation)
+            await runner.reset(record, latest=to == "latest")
+        log(logging.INFO, "a group was reset", topic=topic, group=name, to=to)
+
+    async def delete(self, topic: str, name: str) -> None:
+        """Forget a group, durably.
+
+        Raises:
+            GatewayError: there is no such group, it has members or a queue, or the disk refuses.
+
+        """
+        async with self._changing:
+            runner = self._find(topic, name)
+            if members := runner.members + runner.overview.members_elsewhere():
+                raise GatewayError(
+                    f"the group has {members} connected members",
+                    where=name,
+                    hint="stop them first, or they would create it again",
+                    code="gateway.conflict",
+                )
+            if name in self._parts.queues.get(topic, ()):
+                raise GatewayError(
+                    "the topic is a queue for this group",
+                    where=name,
+                    hint="remove it from queue_groups and restart the relay first, or reset it",
+                    code="gateway.conflict",
+                )
+            generation = runner.record.generation.after(self._parts.info.get("peerId", ""))
+            await self._remove((topic, name), generation)
+        log(logging.INFO, "a group was deleted", topic=topic, group=name)
+
+    async def _remove(self, key: GroupKey, generation: Generation) -> None:
+        """Record a deletion; a group that has members or a queue here starts again."""
+        runner = self.runners.get(key)
+        if runner is not None and (runner.members or key[1] in self._parts.queues.get(key[0], ())):
+            record = replace(runner.record, latest=False, generation=generation.after())
+            await runner.reset(record, latest=False)
+            return
+        others = [each for each in self.deleted.items() if each[0] != key]
+        deleted = dict([*others, (key, generation)][-DELETED_MAX:])
+        try:
+            await trio.to_thread.run_sync(write_deleted, self._parts.groups_folder, deleted)
+        except OSError as error:
+            what = f"the deletion of a group cannot be saved: {error.strerror}"
+            raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
+        self.deleted = deleted
+        if runner is not None:
+            await runner.saver.delete()
+            self._stop(runner)
+        self._replication.changed(self._new_record(key), (), ())
+
+    def _find(self, topic: str, name: str) -> GroupRunner:
+        if (runner := self.runners.get((topic, name))) is None:
+            raise GatewayError(
+                "the topic has no such group at this relay",
+                where=name[:80],
+                hint="check the topic and the name in the list of groups",
+                code="gateway.absent",
+            )
+        return runner
+
+
+async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
+    """Make one of two records of a generation; return whether the peer's progress counts here."""
+    ours = runner.record
+    if not theirs.created_ms:  # nobody has joined it, but it may have been reset
+        return True
+    if not ours.created_ms:
+        await runner.configure(theirs)
+        return True
+    if theirs.owner != ours.owner:  # one token must not finish the messages of another's group
+        return False
+    older = min(ours, theirs, key=lambda x: (x.created_ms, x.latest))
+    newest = max(ours, theirs, key=lambda x: (x.configured_ms, -x.created_ms))
+    record = replace(older, settings=newest.settings, configured_ms=newest.configured_ms)
+    # A group that started at the end, in ignorance of the older one, has skipped its backlog.
+    if ours.latest and ours.created_ms > older.created_ms:
+        await runner.reset(record, latest=False)
+    elif record != ours:
+        await runner.configure(record)
+    return not (theirs.latest and theirs.created_ms > older.created_ms)
+
+
+def _load(
+    folder: Path,
+) -> tuple[list[SavedGroup], dict[GroupKey, Generation], frozenset[RetriedRun]]:
+    groups = _read_all(folder, f"*{SUFFIX}", read_group)
+    deleted = _read_all(folder, DELETED_FILE, read_deleted)
+    retried = _read_all(folder, RETRIED_FILE, read_retried)
+    return groups, deleted[0] if deleted else {}, frozenset(*retried)
+
+
+def _read_all[Loaded](folder: Path, pattern: str, read: Callable[[Path], Loaded]) -> list[Loaded]:
+    found = []
+    try:
+        for path in sorted(fs.glob(folder, pattern)):
+            try:
+                found.append(read(path))
+            except ValueError as error:
+                kept = path.replace(path.with_suffix(".unreadable"))
+                words = "the state of a group is unreadable; a peer or a member creates it again"
+                log(logging.ERROR, words, kept_as=str(kept), error=str(error)[:200])
+    except OSError as error:
+        raise NodeError(
+            f"cannot read the consumer groups: {error.strerror}",
+            where=str(error.filename or folder),
+            hint="fix the file's permissions or its disk; without the file its group starts again",
+            code="store.io",
+        ) from error
+    return found

@@ -1,0 +1,293 @@
+"""`GroupMachine`: the state machine of one consumer group, without I/O.
+
+The store is the log. The group reads a bounded number of messages ahead, as jobs, and `dispatch`
+moves those among the members. A job ends with an acknowledgement, a dead letter or a reported gap.
+What is saved of a lane is its position and the unfinished sequences below it, so any earlier saved
+state repeats messages and skips none. `lane_table` decides how long a lane is remembered.
+A pack is one such message until `open_packs` has finished its last record.
+
+This file has the members, the timers and the administration. `lane_reader` makes the jobs,
+`arrivals` takes the store's notices, `merging` the peers' progress, and `loss_reports` ends what
+has left the store.
+
+Does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus.model.groups import MemberReport
+from luxrelay.node.core.groups.jobs.dispatch import (
+    DEAD_LETTER_RETRY_S,
+    Dispatcher,
+    MemberRecord,
+)
+from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
+from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.jobs.rejoining import RejoiningLanes
+from luxrelay.node.core.groups.jobs.returning import ReturningMembers
+from luxrelay.node.core.groups.lanes.arrivals import LaneArrivals
+from luxrelay.node.core.groups.lanes.lane_reader import GroupReader
+from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
+from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
+from luxrelay.node.core.groups.losses.loss_reports import LossReports
+from luxrelay.node.core.groups.losses.told import ToldLosses
+from luxrelay.node.core.groups.peers.merging import PeerMerge
+from luxrelay.node.core.groups.values import (
+    Counts,
+    FinishedMessage,
+    Forgotten,
+    GroupLimits,
+    GroupSettings,
+    SavedLane,
+    Slot,
+)
+from luxrelay.node.core.groups.waiting.ids import JobIds
+from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
+from luxrelay.node.store import NamespaceHead
+
+REJOIN_S: Final = 3.0
+"""How long deliveries wait for the members of an earlier run, or of a peer, and their reports."""
+
+
+class GroupMachine:
+    """One group. After any input, call `dispatch` and send the members' output.
+
+    Args:
+        topic: Its name.
+        settings: How it delivers.
+        limits: What it may keep.
+        lanes: Its saved state.
+        counts: Its saved numbers.
+        epoch_ms: The Unix milliseconds at which the monotonic clock was 0; saved delays need it.
+        has_peers: Returns whether a peer is connected, which may have what is deleted here.
+
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        settings: GroupSettings,
+        limits: GroupLimits,
+        lanes: GroupLaneTable,
+        counts: Counts,
+        *,
+        epoch_ms: int = 0,
+        has_peers: Callable[[], bool] = bool,
+    ) -> None:
+        self.topic, self._limits, self._has_peers = topic, limits, has_peers
+        self.counts = counts
+        self.dispatcher = Dispatcher(settings, counts, self._job_changed)
+        self._ids = JobIds(limits.id_window_ms)
+        self.handled: list[FinishedMessage] = []
+        """What was acknowledged or made a dead letter here; the driver empties it."""
+        self.expected = counts.members
+        """How many members the first deliveries wait for."""
+        self._rejoin_by: float | None = None
+        self.told = ToldLosses(limits.ttl_ms)
+        self.rejoining = RejoiningLanes()
+        self.returning = ReturningMembers()
+        self._load(lanes, epoch_ms)
+
+    def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
+        """Begin without jobs; the driver has to pass all heads to `GroupReader.found`."""
+        self.lanes, self._schedule = lanes, ReadSchedule(topic_namespace(self.topic))
+        self._ids.forget_jobs()
+        self.jobs = OpenJobs(
+            self.dispatcher, lanes, self._schedule, self._ids, self._handle, epoch_ms=epoch_ms
+        )
+        jobs, schedule = self.jobs, self._schedule
+        self.waiting = WaitingJobs(jobs)
+        self.reports = LossReports(
+            self.topic,
+            jobs,
+            schedule,
+            self.told,
+            self.returning,
+            counts=self.counts,
+            has_peers=self._has_peers,
+        )
+        self.losses = self.reports.losses
+        self.reader = GroupReader(jobs, self.waiting, schedule, self.reports, self._limits)
+        self.arrivals = LaneArrivals(jobs, self.reader, self.reports)
+        self.merging = PeerMerge(jobs, self.waiting, schedule, self.reader, self.losses)
+
+    def _handle(self, message: FinishedMessage) -> None:
+        self.handled.append(message)
+
+    # Members.
+
+    def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
+        """Add a member whose window is 0, with the messages that it still works on."""
+        jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
+        self.dispatcher.join(member, jobs, now)
+        self.returning.claim(member.name, member.claims, self._timeout(now))
+
+    def _timeout(self, now: float) -> float:
+        return now + self.dispatcher.settings.ack_wait_ms / 1000
+
+    def _offered(self, content_id: ContentId, now: float) -> GroupJob | None:
+        """Return a job unless it is unknown or waits for an earlier one of its lane."""
+        if (job := self.jobs.get(content_id)) is None:
+            return self.jobs.packs.job_of(content_id)
+        if self.dispatcher.settings.ordered and self.lanes[job.order[1]].current is not job:
+            return None
+        if job.pack is not None and job.pack.is_open:  # the member has got it whole elsewhere
+            self.jobs.packs.shut(job.pack, now)
+        return job
+
+    def report(self, member: MemberRecord, report: MemberReport, now: float) -> None:
+        """Apply a member's report."""
+        dispatcher = self.dispatcher
+        member.takes_records |= report.records
+        if member.claims:
+            for content_id in member.claims.intersection((*report.nak, *report.reject)):
+                delay_ms = report.nak.get(content_id)
+                due = None if delay_ms is None else now + delay_ms / 1000
+                dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
+            dispatcher.unclaim(member, (*report.ack, *report.nak, *report.reject, *report.release))
+        one_timer = not member.job_timers
+        self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
+        for content_id in report.ack:
+            if content_id not in member.jobs and self.jobs.is_new(content_id):
+                self.returning.acknowledge(content_id, now)
+            self.jobs.finish(content_id, now)
+        if report.ack:
+            self.counts.members = len(dispatcher.members)
+        self._take_back(member, report, now)
+        for content_id in report.progress:
+            if job := member.jobs.get(content_id):
+                dispatcher.extend(job, member, now)
+        if report.window is not None:
+            dispatcher.set_window(member, report.window, now)
+
+    def _take_back(self, member: MemberRecord, report: MemberReport, now: float) -> None:
+        for content_id in (*report.reject, *report.nak):
+            if job := member.jobs.get(content_id):
+                job.error = report.errors.get(content_id, "")
+                delay_ms = report.nak.get(content_id)
+                self.dispatcher.nak(job, (delay_ms or 0) / 1000, now, final=delay_ms is None)
+        for content_id, delay_ms in report.release.items():
+            if job := member.jobs.get(content_id):
+                self.dispatcher.release(job, delay_ms / 1000, now)
+
+    def _job_changed(self, job: GroupJob) -> None:
+        self.lanes.changed.add(job.message.namespace_id)
+
+    def dispatch(self, now: float, expired_ms: int = 0) -> None:
+        """Give out what the members have room for, except what expires up to ``expired_ms``."""
+        held_max = self._limits.unacknowledged_max
+        if self.jobs.reading_ahead and self._is_stuck():
+            self.jobs.stop_reading_ahead(now)
+        self.jobs.packs.open(now, held_max, expired_ms)
+        if self.expected > 1 and (members := self.dispatcher.members):
+            self._rejoin_by = self._rejoin_by or now + REJOIN_S
+            if sum(x.reported for x in members) < self.expected and now < self._rejoin_by:
+                return
+            self.expected = 0
+        self._rejoin_by = None
+        until = self._schedule.oldest() if self.reader.can_read() else None
+        self.dispatcher.dispatch(now, until, held_max, expired_ms)
+
+    def _is_stuck(self) -> bool:
+        """Return whether the group has no room to read, and no job whose end would make some."""
+        dispatcher = self.dispatcher
+        has_free_jobs = dispatcher.ready or dispatcher.opening or dispatcher.expired
+        has_jobs = has_free_jobs or any(x.jobs for x in dispatcher.members)
+        return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
+
+    def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
+        """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""
+        if job not in self.dispatcher.dead:  # it was acknowledged meanwhile
+            return
+        if not fault:
+            self.counts.dead_lettered += job.size
+            self.jobs.finish(job.content_id, now)
+        else:
+            topic = self.dispatcher.settings.dead_letters
+            detail = f"its dead letter cannot be stored in {topic}: {fault}"
+            self.dispatcher.block(job, "dead_letter", detail)
+            self.dispatcher.release(job, DEAD_LETTER_RETRY_S, now)
+
+    def finish_returned(self, stored: Mapping[ContentId, Slot], now: float) -> None:
+        """Do as `LossReports.finish_returned` does, and have the peers told."""
+        self.handled += self.reports.finish_returned(stored, now)
+
+    def drop(self, heads: Iterable[NamespaceHead]) -> list[NamespaceId]:
+        """Forget idle lanes; return their names."""
+        names = self.lanes.drop(x for x in heads if x.namespace_id not in self.arrivals.doubted)
+        for name in names:
+            self._schedule.discard(name)
+        return names
+
+    # Timers.
+
+    def wake_at(self) -> float | None:
+        """Return when `wake` is due, in monotonic seconds."""
+        times = self.dispatcher.wake_at(), self._rejoin_by, self._schedule.wake_at()
+        return min((x for x in (*times, self.jobs.packs.wake_at) if x is not None), default=None)
+
+    def wake(self, now: float, now_ms: int) -> None:
+        """End the timeouts, delays and waits that are over."""
+        self.jobs.wake(now, now_ms)
+        self.dispatcher.wake(now)
+        self._schedule.wake(now)
+
+    # Administration and saving.
+
+    def configure(self, settings: GroupSettings, now: float) -> None:
+        """Change the settings; some changes revoke all jobs, and a search for lanes must follow."""
+        before, self.dispatcher.settings = self.dispatcher.settings, settings
+        same = replace(before, ack_wait_ms=settings.ack_wait_ms, max_attempts=settings.max_attempts)
+        if settings != same:
+            self.dispatcher.clear()
+            earlier, losses, doubted = self.jobs, self.losses, self.arrivals.doubted
+            self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now), earlier.epoch_ms)
+            self.jobs.finished.update(earlier.finished)
+            self.losses.reported = losses.reported
+            self.losses.sizes.restore(*losses.sizes.to_save(whole=True))
+            self.arrivals.doubted = doubted
+            self.lanes.changed.update(self.lanes)
+
+    def reset(self, lanes: Mapping[NamespaceId, SavedLane], now: float, now_ms: int) -> None:
+        """Revoke all jobs, and go on from these states; what other lanes have lost is no gap."""
+        self.dispatcher.clear()
+        self._ids.forget_finished()
+        self.handled.clear()
+        reported = self.losses.reported  # a restart takes the unconfirmed gaps from these
+        self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)
+        self.losses.reported = reported
+
+    def saved(self, names: Iterable[NamespaceId] | None = None) -> dict[NamespaceId, SavedLane]:
+        """Return the durable state of some lanes, or of all."""
+        return {
+            x: self.lanes[x].saved(self.jobs.epoch_ms)
+            for x in (self.lanes if names is None else names)
+        }
+
+    # Any thread may call these; a result may be out of date by a batch.
+
+    def lag(self, heads: Iterable[NamespaceHead]) -> int:
+        """Return how many stored messages of some lanes are not finished; a pack is one."""
+        return sum(min(head.messages, self._unfinished(head)) for head in heads if head.messages)
+
+    def _unfinished(self, head: NamespaceHead) -> int:
+        name, latest_seq = head.namespace_id, head.latest_seq
+        floor = max(head.floor, head.earliest_seq - 1)
+        if (lane := self.lanes.get(name)) is None:
+            return max(0, latest_seq - floor)
+        unread = (*lane.progress.unread, (lane.progress.position + 1, latest_seq))
+        read = len(lane.jobs) + lane.on_disk.rows
+        return read + sum(max(0, last - max(first - 1, floor)) for first, last in unread)
+
+    @property
+    def unacknowledged(self) -> int:
+        """The jobs that members have, or that have failed before."""
+        jobs, lanes = self.jobs.with_records(), list(self.lanes.values())
+        not_read = sum(len(lane.attempts) + lane.on_disk.failed for lane in lanes)
+        not_read += sum(len(pack.attempts) for lane in lanes for pack in lane.packs.values())
+        return not_read + sum(bool(job.holder or job.attempts) for job in jobs)

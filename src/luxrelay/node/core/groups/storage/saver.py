@@ -1,0 +1,131 @@
+"""`Saver`: makes the changes of one group durable, many of them with one sync."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from luxrelay.errors import GatewayError
+from luxrelay.node.core.groups.storage.file import GroupFile, SavedGroup
+from luxrelay.node.core.groups.waiting.driver import WaitingDriver
+from luxrelay.node.core.limits.threads import in_thread
+from luxrelay.node.core.log import field_log
+
+log = field_log(logging.getLogger("luxrelay.node.gateway"))
+
+SAVE_S: Final = 0.05
+"""How long changes are collected before a save, unless a caller waits for them."""
+_RETRY_S: Final = 1.0
+
+
+class Saver:
+    """Writes a group's file; on the loop.
+
+    Args:
+        file: Where to.
+        waiting: Has the table that is synced before the file.
+        state: Returns the whole state for True, else that of the lanes changed since its last call.
+        on_saved: Called after each write.
+
+    """
+
+    def __init__(
+        self,
+        file: GroupFile,
+        waiting: WaitingDriver,
+        state: Callable[[bool], SavedGroup],
+        on_saved: Callable[[], None],
+    ) -> None:
+        self._file, self._waiting = file, waiting
+        self._state = state
+        self._on_saved = on_saved
+        self._lock = trio.Lock()
+        self._due, self._urgent = trio.Event(), trio.Event()
+        self._failing = self._deleted = self._whole = False
+        self.begun = self.saved = 0
+        """The numbers of the last write that was begun, and of the last that is durable."""
+
+    def request(self, *, urgent: bool = False, whole: bool = False) -> int:
+        """Request a save of the current state; return the value that `saved` then reaches."""
+        self._whole |= whole
+        self._due.set()
+        if urgent:
+            self._urgent.set()
+        return self.begun + 1
+
+    async def run(self) -> None:
+        """Save what is requested, until cancelled."""
+        while True:
+            await self._due.wait()
+            if not self._urgent.is_set():
+                with trio.move_on_after(SAVE_S):
+                    await self._urgent.wait()
+            self._due, self._urgent = trio.Event(), trio.Event()
+            try:
+                await self.save()
+            except GatewayError:  # deliveries go on, and no acknowledgement is confirmed
+                self.request()
+                await trio.sleep(_RETRY_S)
+
+    @property
+    def pending(self) -> bool:
+        """Whether a request has not been served."""
+        return self._due.is_set()
+
+    async def save(self, *, whole: bool = False) -> None:
+        """Save the present state now, also in a task that is cancelled.
+
+        Raises:
+            GatewayError: the disk refuses (``store.io``).
+
+        """
+        with trio.CancelScope(shield=True):
+            try:
+                self._lock.acquire_nowait()  # without a turn of the loop
+            except trio.WouldBlock:
+                await self._lock.acquire()
+            try:
+                if not self._deleted:
+                    await self._save(whole=whole or self._whole or self._file.needs_snapshot)
+            finally:
+                self._lock.release()
+
+    async def _save(self, *, whole: bool) -> None:
+        state, self.begun, self._whole = self._state(whole), self.begun + 1, False
+        write = self._file.replace if whole else self._file.append
+        version, sync_table, table_saved = self._waiting.to_save()
+
+        def write_both() -> None:
+            sync_table()
+            write(replace(state, table=version))
+
+        try:
+            await self._on_disk(write_both)
+        except GatewayError:
+            self._whole = True  # the lanes that had changed are in no line
+            raise
+        self.saved = self.begun
+        self._on_saved()
+        table_saved()  # last: a queue must know the new state before the old one's rows may go
+
+    async def delete(self) -> None:
+        """Remove the file for good; raises as `save` does."""
+        async with self._lock:
+            await self._on_disk(self._file.delete)
+            self._deleted = True
+            await self._on_disk(self._waiting.table.remove)
+
+    async def _on_disk(self, call: Callable[[], None]) -> None:
+        try:
+            await in_thread(call)
+        except OSError as error:
+            what = f"the state of a group cannot be saved: {error.strerror}"
+            if not self._failing:
+                log(logging.ERROR, what, file=str(self._file.path))
+            self._failing = True
+            raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
+        self._failing = False

@@ -1,0 +1,614 @@
+"""The values that the parts of a consumer group exchange."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus.model.groups import Blocked, id_of_job
+from luxrelay.bus.seq_ranges import SeqRanges, union
+from luxrelay.node.store import NamespaceHead, StoredMessage
+from luxrelay.node.store.runs import ReleasedRun, spans
+
+ID_KEY_BYTES: Final = 16
+TIME_MS_MAX: Final = 2**53
+"""Later timestamps of jobs count as this one, so that sums of them fit a table's integers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupSettings:
+    """How a group delivers."""
+
+    ordered: bool = False
+    """A lane's next message is delivered only after the one before it is finished."""
+    ack_wait_ms: int = 30_000
+    """How long a member may hold a message without a sign of progress."""
+    max_attempts: int = 5
+    """Deliveries after which a message is a dead letter; 0 for no limit."""
+    dead_letters: str = ""
+    """Their topic. Without one they stay in the group, and are retried every ``ack_wait_ms``."""
+    ids_per_sender: bool = False
+    """Messages of different senders are different jobs, also if they have the same id."""
+
+
+GroupKey = tuple[str, str]
+"""Topic and name."""
+Slot = tuple[NamespaceId, int]
+"""A lane and a sequence."""
+LaneKey = tuple[int, NamespaceId]
+"""A timestamp and a lane: where that lane stands in the order of history."""
+
+
+def is_visitor(owner: str) -> bool:
+    """Return whether a group's owner is a JWT's subject, whose troubles are not the operator's."""
+    return owner.startswith("user:")
+
+
+class Generation(NamedTuple):
+    """Rises with each reset and deletion; only progress of the same generation merges."""
+
+    number: int = 0
+    relay: str = ""
+    """Breaks ties. Empty at creation, so that a group which two relays create is one group."""
+
+    def after(self, relay: str = "") -> Generation:
+        """Return the next one."""
+        return Generation(self.number + 1, relay)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupRecord:
+    """What a group is, apart from its progress."""
+
+    topic: str
+    name: str
+    owner: str
+    """See `access.owner_of`."""
+    settings: GroupSettings
+    created_ms: int
+    """0 for a group of a queue that nobody has joined yet."""
+    latest: bool = False
+    """It left out the messages that were stored when it was created."""
+    generation: Generation = Generation()  # noqa: RUF009  immutable
+    configured_ms: int = 0
+    """When the settings were last changed; among relays the latest change wins."""
+
+    @property
+    def key(self) -> GroupKey:
+        """What names it."""
+        return self.topic, self.name
+
+
+class Totals(NamedTuple):
+    """What a group has done, at whichever relay."""
+
+    redelivered: int = 0
+    dead_lettered: int = 0
+
+
+@dataclass(slots=True, kw_only=True)
+class Counts:
+    """Numbers that are saved with each change."""
+
+    redelivered: int = 0
+    dead_lettered: int = 0
+    expired: int = 0
+    members: int = 0
+    """Members at the last acknowledgement."""
+    elsewhere: Totals = Totals()  # noqa: RUF009  immutable
+    """What other coordinators have added; the other numbers are this relay's."""
+
+    @property
+    def totals(self) -> Totals:
+        """The sums over all relays."""
+        redelivered, dead_lettered = self.elsewhere
+        return Totals(redelivered + self.redelivered, dead_lettered + self.dead_lettered)
+
+    def hear(self, theirs: Totals) -> bool:
+        """Take a peer's totals; return whether ours have risen.
+
+        One relay counts at a time, so the greatest total is the latest. The two sides of a split
+        handle the same jobs, which a sum would count twice.
+        """
+        before = self.elsewhere
+        self.elsewhere = Totals(
+            max(before.redelivered, theirs.redelivered - self.redelivered),
+            max(before.dead_lettered, theirs.dead_lettered - self.dead_lettered),
+        )
+        return self.elsewhere != before
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupLimits:
+    """Limits of each group."""
+
+    unacknowledged_max: int = 1024
+    gap_wait_ms: int = 3000
+    id_window_ms: int = 3_600_000
+    ttl_ms: int = 3_600_000
+    """The time to live of the topic."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobStatus:
+    """An unfinished job as an operator sees it."""
+
+    header: MsgHeader
+    age_ms: int
+    """Since it was published."""
+    attempts: int = 0
+    """Deliveries that have failed."""
+    holder: str | None = None
+    """The name of the member that has it, empty if that has none; None while the job waits."""
+    held_ms: int = 0
+    """Since that member got it."""
+    record: int | None = None
+    """Its index, if it is a record of the pack that has the header."""
+
+    @property
+    def content_id(self) -> ContentId:
+        """The id by which members know it."""
+        return id_of_job(self.header.content_id, self.record)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupActivity:
+    """What only a group's coordinator knows; `GroupStatus` explains the fields."""
+
+    members: int
+    """At all relays."""
+    unacknowledged: int
+    totals: Totals
+    duplicates: int
+    blocked: Sequence[Blocked]
+    oldest: JobStatus | None
+    overdue: JobStatus | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupStatus:
+    """A group as an operator sees it."""
+
+    topic: str
+    name: str
+    owner: str
+    """Empty for the operator's tokens that may read and publish; else the token or user."""
+    members: int
+    """Connected to this relay."""
+    lag: int
+    """Stored messages and records that are not acknowledged yet, including ``unacknowledged``."""
+    unacknowledged: int
+    """Messages that members have, or that wait for another attempt."""
+    redelivered: int
+    dead_lettered: int
+    expired: int
+    """Messages that left the store before they were handled."""
+    ordered: bool
+    ack_wait_ms: int
+    max_attempts: int
+    dead_letters: str
+    ids_per_sender: bool = False
+    duplicates: int = 0
+    """Messages that were finished undelivered because of their id, since the relay's start."""
+    totals: Totals = Totals()  # noqa: RUF009  immutable
+    """Of all relays."""
+    dead_letters_evicted: int = 0
+    """Messages that were evicted from its dead-letter topic, since the relay's start."""
+    peer_members: int = 0
+    """Members at the configured peers."""
+    blocked: Sequence[Blocked] = ()
+    oldest: JobStatus | None = None
+    """The oldest job that is due or running."""
+    overdue: JobStatus | None = None
+    """The job that a member has held longest, if that is so long that its handler may hang."""
+    coordinator: str = ""
+    """The id of the relay that hands out its jobs; empty while none does, and at a lone relay."""
+    at_coordinator: GroupActivity | None = None
+    """If that is another relay. The counters are this relay's, so that metrics can be summed."""
+    delayed: int = 0
+    """The part of ``lag`` that waits for a delay, a retry or another job; see `JobCensus`."""
+    running: int = 0
+    """The part that members have."""
+    created_ms: int = 0
+    envelopes: bool = True
+    """Its members, or the last that it had, remove a message's envelope."""
+
+    @property
+    def due(self) -> int:
+        """The part of ``lag`` that waits only for a member."""
+        return self.lag - self.delayed - self.running
+
+
+class Checkpoint(NamedTuple):
+    """A position in a lane, with what shows whether a store still has the same lane."""
+
+    seq: int = 0
+    content_id: bytes = b""
+    """Of the message at ``seq``; empty if there was none."""
+    newest_ms: int = 0
+    """The newest timestamp up to ``seq``."""
+
+
+class LaneExtent(NamedTuple):
+    """What a group knows a lane to have had, read or not."""
+
+    first: int = 1
+    """The lowest sequence that was stored here; 0 if none was."""
+    last: int = 0
+    """The highest; what lies between the position and it is owed."""
+    newest_ms: int = 0
+    """No message that the group knows of is dated later; 0 if that is not known."""
+
+
+class Forgotten(NamedTuple):
+    """Stands for all lanes that a group has dropped; timestamps of messages."""
+
+    newest_ms: int = 0
+    """None of them had a later message."""
+    lost_ms: int = 0
+    """None of them had a later message that the group did not finish."""
+
+
+class SavedJob(NamedTuple):
+    """Where an unfinished message was."""
+
+    due_ms: int = 0
+    """The end of its delay, Unix milliseconds."""
+    holder: str = ""
+    """The name of its member."""
+    suspect: bool = False
+    reason: str = ""
+    """As in `GroupJob`, like ``error``."""
+    error: str = ""
+
+
+class SavedPack(NamedTuple):
+    """The unfinished records of a pack."""
+
+    seq: int
+    content_id: ContentId
+    unfinished: int
+    """Bit ``i`` stands for the record with index ``i``."""
+    attempts: Mapping[int, int] = {}
+    """Failed attempts, by index."""
+    states: Mapping[int, SavedJob] = {}
+
+    @property
+    def due_ms(self) -> int:
+        """When the first record is due, if all of them wait; else 0."""
+        if len(self.states) < self.unfinished.bit_count():
+            return 0
+        return min((each.due_ms for each in self.states.values()), default=0)
+
+    def merged(self, other: SavedPack) -> SavedPack:
+        """Return what two states of one pack say together; itself if the other adds nothing."""
+        unfinished = self.unfinished & other.unfinished
+        later = {
+            index: count
+            for index, count in other.attempts.items()
+            if count > self.attempts.get(index, 0) and unfinished >> index & 1
+        }
+        if unfinished == self.unfinished and not later:
+            return self
+        attempts = {x: n for x, n in {**self.attempts, **later}.items() if unfinished >> x & 1}
+        states = {x: state for x, state in self.states.items() if unfinished >> x & 1}
+        states |= {x: other.states[x] for x in later.keys() & other.states.keys()}
+        return SavedPack(self.seq, self.content_id, unfinished, attempts, states)
+
+
+class JobId(NamedTuple):
+    """The id that a sender has given a job."""
+
+    key: bytes
+    """Its hash, with the sender if the group keeps senders apart."""
+    sent_ms: int
+    """The timestamp of its message."""
+
+
+class JobMarks(NamedTuple):
+    """The id and the delay of a message, with what the group's table has of that id."""
+
+    job_id: JobId | None
+    not_before_ms: int = 0
+    is_finished: bool = False
+    first_due_ms: int | None = None
+    """When the job that runs for the id is due, if it waits in the table."""
+    is_foreign: bool = False
+    """It is the retry of another group's dead letter."""
+
+
+class WaitingRow(NamedTuple):
+    """A waiting job on disk; without a content id, a whole slot that is still to be read."""
+
+    slot: Slot
+    content_id: ContentId = ContentId(b"")
+    due_ms: int = 0
+    since_ms: int = 0
+    """From when its age counts; 0 if it has none."""
+    attempts: int = 0
+    suspect: bool = False
+    reason: str = ""
+    error: str = ""
+    job_id: JobId | None = None
+    is_copy: bool = False
+    pack: SavedPack | None = None
+
+    @property
+    def failed(self) -> int:
+        """How many of the jobs that it stands for have had an attempt."""
+        return max(self.attempts > 0, len(self.pack.attempts) if self.pack else 0)
+
+
+class JobFailure(NamedTuple):
+    """The attempts of an unfinished job, as relays tell each other; see `GroupJob`.
+
+    With ``unfinished`` it tells of a pack's records, and of the attempts of at most one.
+    """
+
+    slot: Slot
+    content_id: ContentId
+    attempts: int
+    due_ms: int = 0
+    """When its next attempt may begin, Unix milliseconds by this relay's clock."""
+    suspect: bool = False
+    reason: str = ""
+    error: str = ""
+    unfinished: int | None = None
+    """As in `SavedPack`."""
+    record: int | None = None
+
+    @classmethod
+    def all_of(cls, row: WaitingRow) -> list[JobFailure]:
+        """Return that of a job that waits, if it has failed, and those of its records."""
+        found = [cls.of(row)] if row.attempts else []
+        if (pack := row.pack) is not None:
+            whole = cls(row.slot, pack.content_id, 0, unfinished=pack.unfinished)
+            found.append(whole)
+            for index, attempts in pack.attempts.items():
+                due_ms, _, *state = pack.states.get(index, SavedJob(suspect=True))
+                failure = *whole[:2], attempts, due_ms, *state, pack.unfinished, index
+                found.append(cls._make(failure))
+        return found
+
+    @classmethod
+    def of(cls, row: WaitingRow) -> JobFailure:
+        """Return that of a job that waits."""
+        state = row.suspect, row.reason, row.error if row.reason else ""
+        return cls(row.slot, row.content_id, row.attempts, row.due_ms, *state)
+
+    @property
+    def row(self) -> WaitingRow:
+        """The job as it waits."""
+        state = self.attempts, self.suspect, self.reason, self.error
+        return WaitingRow(self.slot, self.content_id, self.due_ms, 0, *state)
+
+
+def packs_in(failures: Iterable[JobFailure]) -> dict[ContentId, SavedPack]:
+    """Return what failures say of the records of each pack."""
+    heads: dict[ContentId, SavedPack] = {}
+    attempts = defaultdict[ContentId, dict[int, int]](dict)
+    states = defaultdict[ContentId, dict[int, SavedJob]](dict)
+    for each in failures:
+        if each.unfinished is None:
+            continue
+        pack_id = each.content_id
+        head = SavedPack(each.slot[1], pack_id, each.unfinished)
+        heads[pack_id] = heads.get(pack_id, head).merged(head)
+        if (index := each.record) is not None:
+            attempts[pack_id][index] = each.attempts
+            states[pack_id][index] = SavedJob(
+                each.due_ms, "", each.suspect, each.reason, each.error
+            )
+    return {
+        pack_id: head.merged(head._replace(attempts=attempts[pack_id], states=states[pack_id]))
+        for pack_id, head in heads.items()
+    }
+
+
+class OnDisk(NamedTuple):
+    """What a lane keeps in memory of its rows in the table of waiting jobs."""
+
+    first: int = 0
+    last: int = 0
+    rows: int = 0
+    failed: int = 0
+    """Their jobs that have had an attempt."""
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The lowest and the highest sequence; those between them may be finished."""
+        return self.first, self.last
+
+
+class TableVersion(NamedTuple):
+    """One state of one table of waiting jobs."""
+
+    identity: int
+    number: int = 0
+
+
+class LostJobs(NamedTuple):
+    """Jobs of a lane that have left the store unfinished."""
+
+    lane: NamespaceId
+    first: int
+    last: int
+    newest_ms: int
+    evicted: bool = False
+
+
+class LostPeriod(NamedTuple):
+    """A period in which a partner's jobs may be missing."""
+
+    source: str
+    reason: str
+    since_ms: int
+    until_ms: int
+
+
+class PackSum(NamedTuple):
+    """The packs in a range of a lane's sequences."""
+
+    first: int
+    last: int
+    further: int
+    """Their records beyond one each."""
+
+
+class SavedLane(NamedTuple):
+    """The durable state of a lane: all up to the checkpoint is finished, except ``unfinished``."""
+
+    checkpoint: Checkpoint
+    unfinished: SeqRanges = ()
+    attempts: Mapping[int, int] = {}
+    """Failed attempts, by sequence."""
+    jobs: Mapping[int, SavedJob] = {}
+    only: Mapping[int, Sequence[ContentId]] = {}
+    """For unfinished slots of which some contents are finished, the others."""
+    contested: Sequence[ContentId] = ()
+    """Lately finished contents of slots that have several."""
+    lost: SeqRanges = ()
+    """Passed without being handled, because they had left the store."""
+    elsewhere: SeqRanges = ()
+    """Finished by peers, or before the lane was dropped. Nothing is skipped for that, but its
+    absence is no loss."""
+    extent: LaneExtent = LaneExtent()
+    on_disk: OnDisk = OnDisk()
+    """``unfinished`` includes its whole span, so whoever ignores the table skips no job."""
+    in_memory: SeqRanges = ()
+    """With rows on disk: what is unfinished besides them."""
+    unreported: Sequence[LostJobs] = ()
+    """The part of ``lost`` that a peer may still have."""
+    packs: Sequence[SavedPack] = ()
+    """Those in unfinished slots that a member has begun."""
+
+
+class Arrival(NamedTuple):
+    """A message that was stored in a lane."""
+
+    seq: int
+    content_id: ContentId
+    timestamp: int = 0
+
+
+class FinishedMessage(NamedTuple):
+    """A message that needs no further delivery."""
+
+    namespace_id: NamespaceId
+    seq: int
+    content_id: ContentId
+    job_id: JobId | None = None
+    """If it has run for an id."""
+
+
+class Deleted(NamedTuple):
+    """A relay's word that messages of a lane were finished, and have left its store."""
+
+    seq: int
+    """The last sequence of the lane's deleted beginning; 0 without one."""
+    header_hash: bytes = b""
+    """Of the message at ``seq``; empty if the word is only good for not counting a loss."""
+    since_ms: int = 0
+    """With the hash, it holds for the messages that are dated later."""
+    runs: Sequence[ReleasedRun] = ()
+    """What its queue has deleted behind unfinished messages."""
+
+    @property
+    def ranges(self) -> SeqRanges:
+        """All its sequences."""
+        return union([(1, self.seq)] if self.seq else (), spans(self.runs))
+
+
+class RetriedRun(NamedTuple):
+    """Consecutive dead letters of one lane that were put back."""
+
+    topic: NamespaceId
+    lane: NamespaceId
+    first: int
+    last: int
+    newest_ms: int
+    """Later messages with these sequences are other letters, of a lane that has begun again."""
+
+
+class StoredSlots(NamedTuple):
+    """What the store has in the slots of one lane that a peer has finished."""
+
+    contents: Mapping[int, Sequence[ContentId]]
+    """By sequence, ascending; empty slots are left out."""
+    checkpoint: Checkpoint
+    """Of the last of them."""
+    head: NamespaceHead
+
+
+class GroupRead(NamedTuple):
+    """A request for the next messages of one lane."""
+
+    from_ms: int
+    """The first of them is dated no earlier."""
+    namespace_id: NamespaceId
+    after: int
+    to: int = 0
+    """The last sequence of a range that is read again; 0 for no bound."""
+    limit: int = 0
+    """The most slots; 0 for no bound."""
+
+
+class GroupTurn(NamedTuple):
+    """The lanes that are read together, the oldest message first."""
+
+    reads: Sequence[GroupRead]
+    until: LaneKey | None
+    """Where the oldest of the other lanes begins."""
+    rows: int
+    """The most messages in all."""
+
+
+class GroupPage(NamedTuple):
+    """The store's answer to a `GroupRead`."""
+
+    messages: Sequence[StoredMessage]
+    """Ascending, with every candidate and displaced message of each slot."""
+    head: NamespaceHead
+    """What is absent up to its floor was deleted."""
+    next_ms: int | None = None
+    """The timestamp from which the lane goes on; None if it has no more."""
+    stalled: bool = False
+    """The read ended among expired rows."""
+    displaced: frozenset[ContentId] = frozenset()
+    """Those of the messages that have lost their slot."""
+    released: Sequence[ReleasedRun] = ()
+    """What a queue has deleted above the floor."""
+    is_queue: bool = False
+    """The queue waits for this group, which has therefore finished what was released."""
+    marks: Mapping[ContentId, JobMarks] = {}
+    """Of those that have an id or a delay."""
+
+    @property
+    def more(self) -> bool:
+        """Whether the lane has further messages."""
+        return self.next_ms is not None
+
+
+class Known(NamedTuple):
+    """What shows whether a store still has the lane that a group knows."""
+
+    checkpoint: Checkpoint
+    top: int
+    """The highest sequence that it has heard of."""
+    newest_ms: int
+    """No message up to that is dated later."""
+
+
+class LaneChange(NamedTuple):
+    """How a lane in the store differs from what a group knows of it."""
+
+    head: NamespaceHead
+    rewound: Checkpoint | None = None
+    """It is the same only up to this earlier checkpoint."""
+    reused_after: int | None = None
+    """The sender has signed the sequences above this one again."""
+    arrived: Sequence[Arrival] = ()
+    """Messages that may have come below the position without a notice."""

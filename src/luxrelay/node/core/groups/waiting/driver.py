@@ -1,0 +1,426 @@
+"""`WaitingDriver`: moves a group's waiting jobs between its state machine and its table."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+import trio
+
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus.answers import Gap
+from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, union, within
+from luxrelay.errors import StoreError
+from luxrelay.node.core.groups.jobs.census import JobCensus
+from luxrelay.node.core.groups.jobs.open_packs import records_in
+from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.lanes import reading
+from luxrelay.node.core.groups.lanes.lane_reader import READ_MAX
+from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.values import (
+    GroupPage,
+    GroupRead,
+    GroupRecord,
+    GroupTurn,
+    JobFailure,
+    JobId,
+    JobMarks,
+    SavedPack,
+    Slot,
+    TableVersion,
+    WaitingRow,
+    packs_in,
+)
+from luxrelay.node.core.groups.waiting.finished_slots import FinishedSlots
+from luxrelay.node.core.groups.waiting.ids import marks_of, since_ms
+from luxrelay.node.core.groups.waiting.jobs import by_lane
+from luxrelay.node.core.groups.waiting.table import WaitingTable
+from luxrelay.node.core.limits.threads import in_thread
+from luxrelay.node.core.limits.work import WorkerPool
+from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.core.subscriptions.reading import READ_BYTES
+from luxrelay.node.store import NamespaceHead, StoredMessage
+
+TAKEN_MAX: Final = 2048
+"""Rows of a lane that one step takes because they have expired, or a peer has finished them."""
+FORGOTTEN_MAX: Final = 8192
+"""Ids that are deleted in one transaction, for which saves wait."""
+GAPS_MAX: Final = 65_536
+"""Gaps after which a check for expired rows leaves the rest to the next one."""
+_RETRY_S: Final = 1.0
+
+
+class WaitingLog(Protocol):
+    """Where the driver reports."""
+
+    def __call__(self, event: str, **fields: object) -> None:
+        """Log a warning."""
+
+
+class _Taken(NamedTuple):
+    rows: Sequence[WaitingRow] = ()
+    spans: Mapping[NamespaceId, tuple[int, int]] = {}
+
+
+class WaitingDriver:
+    """One group's use of its table. Call its coroutines with the lock on the group's reads.
+
+    Args:
+        parts: Of the relay.
+        work: Its threads.
+        state: The group.
+        path: The table's file.
+        version: What the group's file names; None for a group without a table.
+        record: Returns the group's.
+        warn: Logs what the disk refuses.
+        is_queue: The topic is a queue for this group.
+
+    """
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        work: WorkerPool,
+        state: GroupMachine,
+        path: Path,
+        version: TableVersion | None,
+        *,
+        record: Callable[[], GroupRecord],
+        warn: WaitingLog,
+        is_queue: bool,
+    ) -> None:
+        self._record, self._is_queue = record, is_queue
+        self._parts, self._work, self._state, self._warn = parts, work, state, warn
+        self._topic = topic_namespace(state.topic)
+        self._version = version or TableVersion(parts.clock_ms())
+        self.table = WaitingTable(path, self._version, exists=version is not None)
+        self._saved = self._version.number
+        """The version that the group's file has."""
+        self._saved_table: WaitingTable | None = self.table
+        """The table that the group's file names; None between a new one and the next save."""
+        self._retry_at = 0.0
+        self.census = JobCensus(state, parts.store, lambda: self.table)
+        self.finished = FinishedSlots(lambda: self.table, parts.clock_ms())
+        """Stays empty unless the topic is a queue for this group, and the relay has peers."""
+
+    # Steps.
+
+    def next_step(self) -> Callable[[], Awaitable[Sequence[Gap]]] | None:
+        """Return the work with the table that is due, if any."""
+        if self.table.lost:  # at once: each check for expiry would fail, and renew the pause
+            return self._recover
+        if trio.current_time() < self._retry_at:
+            return None
+        if self._state.waiting.has_surplus:
+            return self._move_out
+        due_ms = self.table.next_due_ms
+        is_due = due_ms is not None and due_ms <= self._parts.clock_ms()
+        return self._bring_back if is_due and self._state.reader.wants_rows(due_ms or 0) else None
+
+    def wake_at(self) -> float | None:
+        """Return when `next_step` may change by time alone, in monotonic seconds."""
+        now, due_ms = trio.current_time(), self.table.next_due_ms or 0
+        wait_s = max(self._retry_at - now, (due_ms - self._parts.clock_ms()) / 1000)
+        return now + wait_s if wait_s > 0 else None
+
+    async def _try[Result](self, call: Callable[[], Result]) -> Result | None:
+        """Return the result of a blocking call; None if the table refuses it."""
+        try:
+            return await self._work.wait_and_run(call)
+        except OSError as error:
+            self._retry_at = trio.current_time() + _RETRY_S
+            self._warn("the table of a group's waiting jobs cannot be used", why=error.strerror)
+            return None
+
+    async def _move_out(self) -> Sequence[Gap]:
+        waiting, number = self._state.waiting, self._version.number + 1
+
+        def add() -> bool:
+            self.table.add(self._dated(rows), number)
+            return True
+
+        if rows := waiting.surplus(trio.current_time()):
+            if await self._try(add):
+                self._version = self._version._replace(number=number)
+                waiting.moved(rows, trio.current_time())
+            else:
+                waiting.not_moved(rows, trio.current_time())
+        return ()
+
+    def _dated(self, rows: Sequence[WaitingRow]) -> list[WaitingRow]:
+        """Give the rows of unread slots their age and their records, for the census; blocks."""
+        store, now_ms, times = self._parts.store, self._parts.clock_ms(), dict[Slot, int]()
+        packs: dict[Slot, SavedPack] = {}
+        for name, own in by_lane(row for row in rows if not row.content_id).items():
+            messages = reading.messages_in(store, name, of_seqs(x.slot[1] for x in own), now_ms)
+            with suppress(StoreError):  # a read of the jobs will report it
+                for each in messages:
+                    times[name, each.seq] = since_ms(each, now_ms)
+                    if records := records_in(each):
+                        packs[name, each.seq] = SavedPack(each.seq, each.header.content_id, records)
+
+        def dated(row: WaitingRow) -> WaitingRow:
+            pack = row.pack or packs.get(row.slot)
+            return row._replace(since_ms=times.get(row.slot, 0), pack=pack)
+
+        return [row if row.content_id else dated(row) for row in rows]
+
+    async def _bring_back(self) -> Sequence[Gap]:
+        state, now_ms = self._state, self._parts.clock_ms()
+        limit, pages = min(state.reader.room, READ_MAX), dict[Slot, GroupPage]()
+        state.jobs.ids.forget_saved()
+
+        def take() -> _Taken:
+            size_bytes = 0
+            for name, seq in self.table.due(now_ms, limit):
+                turn = GroupTurn([GroupRead(0, name, seq - 1, seq)], None, 1)
+                page = reading.pages(
+                    self._parts.store, self._topic, turn, now_ms, is_queue=self._is_queue
+                )[name]
+                pages[name, seq] = page
+                size_bytes += sum(len(each.blob or b"") for each in page.messages)
+                if size_bytes >= READ_BYTES:
+                    break
+            taken = self._take(list(pages))
+            # Only now: a job must not find its own row, and wait for that as for its first.
+            pages.update((slot, self._marked(page)) for slot, page in pages.items())
+            return taken
+
+        if not (rows := self._account(await self._try(take))):
+            return ()
+        return state.reader.read_rows(rows, pages, trio.current_time(), self._parts.clock_ms())
+
+    def _take(self, slots: Sequence[Slot]) -> _Taken:
+        return _Taken(*self.table.take(slots, self._version.number + 1)) if slots else _Taken()
+
+    def _account(self, taken: _Taken | None) -> Sequence[WaitingRow]:
+        """Pass on what has left the table; the caller must reopen or give up its rows at once."""
+        if taken is None or not taken.rows:
+            return ()
+        self._version = self._version._replace(number=self._version.number + 1)
+        self._state.waiting.taken(*taken)
+        return taken.rows
+
+    async def _recover(self) -> Sequence[Gap]:
+        self._warn("a group has lost its table of waiting jobs; it may get messages again")
+        await self.discard()
+        return ()
+
+    async def discard(self) -> None:
+        """Begin a new table; what had rows is read again, and the finished ids are forgotten."""
+        with trio.CancelScope(shield=True), suppress(OSError):  # the new one tries again
+            await in_thread(self.table.remove)
+        self._saved_table = None
+        self._state.waiting.table_lost()
+        identity = max(self._parts.clock_ms(), self._version.identity + 1)
+        self._version, self._saved = TableVersion(identity), 0
+        self.table = WaitingTable(self.table.path, self._version, exists=False)
+
+    # Ids and delays.
+
+    async def read(self, turn: GroupTurn) -> dict[NamespaceId, GroupPage]:
+        """Return the pages of a turn, with the marks of their messages."""
+        now_ms = self._parts.clock_ms()
+        self._state.jobs.ids.forget_saved()
+
+        def read() -> dict[NamespaceId, GroupPage]:
+            pages = reading.pages(
+                self._parts.store, self._topic, turn, now_ms, is_queue=self._is_queue
+            )
+            return {name: self._marked(page) for name, page in pages.items()}
+
+        return await self._work.wait_and_run(read)
+
+    async def supply(self, job: GroupJob, message: StoredMessage) -> None:
+        """Give a job its message with the payload that it has lacked."""
+        marks = await self._work.wait_and_run(partial(self._marks, [message]))
+        self._state.jobs.supply(job, message, marks.get(job.content_id), trio.current_time())
+
+    def _marked(self, page: GroupPage) -> GroupPage:
+        return page._replace(marks=marks) if (marks := self._marks(page.messages)) else page
+
+    def _marks(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMarks]:
+        found, per_sender = {}, self._state.dispatcher.settings.ids_per_sender
+        # Peers need not all list each other, but they agree on when the group was created.
+        record = self._record()
+        cluster = {*self._parts.replicas.relays, str(record.created_ms)}
+        for message in messages:
+            marks = marks_of(message, per_sender=per_sender, group=record.name, cluster=cluster)
+            if marks is not None:
+                with suppress(OSError):  # a repeated job is better than a group that stands still
+                    marks = self.table.look_up(marks, self._state.jobs.ids.window_ms)
+                found[message.header.content_id] = marks
+        return found
+
+    # Peers.
+
+    async def reopen(self, finished: Iterable[tuple[NamespaceId, SeqRanges]]) -> bool:
+        """Bring back the rows in ranges that a peer has finished; return False if that failed."""
+        lanes, store, now_ms = self._state.lanes, self._parts.store, self._parts.clock_ms()
+        asked = [
+            (name, parts)
+            for name, ranges in finished
+            if name in lanes and (parts := within(ranges, *lanes[name].on_disk.span))
+        ]
+        shared: set[Slot] = set()
+
+        def take() -> _Taken:
+            slots: dict[Slot, Sequence[ContentId]] = {}
+            for name, ranges in asked:
+                seqs = [seq for _, seq in self.table.slots(name, ranges, TAKEN_MAX)]
+                found = reading.contents(store, name, of_seqs(seqs), len(seqs) + 1, now_ms)
+                slots |= {(name, seq): found.get(seq, ()) for seq in seqs}
+            taken = self._take(list(slots))
+            shared.update(x.slot for x in taken.rows if set(slots[x.slot]) - {x.content_id})
+            return taken
+
+        taken = await self._try(take) if asked else _Taken()
+        self._state.reader.reopen_rows(self._account(taken), shared)
+        return taken is not None
+
+    async def rows_in(
+        self, name: NamespaceId, first: int, last: int, limit: int
+    ) -> tuple[SeqRanges, int]:
+        """Return the lowest sequences of a range that may have rows, and how far that holds."""
+        lane = self._state.lanes.get(name)
+        if lane is None or not (span := within([lane.on_disk.span], max(first, 1), last)):
+            return (), last
+        if (seqs := await self._try(partial(self.table.seqs, name, *span[0], limit))) is None:
+            return span, last
+        return of_seqs(seqs), seqs[-1] if len(seqs) == limit else last
+
+    async def failed_rows(self, after: Slot, limit: int) -> Sequence[WaitingRow]:
+        """Return `WaitingTable.failed`; none if the table refuses."""
+        return await self._try(partial(self.table.failed, after, limit)) or ()
+
+    async def unknown(self, failures: Sequence[JobFailure]) -> Sequence[JobFailure]:
+        """Return those that no row has yet, so that a repeated offer moves no rows."""
+        if not self.table.exists:
+            return failures
+        rows_of, packs = cache(self.table.rows), packs_in(failures)
+
+        @cache
+        def has_pack(slot: Slot, pack_id: ContentId) -> bool:
+            known = (x.pack for x in rows_of(slot) if x.pack and x.pack.content_id == pack_id)
+            return any(each.merged(packs[pack_id]) is each for each in known)
+
+        def is_known(failure: JobFailure) -> bool:
+            if failure.unfinished is not None:
+                return has_pack(failure.slot, failure.content_id)
+            return any(row.attempts >= failure.attempts for row in rows_of(failure.slot))
+
+        return await self._try(lambda: [each for each in failures if not is_known(each)]) or ()
+
+    async def describe(
+        self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]]
+    ) -> tuple[SeqRanges, Mapping[ContentId, JobId]]:
+        """Return which of some slots may have rows, and the ids for which their contents ran."""
+        lane, table = self._state.lanes[name], self.table
+        ids = {x: job_id for job_id, x in self._state.jobs.ids.unsaved.items()}
+        if not table.exists:
+            return (), ids
+        asked = within(of_seqs(slots), *lane.on_disk.span)
+
+        def read() -> SeqRanges:
+            ids.update(table.ids_of(x for own in slots.values() for x in own))
+            return of_seqs(seq for _, seq in table.slots(name, asked, sys.maxsize))
+
+        found = await self._try(read)
+        return asked if found is None else found, ids
+
+    # Expiry.
+
+    async def expire(self) -> Sequence[Gap]:
+        """Give up the rows whose messages have left the store, and old ids; return the gaps."""
+        heads, gaps = dict[NamespaceId, NamespaceHead](), list[Gap]()
+        self._state.jobs.ids.forget_saved()
+        if self.table.exists:
+            await self._try(self._forget_ids)
+            while len(gaps) < GAPS_MAX and (
+                rows := self._account(await self._try(partial(self._take_gone, heads)))
+            ):
+                gaps += self._state.reports.expire_rows(rows, heads)
+        return gaps
+
+    async def forget_finished(self, *, all_connected: bool) -> None:
+        """Delete the finished slots that no peer needs any more."""
+        now_ms = self._parts.clock_ms()
+        horizon_ms = self._parts.store.horizon_ms(self._topic, now_ms)
+        from_ms = self.finished.needed_from_ms(now_ms, horizon_ms, all_connected=all_connected)
+
+        def forget() -> None:
+            while self.table.forget_finished(from_ms, FORGOTTEN_MAX):
+                pass
+
+        if self._is_queue and self.table.exists:
+            await self._try(forget)
+
+    def _take_gone(self, heads: dict[NamespaceId, NamespaceHead]) -> _Taken:
+        store, slots = self._parts.store, list[Slot]()
+        horizon_ms = store.horizon_ms(self._topic, now_ms := self._parts.clock_ms())
+        for name, lane in self._state.lanes.items():
+            if lane.on_disk.rows and len(slots) < TAKEN_MAX:
+                after = lane.on_disk.first - 1
+                head = reading.without_expired(store, store.head(name), after, now_ms)
+                # The store may have forgotten the lane by now.
+                if not head.messages and 0 < lane.progress.newest_ms <= horizon_ms:
+                    head = replace(head, parent=self._topic, floor=lane.on_disk.last)
+                deleted = union([(0, gone_up_to(head))], head.erased)
+                heads[name], gone = head, within(deleted, *lane.on_disk.span)
+                slots += self.table.slots(name, gone, TAKEN_MAX)
+        return self._take(slots)
+
+    def _forget_ids(self) -> None:
+        """Delete the ids that are a window older than every job that may still be read."""
+        store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
+        # A second window is for the copies that a catch-up brings late.
+        before_ms = now_ms - 2 * state.jobs.ids.window_ms
+        if (oldest_ms := self.table.oldest_id_ms()) is None or oldest_ms >= before_ms:
+            return
+        now = state.jobs.time_of(now_ms)
+        oldest = self.census.oldest_read(now, now_ms)
+        # A group reads the oldest messages first, but only while it has members.
+        if oldest is None or not state.dispatcher.members:
+            oldest = self.census.count(reading.heads_of(store, self._topic), now, now_ms).oldest
+        if oldest is not None:
+            before_ms -= max(0, now_ms - oldest.header.timestamp)
+        while self.table.forget_ids(before_ms, FORGOTTEN_MAX) == FORGOTTEN_MAX:
+            pass
+
+    # Saving.
+
+    def saved_seqs(self, name: NamespaceId, first: int, last: int, limit: int) -> list[int] | None:
+        """Return `WaitingTable.seqs` for the saved state, or None; any thread may call it."""
+        with suppress(OSError):
+            if (table := self._saved_table) is not None and table.exists:
+                return table.seqs(name, first, last, limit)
+        return None
+
+    def to_save(self) -> tuple[TableVersion | None, Callable[[], None], Callable[[], None]]:
+        """Return the version for the group's file, and what to call before and after its write.
+
+        The first call blocks; the second is made on the loop, if both writes have succeeded.
+        """
+        table, version, saved, ids = self.table, self._version, self._saved, self._state.jobs.ids
+        # With a lost table the file names a version that none has, so a restart finds the loss too.
+        unsaved = {} if table.lost else dict(ids.unsaved)
+        finished = [] if table.lost else self.finished.unsaved.copy()
+        is_due = not table.lost and bool(unsaved or finished or version.number > saved)
+
+        def before() -> None:
+            if is_due:
+                table.sync(unsaved, saved, finished, self._parts.clock_ms())
+
+        def after() -> None:
+            ids.saved(unsaved)
+            del self.finished.unsaved[: len(finished)]
+            if table is self.table:
+                self._saved, self._saved_table = version.number, table
+
+        return version if table.exists or is_due else None, before, after

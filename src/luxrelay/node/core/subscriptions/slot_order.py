@@ -1,0 +1,58 @@
+"""Puts the contents of contested slots among a subscriber's events, by their sequences. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from luxrelay.bus import NamespaceId
+from luxrelay.node.core.subscriptions.live_runs import RunEvent
+from luxrelay.node.core.subscriptions.values import Event, MessageEvent
+
+_Events = list[Event | RunEvent]
+
+
+def _singly(events: Iterable[Event | RunEvent]) -> Iterator[Event]:
+    for event in events:
+        if isinstance(event, RunEvent):
+            yield from (MessageEvent(each, event.parent) for each in event.run.messages)
+        else:
+            yield event
+
+
+def last_slots(events: Iterable[Event | RunEvent]) -> list[tuple[NamespaceId, int]]:
+    """Return the highest sequence of each lane, in the order of the lanes' first messages."""
+    found: dict[NamespaceId, int] = {}
+    for event in _singly(events):
+        if isinstance(event, MessageEvent):
+            lane = event.message.namespace_id
+            found[lane] = max(found.get(lane, 0), event.message.seq)
+    return list(found.items())
+
+
+def merged(events: Iterable[Event | RunEvent], contents: Iterable[Event | RunEvent]) -> _Events:
+    """Return the events with each content ahead of the first higher sequence of its lane."""
+    lanes: dict[NamespaceId, deque[MessageEvent]] = {}
+    for each in contents:
+        assert isinstance(each, MessageEvent)
+        lanes.setdefault(each.message.namespace_id, deque()).append(each)
+    found: _Events = []
+    for event in _singly(events):
+        if isinstance(event, MessageEvent):
+            waiting = lanes.get(event.message.namespace_id)
+            while waiting and waiting[0].message.seq < event.message.seq:
+                found.append(waiting.popleft())
+        found.append(event)
+    return [*found, *(each for waiting in lanes.values() for each in waiting)]
+
+
+def split(
+    events: Sequence[Event | RunEvent], owes: Callable[[NamespaceId, int], bool]
+) -> tuple[_Events, _Events]:
+    """Cut the events at the first message below which a content is owed."""
+    single: _Events = list(_singly(events))
+    for at, event in enumerate(single):
+        message = event.message if isinstance(event, MessageEvent) else None
+        if message is not None and owes(message.namespace_id, message.seq - 1):
+            return single[:at], single[at:]
+    return single, []

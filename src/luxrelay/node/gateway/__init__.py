@@ -1,1 +1,0 @@
-"""HTTP, WebSocket and admin listeners of a node."""

@@ -1,0 +1,1 @@
+"""Messages as Arrow batches: their columns, their checks and their records."""

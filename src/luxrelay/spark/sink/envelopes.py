@@ -1,0 +1,61 @@
+"""Makes a message's envelope of a row's attributes, id and delay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from luxrelay.bus.records.envelope import DELAY_MS_MAX, MessageEnvelope
+from luxrelay.errors import BusArgumentError
+
+EnvelopeCells = tuple[Sequence[tuple[bytes, bytes | None]] | None, bytes | None, Any]
+"""Attributes, id and delay as Spark gives them."""
+
+
+class EnvelopeColumns(NamedTuple):
+    """The places of the columns, as far as options name them."""
+
+    attributes: int | None = None
+    id: int | None = None
+    delay: int | None = None
+
+    def cells(self, rows: pa.RecordBatch) -> Iterable[EnvelopeCells | None]:
+        """Return the cells of a batch; None without such columns."""
+        if self == EnvelopeColumns():
+            return repeat(None)
+        # As bytes: Spark's strings need not be UTF-8.
+        text = pa.large_binary()
+        types = pa.map_(text, text), text, pa.float64()
+        columns = (
+            repeat(None) if at is None else rows.column(at).cast(kind, safe=False).to_pylist()
+            for at, kind in zip(self, types, strict=True)
+        )
+        return zip(*columns, strict=False)
+
+
+def envelope_of(cells: EnvelopeCells) -> MessageEnvelope | None:
+    """Return the envelope of a row, None if it needs none; a null value is no attribute.
+
+    Raises:
+        BusArgumentError: a text is not UTF-8, or the delay is out of range.
+
+    """
+    pairs, job_id, delay_s = cells
+    if not 0 <= (delay_ms := 1000 * float(delay_s or 0)) <= DELAY_MS_MAX:
+        raise BusArgumentError("a delay is between 0 and 10 years", where="delay")
+    attributes = {_text(name): _text(value) for name, value in pairs or () if value is not None}
+    if not (attributes or delay_ms) and job_id is None:
+        return None
+    name = None if job_id is None else _text(job_id)
+    return MessageEnvelope(attributes, name, math.ceil(round(delay_ms, 3)))
+
+
+def _text(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        raise BusArgumentError("the text is not UTF-8", where="attributes or id") from None

@@ -1,0 +1,65 @@
+"""Accounts for planned messages that are gone when their micro-batch runs, or runs again. Pure.
+
+The batch's end is in the checkpoint by then and cannot change. So the next batch records them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts
+from luxrelay.spark.source.ledger.rules import EXPECTED, RangeVerdict
+from luxrelay.spark.source.ledger.steps import Step, with_missed
+from luxrelay.spark.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
+
+
+def corrected(start: Position, end: Position, again: Step) -> Position:
+    """Return the saved end of a batch as it should have been, given the step of its repetition."""
+    kept = [each for each in again.entries if each.is_kept]
+    # The saved end already counts a loss. Ranges that were deleted, owed or never there are
+    # probably that loss, so keep only those that a silent relay may have.
+    if end.lost > start.lost:
+        kept = [x for x in kept if x.case and x.case.silent and not (x.case.deleted or x.case.was)]
+    # ``began`` is one number for each lane. So an excused or counted range can stay marked as such
+    # only if its lane has no owed range that is still expected.
+    plain = {span.namespace for span in beside(end.owed, end.accounted())}
+    accounted = [
+        x.span for x in kept if x.verdict not in EXPECTED and x.span.namespace not in plain
+    ]
+    began = {span.namespace.hex(): span.last for span in joined([*end.accounted(), *accounted])}
+    right = replace(
+        end,
+        owed=tuple(
+            joined([*end.owed, *accounted, *(x.span for x in kept if x.verdict in EXPECTED)])
+        ),
+        unconfirmed=tuple(
+            joined([*end.unconfirmed, *(x.span for x in kept if x.verdict is RangeVerdict.OPEN)])
+        ),
+        began=began,
+        lost=max(end.lost, again.end.lost),
+    )
+    if start.lost < min(end.lost, again.end.lost) and end.lost != again.end.lost:
+        # The two counts may be of different messages.
+        right = with_missed(right, start.horizon_ms, end.complete_ms + SKEW_MS)
+    return with_missed(right, *again.end.missed) if again.end.missed else right
+
+
+def stored_count(start: Position, end: Position, facts: Facts) -> int:
+    """Return how many of the sequences between two positions the relays have."""
+    spans = end.new_since(start)
+    return sum(span.size for span in beside(spans, lost_spans(spans, facts.reach)))
+
+
+def deleted_since(read: Sequence[Span], facts: Facts) -> list[Span]:
+    """Return what of the last batch's ranges the relays have deleted since its planning.
+
+    With ``failOnDataLoss=false`` a task goes on without such messages, and cannot say that it has.
+    """
+    heads = [head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values()]
+    erased = (Span(x.namespace_id, *y) for x in heads for y in x.erased if not facts.pass_erasures)
+    gone = lost_spans(read, facts.reach)
+    if facts.silent or facts.denying:  # a task fails if it needs such a relay
+        gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
+    return joined([*gone, *overlap(read, erased)])

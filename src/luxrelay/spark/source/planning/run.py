@@ -1,0 +1,37 @@
+"""`StreamRun`: the state of one run of a streaming query, from its start until it stops. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from luxrelay.spark.source.planning.stream_tasks import JudgedBatch
+from luxrelay.spark.source.relays.survey import Survey
+
+
+class Running(NamedTuple):
+    """A micro-batch whose tasks Spark has taken."""
+
+    batch: JudgedBatch
+    since: float
+    """In monotonic seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamRun:
+    """Only `RelayStreamReader` replaces it; the planners get it as an argument."""
+
+    first: frozenset[str] | None = None
+    """While a new query plans its first batch: the relays that were down at its start."""
+    fixed: Survey | None = None
+    """The heads at which a run under ``availableNow`` ends."""
+    running: Running | None = None
+    """The batch that has run since the last planning."""
+    has_planned: bool = False
+    """Spark has asked for the end of a batch."""
+    has_batch: bool = False
+    """Spark has asked for the tasks of a batch."""
+    has_read: bool = False
+    """One of those batches had tasks."""
+    has_notified: bool = False
+    """A batch has had nothing but a new status."""
