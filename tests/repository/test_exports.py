@@ -63,7 +63,7 @@ def test_the_package_loads_nothing_by_itself() -> None:
         "import sys; before = set(sys.modules); import luxrelay; "
         "assert set(sys.modules) - before == {'luxrelay'}, set(sys.modules) - before; "
         "luxrelay.MsgHeader; assert 'luxrelay.bus' in sys.modules; "
-        "assert not {'luxrelay.node.store', 'luxrelay.node.net', 'grpc', 'trio'} & set(sys.modules); "
+        "assert not {'luxrelay.node', 'grpc', 'trio'} & set(sys.modules); "
         "assert 'Client' in dir(luxrelay)"
     )
 

@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PURE_PACKAGES = {
-    "bus": "_files",
+    "bus": "files",
     "gossip": None,
     "channel": "runtime",
     "sync": "rpc",

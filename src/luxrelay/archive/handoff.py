@@ -24,8 +24,8 @@ from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.aliases import Aliases
 from luxrelay.spark.source.checkpoint.position import Position
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.restarts import as_planned
 from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync.heads import PeerHead

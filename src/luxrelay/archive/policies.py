@@ -28,9 +28,9 @@ from luxrelay.bus.policies.saved_chain import CHAINS_FOLDER, SUFFIXES, SavedChai
 from luxrelay.errors import ArchiveError, PolicyError, SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.jvm_errors import carry
 from luxrelay.spark.rows.rules import CODE_ERASED, NO_SUCH_VERSION, ArchiveRules
+from luxrelay.spark.source.connection import SURVEY_THREADS, connect
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.outage import Outage
-from luxrelay.spark.source.connection import SURVEY_THREADS, connect
 from luxrelay.sync.policy_exchange import Chains, decode, encode, openings, reply
 from luxrelay.sync.rpc.faults import is_denied
 

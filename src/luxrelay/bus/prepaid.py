@@ -3,8 +3,8 @@
     SignedQuotaV1 := "lux.quota.file.v1" ‖ networkLen u8 ‖ network ‖ bodyVersion u8 ‖ bodyLen u16
                      ‖ body
 
-The body is that of fee kind 1 (`luxrelay.bus.fees.fee`) with the issuer's signature. It does not name
-its network, which the signature covers, so the file does.
+The body is that of fee kind 1 (`luxrelay.bus.fees.fee`) with the issuer's signature. It does not
+name its network, which the signature covers, so the file does.
 
 `PrepaidPayer` counts what it has paid, so that no sequence is signed that no quota is left for.
 The node's count is the one that counts: `PrepaidPayer.follow` takes it over.

@@ -53,6 +53,7 @@ from luxrelay.node.core.groups.registry import Groups
 from luxrelay.node.core.limits.capacity import Capacity
 from luxrelay.node.core.rounds import KINDS, Rounds, abandoned_on_cancel
 from luxrelay.node.folder import DataFolder, RuntimeInfo
+from luxrelay.node.gateway import gateway_of, health_checks_of, relay_of
 from luxrelay.node.health.damage import keep_checking
 from luxrelay.node.lifecycle.background import Background, watch_tokens
 from luxrelay.node.lifecycle.following import apply_followed
@@ -72,7 +73,6 @@ from luxrelay.node.logs import log, name_topics, set_levels, start_logging
 from luxrelay.node.net.guarded import Faults
 from luxrelay.node.net.scopes import ReadyReport
 from luxrelay.node.observe import Observer, ObserverStats, Views
-from luxrelay.node.parts.gateway import gateway_of, health_checks_of, relay_of
 from luxrelay.node.parts.provider_loading import load_provider
 from luxrelay.node.parts.serving import pages_of
 from luxrelay.node.parts.store import (

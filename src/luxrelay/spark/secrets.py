@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote
 
-from luxrelay.archive.tables.aws import profile_keys
+from luxrelay.spark.aws import profile_keys
 from luxrelay.spark.secret_forms import SENSITIVE_NAME, without_secret_forms
 
 _VARIABLE: Final = re.compile(rf"(?:{SENSITIVE_NAME})(?!.*_(?:FILE|PATH|DIR)$)", re.IGNORECASE)

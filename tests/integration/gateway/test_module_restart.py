@@ -31,7 +31,7 @@ def test_the_groups_of_a_failed_gateway_are_no_longer_reported(new_node, monkeyp
             yield Problem("group-backlog", text, "start its workers", failing=False)
 
     monkeypatch.setattr(GatewayService, "run", run)
-    monkeypatch.setattr("luxrelay.node.parts.gateway.group_problems", group_problems)
+    monkeypatch.setattr("luxrelay.node.gateway.group_problems", group_problems)
     described = new_node("restarted")
     described.sections["gateway"] = {"listen": "127.0.0.1:0"}
     described.write_config()

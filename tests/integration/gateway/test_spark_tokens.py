@@ -22,8 +22,8 @@ from luxrelay.errors import (
 )
 from luxrelay.spark import tokens
 from luxrelay.spark.source import LuxRelaySource, outage
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.survey import Surveyor
 from luxrelay.sync import RelaySyncClient
 

@@ -20,8 +20,8 @@ from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.node.folder import read_runtime
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect as connect_as_spark
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync import ClientTls, RelaySyncClient
 
 PAGE = "docs/how-to/certificates.md"

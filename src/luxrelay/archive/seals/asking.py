@@ -18,8 +18,8 @@ from luxrelay.base.parsing.text import clean
 from luxrelay.bus.seals.collect import SealRequest, seal_parts
 from luxrelay.bus.seals.seal import NOTE_BYTES_MAX, Seal
 from luxrelay.errors import LuxRelayError, ProofError, SyncUnreachableError
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.seal_calls import ask_seal
 

@@ -20,9 +20,9 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from luxrelay.archive.tables import aws
 from luxrelay.base.os import files, fs
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.spark import aws
 from luxrelay.spark.secrets import without_secrets
 
 if TYPE_CHECKING:

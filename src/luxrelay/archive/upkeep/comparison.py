@@ -21,8 +21,9 @@ on purpose, what a class or a rule keeps out of the archive, what is past its ti
 *Bounds*: the constants below, those of `expected_contents`, and those of the client.
 
 *No proof*: an attacker who chooses content ids can make two sets look equal
-(`luxrelay.bus.proofs.merkle`), and a relay can lie about itself. A relay that hides a message looks like
-one that lacks it. What a relay serves is checked as in `ingest` before it counts as missing here.
+(`luxrelay.bus.proofs.merkle`), and a relay can lie about itself. A relay that hides a message looks
+like one that lacks it. What a relay serves is checked as in `ingest` before it counts as missing
+here.
 
 *What else to change when you change this*: `expected_contents`, `verification`.
 
@@ -52,8 +53,8 @@ from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.rows.decode import check_batch
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.spark.rows.schema import MAX_I64, RAW
-from luxrelay.spark.source.offsets import Span, joined
 from luxrelay.spark.source.connection import CONTENTS_MAX, PAGE_BYTES
+from luxrelay.spark.source.offsets import Span, joined
 from luxrelay.spark.source.relays.contests import content_of
 from luxrelay.sync.heads import SeqRange
 from luxrelay.sync.held import BLOCK_SEQS, HeldLane

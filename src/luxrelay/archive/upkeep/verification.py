@@ -30,9 +30,9 @@ from luxrelay.errors import ArchiveError
 from luxrelay.spark.rows.decode import check_batch
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.spark.rows.schema import EXCERPT, RAW
+from luxrelay.spark.source.connection import connect
 from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.options import raw_options
-from luxrelay.spark.source.connection import connect
 
 SAMPLE_MAX: Final = 100_000
 FINDINGS_MAX: Final = 100

@@ -16,11 +16,16 @@ class Stored(Protocol):
     """A message of a store, or of a relay's answer."""
 
     @property
-    def header(self) -> MsgHeader: ...
+    def header(self) -> MsgHeader:
+        """The signed header."""
+
     @property
-    def blob(self) -> bytes | None: ...
+    def blob(self) -> bytes | None:
+        """The blob, if it is stored."""
+
     @property
-    def excerpt(self) -> bytes: ...
+    def excerpt(self) -> bytes:
+        """What stands for a pack that has lost records, or nothing."""
 
 
 def rows_by_index(header: MsgHeader, blob: bytes | None, excerpt: bytes) -> Mapping[int, Row]:

@@ -18,8 +18,8 @@ Rules
 *Decides* for each header of a block which structural rule it breaks first.
 *Does not know* Arrow, or what becomes of the fields.
 The 112 fixed bytes of each header are copied into one matrix whose fields are strided views; the
-three lengths are walked for all rows together. Each rule of `luxrelay.bus.rules.structure` has a *twin*
-here that answers for all rows. Twins are applied from the last rule to the first, each
+three lengths are walked for all rows together. Each rule of `luxrelay.bus.rules.structure` has a
+*twin* here that answers for all rows. Twins are applied from the last rule to the first, each
 overwriting, so that what stays is the first broken rule: the order is read from the tables of
 `structure`, and a rule without a twin fails on import. A broken header never stops the others, and
 no read leaves the buffer: offsets are clipped to it, and what a broken header's lengths point at is

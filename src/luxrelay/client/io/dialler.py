@@ -202,6 +202,7 @@ class RelayDialler:
                 raise
 
     async def aclose(self) -> None:
+        """Close the socket, and end what renews its token and moves it."""
         socket, self._socket, self._frames = self._socket, None, None
         token, self._token = self._token, None
         relocation, self._relocation = self._relocation, None

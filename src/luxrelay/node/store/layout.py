@@ -5,8 +5,8 @@ big-endian numbers, so that keys sort like the tuples. An index row is a prefix 
 message key.
 
 A *slice* is one table with all rows of the messages that expire within a span of time, so expiring
-them all means dropping the table (`luxrelay.node.store.slices`). In a slice, the first byte of a key
-gives the kind of row:
+them all means dropping the table (`luxrelay.node.store.slices`). In a slice, the first byte of a
+key gives the kind of row:
 
 ====  ============  ==================================  ============================================
 kind                key                                 value
@@ -55,7 +55,7 @@ default               ``layout``                             version, u32
                       ``descents/`` ‖ namespace (20)         the same
                       ``mark/``, ``marked/``, ``absence/``…  see `luxrelay.node.store.horizons`
                       ``deleted/``…                          see `luxrelay.node.store.deletions`
-                      ``resolved/``…                         see `luxrelay.node.store.reading.deliveries`
+                      ``resolved/``…                         see `store.reading.deliveries`
                       ``hold/``…                             see `luxrelay.node.store.handoff`
                       ``released/``…                         see `luxrelay.node.store.released`
                       ``routes/`` ‖ namespace (20)           its `_routes`, with spaces between them
@@ -63,7 +63,7 @@ default               ``layout``                             version, u32
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased
                       ``excerpts/`` ‖ namespace (20)         the same for packs that have an excerpt
-                      ``displaced``…                         see `luxrelay.node.store.displaced.rows`
+                      ``displaced``…                         see `store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
 slice-counted         no rows                                exists while every write has kept the

@@ -1,1 +1,1 @@
-"""The relay's side of RelaySync: answers from its store, and the drivers that fill it from peers."""
+"""The relay's side of RelaySync: answers from its store, and drivers that fill it from peers."""

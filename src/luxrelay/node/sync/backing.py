@@ -1,6 +1,7 @@
 """Interfaces of the service's store and publisher.
 
-`luxrelay.node.store.RelayStore` fits `SyncStore` as it is. Every method may be called from any thread.
+`luxrelay.node.store.RelayStore` fits `SyncStore` as it is. Every method may be called from any
+thread.
 
 Source: decisions P22, P37, J6; architecture, rule 10.
 """

@@ -7,11 +7,11 @@ the header, what a table can hold, the signature, the policy in force (`rules`),
 was served under, the payload or its excerpt.
 *Does not know* relays, Spark, tables.
 Signatures cost most, and the copies of a header from several relays are close together, so a batch
-is first reduced to its distinct headers. `luxrelay.bus.rules.structure_batch` parses those and finds the
-structural rule that each breaks. The other checks run here, once per header, and the resulting
-columns are then expanded to the rows. Ranges, namespaces and lengths are compared for all rows at
-once. Python code runs per row only for hashes, signatures, failures and policies other than the
-open one; keys, lanes and pairs of namespace and policy are handled once per batch.
+is first reduced to its distinct headers. `luxrelay.bus.rules.structure_batch` parses those and
+finds the structural rule that each breaks. The other checks run here, once per header, and the
+resulting columns are then expanded to the rows. Ranges, namespaces and lengths are compared for all
+rows at once. Python code runs per row only for hashes, signatures, failures and policies other than
+the open one; keys, lanes and pairs of namespace and policy are handled once per batch.
 *Bounds*: a batch in, a batch out; memory is a few times the batch. Addresses and
 lanes are kept for the next batches, ``KEPT_MAX`` of each.
 *Deviations from the specification*: sequence numbers above 2⁶³−1 and timestamps after the year

@@ -150,7 +150,7 @@ def _pieces(messages: pa.RecordBatch) -> Iterator[_Piece]:
 
 
 def _cells(payload: pa.Buffer) -> tuple[int, pa.Array] | None:
-    """Return the number of records and all cells, as `luxrelay.bus.records.pack.layout` accepts them."""
+    """Return the number of records and all cells, as `records.pack.layout` accepts them."""
     if (found := counts(payload[:ENDS_AT].to_pybytes(), payload.size)) is None:
         return None
     count, cells = found
@@ -190,7 +190,7 @@ def _joined(messages: pa.RecordBatch, pieces: list[_Piece]) -> pa.RecordBatch:
 
 
 def _record_ids(pack_ids: pa.Array, numbers: np.ndarray) -> pa.Array:
-    """Return `luxrelay.bus.records.pack.record_id` of each record, for ids that `take` has just made."""
+    """Return `records.pack.record_id` of each record, for ids that `take` has just made."""
     if not numbers.any():
         return pack_ids
     _, offsets, data = pack_ids.buffers()

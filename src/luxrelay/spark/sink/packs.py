@@ -44,7 +44,7 @@ class RecordColumns(NamedTuple):
 
 
 def packs_of(parts: Sequence[RecordColumns], bytes_max: int) -> Iterator[tuple[bytes, int]]:
-    """Yield the blobs and counts that `luxrelay.bus.records.pack.packs` makes of the same records."""
+    """Yield the blobs and counts that `records.pack.packs` makes of the same records."""
     columns = parts[0] if len(parts) == 1 else map(pa.concat_arrays, zip(*parts, strict=True))
     (payload_ends, payloads), (attribute_ends, attributes) = map(_buffers, columns)
     for first, end in cuts(payload_ends.data, attribute_ends.data, bytes_max):

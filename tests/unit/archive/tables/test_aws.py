@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.archive.tables.aws import client_settings
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.spark.aws import client_settings
 from luxrelay.spark.jvm_errors import failure
 
 URL = "http://127.0.0.1:9"

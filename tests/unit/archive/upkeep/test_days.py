@@ -19,9 +19,9 @@ from luxrelay.bus.model.resolution import Holder, MemberShare, PossibleLoss, Res
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.spark.rows.schema import MS_PER_DAY
 from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.connection import connect
 from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import connect
 from luxrelay.spark.source.relays.survey import Surveyor
 
 pytestmark = pytest.mark.slow

@@ -24,13 +24,13 @@ from luxrelay.bus.finality import FinalityState
 from luxrelay.errors import ArchiveError, SyncUnreachableError
 from luxrelay.spark.rows.schema import RAW
 from luxrelay.spark.source import connection as module
-from luxrelay.spark.source.offsets import LEAP_MAX, RelayStanding, Span
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import (
     CHUNK_ALONE,
     CONTENTS_MAX,
-    standings,
 )
+from luxrelay.spark.source.offsets import LEAP_MAX, RelayStanding, Span
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays import standings
 from luxrelay.spark.source.relays.standings import relay_standings
 from luxrelay.spark.source.relays.survey import Surveyor, survey_of
 from luxrelay.spark.source.tasks import raw_rows, reading

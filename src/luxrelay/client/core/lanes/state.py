@@ -62,7 +62,7 @@ class CourierPhase(Enum):
 class CourierState:
     """Only its events change ``phase``."""
 
-    __slots__ = ("node", "_signed_ms", "phase")
+    __slots__ = ("_relay", "_signed_ms", "phase")
 
     def __init__(self) -> None:
         self._enter(CourierPhase.UNKNOWN)

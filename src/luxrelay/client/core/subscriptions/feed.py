@@ -70,12 +70,21 @@ class FeedTarget(Protocol):
     position: SubscriberPosition
 
     @property
-    def put(self) -> Callable[[Queued], None]: ...
+    def put(self) -> Callable[[Queued], None]:
+        """Queues an event for the program."""
+
     @property
-    def is_full(self) -> bool: ...
-    def waits(self, since: float) -> tuple[bool, bool]: ...
-    def began(self, began: Began) -> None: ...
-    async def room(self) -> None: ...
+    def is_full(self) -> bool:
+        """Whether the queue takes no more events."""
+
+    def waits(self, since: float) -> tuple[bool, bool]:
+        """See `ClientSubscription.waits`."""
+
+    def began(self, began: Began) -> None:
+        """Take note of where the relay has begun."""
+
+    async def room(self) -> None:
+        """Wait until the queue takes events again."""
 
 
 class StreamFeed:

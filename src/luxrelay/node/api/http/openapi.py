@@ -98,6 +98,7 @@ def _parameter(param: Param) -> dict[str, Any]:
 
 
 def document_route(routes: list[Route], title: str, version: str) -> Route:
+    """Return the route that serves the document, which is made at its first request."""
     made: dict[str, Any] = {}
 
     async def answer(request: HttpRequest) -> Response:

@@ -112,4 +112,5 @@ class PaidReads(trio.abc.Stream):
 
 
 def no_charge(_: int) -> float:
+    """Charge nothing for a read, and ask for no wait."""
     return 0.0

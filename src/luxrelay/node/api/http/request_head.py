@@ -38,6 +38,7 @@ class RequestHead:
 
 
 def parse_head(request: h11.Request, address: bytes, bytes_max: int) -> RequestHead:
+    """Return the checked head of a request that h11 has read."""
     lines = [(name.lower(), value) for name, value in request.headers.raw_items()]
     size = sum([len(name) + len(value) for name, value in lines])
     if len(request.target) + size > bytes_max:

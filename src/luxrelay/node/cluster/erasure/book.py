@@ -1,8 +1,8 @@
 """`OrderBook`: the erasure orders that a relay obeys, and the lines of its file that it ignores.
 
-An order counts if its key does (`luxrelay.bus.erasure.erase_keys`), it is signed for this network, and it
-is not dated in the future. Each line that begins to count gets the next position in the book, and
-positions say how far the relay and its peers have got.
+An order counts if its key does (`luxrelay.bus.erasure.erase_keys`), it is signed for this network,
+and it is not dated in the future. Each line that begins to count gets the next position in the
+book, and positions say how far the relay and its peers have got.
 
 A *mark* names a beginning of the file by its length and its hash, and what counted in it. The store
 keeps the mark of what it has erased, so a start neither verifies nor applies those orders again,

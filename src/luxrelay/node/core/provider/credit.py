@@ -48,6 +48,7 @@ class CreditLedger(QuotaLedger):
         self._unsaved: set[bytes] = set()
 
     def reserve(self, charge: Charge, now_ms: int, steady_ms: int | None = None) -> ReserveOutcome:
+        """Reserve the fee of a message."""
         steady_ms = self._steady_ms() if steady_ms is None else steady_ms
         with self._lock:
             self.sweep(now_ms, steady_ms)
@@ -56,16 +57,19 @@ class CreditLedger(QuotaLedger):
             return super().reserve(charge, now_ms, steady_ms)
 
     def commit(self, message: bytes) -> bool:
+        """Spend what was reserved for a message."""
         with self._lock:
             if message in self._flights:
                 self._unsaved.add(self._flights[message].account)
             return super().commit(message)
 
     def release(self, message: bytes) -> bool:
+        """Give back what was reserved for a message."""
         with self._lock:
             return super().release(message)
 
     def row(self, account: bytes) -> AccountRow | None:
+        """Return what is counted of an account."""
         with self._lock:
             if account in self._accounts:
                 return super().row(account)

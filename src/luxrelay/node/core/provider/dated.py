@@ -22,6 +22,7 @@ class Dated:
             )
 
     def __call__(self, arguments: tuple[object, ...], at_ms: int) -> object:
+        """Call the method, with the time if it takes one."""
         if self._takes:
             try:
                 return self._method(*arguments, at_ms=at_ms)

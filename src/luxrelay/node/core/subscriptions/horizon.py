@@ -1,8 +1,8 @@
 """`Horizon`: the times by which the lanes of one subscription are forgotten.
 
-The store knows them for each topic (`node/store/horizons.py`). Those of a pattern, and the forgotten
-mark of any topic, depend on other topics too, so a token that is limited to topics gets them
-rounded. Nothing here reads the disk.
+The store knows them for each topic (`node/store/horizons.py`). Those of a pattern, and the
+forgotten mark of any topic, depend on other topics too, so a token that is limited to topics gets
+them rounded. Nothing here reads the disk.
 
 If a relay was cut off from a peer and messages expired there meanwhile, its subscribers get a
 reconnection and ``Missed``, within about a third of the time to live after the link returns.

@@ -51,6 +51,7 @@ def topic_heads(
 
 
 def all_heads(store: RelayStore, parent: NamespaceId | None) -> Iterator[NamespaceHead]:
+    """Yield the heads of all lanes of a topic, or of the whole store."""
     heads, cursor = store.heads(parent, b"", 0)
     yield from heads
     while cursor:

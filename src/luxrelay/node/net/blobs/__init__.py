@@ -1,1 +1,1 @@
-"""The parts of `luxrelay.node.net.blobs.exchange`: the wire formats, the server and its notifications."""
+"""Blob requests between peers: the exchange, its wire formats, server and notifications."""

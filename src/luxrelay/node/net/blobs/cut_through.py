@@ -75,6 +75,7 @@ class CutThrough:
         self._blob = b""
 
     async def __call__(self, offset: int, size: int) -> bytes:
+        """Return a part of the blob, once it has arrived."""
         arrival, first = self._arrival, self._request.offset
         if not self._blob:
             last = first + self._request.asked - 1

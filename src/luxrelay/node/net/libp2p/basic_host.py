@@ -108,5 +108,6 @@ def _agree(stream: INetStream, *, ours: bool) -> None:
 
 
 def is_live(conn: INetConn) -> bool:
+    """Return whether a connection is open and its multiplexer runs."""
     muxed = conn.muxed_conn
     return not conn.is_closed and isinstance(muxed, GuardedYamux) and muxed.is_established

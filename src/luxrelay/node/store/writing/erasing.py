@@ -1,7 +1,7 @@
 """`EraseGroup`: a batch that deletes erased messages, and records their sequences.
 
-An erased sequence becomes a released run (`luxrelay.node.store.released`), so that nobody waits for it
-and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
+An erased sequence becomes a released run (`luxrelay.node.store.released`), so that nobody waits for
+it and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
 
 A pack of which only some records are erased keeps its rows, with an excerpt in place of its blob.
 """

@@ -11,12 +11,12 @@ from pyspark.sql.datasource import InputPartition
 
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.spark.source.checkpoint.position import Content
+from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import Step
 from luxrelay.spark.source.offsets import Span, split
 from luxrelay.spark.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.spark.source.planning.batch_size import average_bytes
-from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.relays.contests import Offer
 from luxrelay.spark.source.relays.forks import ForkFinder
 from luxrelay.spark.source.relays.owners import OwnerPolicies

@@ -14,11 +14,11 @@ from luxrelay.bus.model.resolution import PossibleLoss
 from luxrelay.errors import ArchiveError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.connection import due_ms
 from luxrelay.spark.source.ledger.facts import SKEW_MS
 from luxrelay.spark.source.offsets import Offsets
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.planning.bounds import firsts_at_relays
-from luxrelay.spark.source.connection import due_ms
 from luxrelay.spark.source.relays.asking import Faults
 from luxrelay.spark.source.relays.headers import First
 from luxrelay.spark.source.relays.resolved import (

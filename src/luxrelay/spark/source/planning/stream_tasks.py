@@ -19,6 +19,7 @@ from luxrelay.errors import ArchiveError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.checkpoint.start import SavedStart
+from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.ledger.facts import Facts, ReadKind
 from luxrelay.spark.source.ledger.replay import corrected, stored_count
 from luxrelay.spark.source.ledger.rules import RangeVerdict
@@ -45,7 +46,6 @@ from luxrelay.spark.source.planning.starts import (
     unseen_added,
 )
 from luxrelay.spark.source.planning.stream_view import StreamView
-from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.relays.absence import not_served
 from luxrelay.spark.source.relays.contests import Offer
 from luxrelay.spark.source.relays.restarts import as_planned, current

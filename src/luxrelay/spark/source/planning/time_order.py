@@ -13,8 +13,8 @@ from typing import Final
 
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.source.client import warn_of_fault
-from luxrelay.spark.source.offsets import Offsets, advance, head_seq
 from luxrelay.spark.source.connection import connect, timestamp_of
+from luxrelay.spark.source.offsets import Offsets, advance, head_seq
 from luxrelay.spark.source.relays.arrivals import ArrivalFinder
 from luxrelay.spark.source.relays.headers import headers_at, message_near
 from luxrelay.sync.heads import PeerHead

@@ -22,9 +22,6 @@ from luxrelay.bus.seq_ranges import minus, of_seqs
 from luxrelay.errors import SyncRemoteError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.clock import Clock
-from luxrelay.spark.source.ledger.facts import SKEW_MS
-from luxrelay.spark.source.offsets import Span, deleted_upto, joined
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import (
     CHUNK_ALONE,
     CONTENTS_MAX,
@@ -35,6 +32,9 @@ from luxrelay.spark.source.connection import (
     size_of,
     timestamp_of,
 )
+from luxrelay.spark.source.ledger.facts import SKEW_MS
+from luxrelay.spark.source.offsets import Span, deleted_upto, joined
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.agreement import Heads, gone_upto, held_by_all
 from luxrelay.spark.source.relays.asking import Faults, ask_each, no_relay_answers
 from luxrelay.spark.source.relays.verifier import Verifier

@@ -9,8 +9,8 @@ from typing import Final
 
 from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.source.client import SourceClient, probe_s, warn_of_fault
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncClientConfig
 from luxrelay.sync.rpc.faults import is_denied, is_unauthenticated

@@ -18,10 +18,10 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.source.checkpoint.position import Content
+from luxrelay.spark.source.connection import connect, has_arrived, is_whole, sidecar_of
 from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.outage import Outage
-from luxrelay.spark.source.connection import connect, has_arrived, is_whole, sidecar_of
 from luxrelay.spark.source.relays.asking import Faults, ask_each
 from luxrelay.spark.source.relays.verifier import Verifier, warn_of_bad_copy
 from luxrelay.sync.displaced import DisplacedPage

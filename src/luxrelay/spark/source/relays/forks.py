@@ -23,10 +23,10 @@ from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.aliases import alias_of, fork_key, forked_lanes
 from luxrelay.spark.source.checkpoint.position import Position, Restart
+from luxrelay.spark.source.connection import connect, timestamp_of
 from luxrelay.spark.source.ledger.facts import SKEW_MS
 from luxrelay.spark.source.offsets import Span, deleted_upto
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import connect, timestamp_of
 from luxrelay.spark.source.relays.agreement import Heads
 from luxrelay.spark.source.relays.clusters import memberships, with_absent
 from luxrelay.spark.source.relays.headers import firsts_since, head_of, message_near

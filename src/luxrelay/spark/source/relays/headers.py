@@ -10,8 +10,8 @@ from luxrelay.base.proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import SyncRemoteError
 from luxrelay.spark.rows.schema import MAX_I64
-from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.connection import CHUNK_ALONE, timestamp_of
+from luxrelay.spark.source.offsets import Span
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient

@@ -10,8 +10,8 @@ from typing import Final
 
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.spark.source.client import is_busy
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_timeout, is_unauthenticated
 

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.connection import timestamp_of
+from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.agreement import Proof
 from luxrelay.spark.source.relays.asking import Faults, ask_each
 from luxrelay.spark.source.relays.headers import HEADERS_ONLY, headers_at, message_near

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position, Restart
+from luxrelay.spark.source.connection import timestamp_of
 from luxrelay.spark.source.offsets import Span, deleted_upto, head_seq
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import timestamp_of
 from luxrelay.spark.source.relays.asking import ask_each, no_relay_answers
 from luxrelay.spark.source.relays.contests import Contests
 from luxrelay.spark.source.relays.headers import Slot, firsts_since, headers_at, headers_within

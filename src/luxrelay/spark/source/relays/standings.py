@@ -13,15 +13,15 @@ from luxrelay.errors import (
 )
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.connection import (
+    connect,
+)
 from luxrelay.spark.source.offsets import (
     RelayStanding,
     head_seq,
     standing,
 )
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import (
-    connect,
-)
 from luxrelay.spark.source.relays.asking import ask_each
 from luxrelay.spark.source.relays.signed_again import signed_again
 from luxrelay.spark.source.relays.survey import Survey, Surveyor

@@ -21,11 +21,11 @@ from luxrelay.errors import (
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.client import is_busy, last_fault
+from luxrelay.spark.source.connection import SURVEY_THREADS
 from luxrelay.spark.source.ledger.facts import SKEW_MS
 from luxrelay.spark.source.offsets import Reach, Span, head_seq, union_reach
 from luxrelay.spark.source.options import SourceOptions, file_for
 from luxrelay.spark.source.outage import FINAL_REFUSAL
-from luxrelay.spark.source.connection import SURVEY_THREADS
 from luxrelay.spark.source.relays.agreement import (
     agreed_horizon,
     agreed_now_ms,

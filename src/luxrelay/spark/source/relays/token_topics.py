@@ -14,8 +14,8 @@ from typing import Final
 
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
-from luxrelay.spark.source.options import SourceOptions, file_for, value_for
 from luxrelay.spark.source.connection import connect
+from luxrelay.spark.source.options import SourceOptions, file_for, value_for
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.tokens import token_file
 from luxrelay.sync.rpc.faults import is_denied

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.connection import CHUNK_ALONE
+from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.tasks.raw_rows import Answer, size_of
 
 LANES_MAX: Final = 200

@@ -17,9 +17,9 @@ from dataclasses import replace
 import pyarrow as pa
 
 from luxrelay.spark.source.checkpoint.position import Content, Position
+from luxrelay.spark.source.connection import due_ms
 from luxrelay.spark.source.offsets import Span, joined
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import due_ms
 from luxrelay.spark.source.relays.contests import Contest, Contests, Offer, content_of
 
 

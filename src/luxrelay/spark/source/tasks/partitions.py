@@ -18,12 +18,12 @@ from luxrelay.spark.rows.records import records
 from luxrelay.spark.rows.schema import EXCERPT, MAX_I64, MAX_TIMESTAMP_MS
 from luxrelay.spark.source.checkpoint.position import Content, Position
 from luxrelay.spark.source.clock import Clock
+from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.offsets import (
     Span,
     split,
 )
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.relays.contests import Offer, fetched
 from luxrelay.spark.source.relays.owners import (
     NodeFetcher,

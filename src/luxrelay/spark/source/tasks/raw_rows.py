@@ -13,11 +13,11 @@ import pyarrow.compute as pc
 
 from luxrelay.bus.finality import FinalityState
 from luxrelay.spark.rows.schema import EXCERPT, HASHED, MAX_I64, RAW, SKIPPED
-from luxrelay.spark.source.offsets import (
-    Span,
-)
 from luxrelay.spark.source.connection import (
     Served,
+)
+from luxrelay.spark.source.offsets import (
+    Span,
 )
 from luxrelay.sync.messages import WireMessage
 

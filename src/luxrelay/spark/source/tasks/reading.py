@@ -39,14 +39,6 @@ from luxrelay.errors import (
 )
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.client import warn_of_fault
-from luxrelay.spark.source.losses import data_loss, held_back
-from luxrelay.spark.source.offsets import (
-    Span,
-    described,
-    joined,
-)
-from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.outage import Outage
 from luxrelay.spark.source.connection import (
     CHUNK_ALONE,
     CONTENTS_MAX,
@@ -60,6 +52,14 @@ from luxrelay.spark.source.connection import (
     sidecar_of,
     timestamp_of,
 )
+from luxrelay.spark.source.losses import data_loss, held_back
+from luxrelay.spark.source.offsets import (
+    Span,
+    described,
+    joined,
+)
+from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.outage import Outage
 from luxrelay.spark.source.relays.verifier import is_of_lane, warn_of_bad_copy
 from luxrelay.spark.source.tasks.groups import groups, whole_groups
 from luxrelay.spark.source.tasks.large_payloads import LargePayloads

@@ -51,7 +51,7 @@ _CONFLICT: Final = "gateway.conflict"
 class _PublishCall:
     """A ``publish`` frame between its arrival and its reply; raises `GatewayError` if invalid."""
 
-    __slots__ = ("_body", "_ready", "node", "caller", "corrected", "frame", "replicas", "reply")
+    __slots__ = ("_body", "_ready", "_relay", "caller", "corrected", "frame", "replicas", "reply")
 
     def __init__(
         self, relay: Relay, caller: Caller, frame: Publish, body: memoryview | None, reply: Reply

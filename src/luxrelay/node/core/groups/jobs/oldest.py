@@ -29,6 +29,7 @@ def overdue_job(group: GroupMachine, now: float, now_ms: int) -> JobStatus | Non
 
 
 def job_status(job: GroupJob, now: float, now_ms: int) -> JobStatus:
+    """Return a job as an operator sees it."""
     holder = job.holder
     return JobStatus(
         header=job.message.header,

@@ -78,6 +78,7 @@ class GroupReader:
                 self.read_later(head.namespace_id, head.latest_timestamp if exact else 0)
 
     def can_read(self) -> bool:
+        """Return whether the group has members, and room for more jobs and payloads."""
         dispatcher, packs = self._dispatcher, self._jobs.packs
         has_work = dispatcher.ready or packs.waiting
         has_payloads = has_work and 2 * (dispatcher.kept_bytes + packs.size_bytes) >= KEPT_BYTES_MAX
