@@ -14,8 +14,6 @@ Usage: ``python -m bench.compare OTHER_TREE [PART ...] [--times 5] [--seconds 0]
 [--cpu]``; parts as in `measure`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ It needs root, TUN devices and iproute2, and fails with the reason where it has 
     python -m bench.lab [--short] [--able] [--list] [--publish] [--out FOLDER] [SCENARIO ...]
 """
 
-from __future__ import annotations
-
 import sys
 
 from bench.netlab.command import main

@@ -8,8 +8,6 @@ higher is better, both measured in the same run. Usage:
 LUXRELAY_BENCH_RUNS=3 runs each program three times, and gives each row the range of its values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -3,8 +3,6 @@
 python examples/custom_policy.py
 """
 
-from __future__ import annotations
-
 from luxrelay.bus import (
     Identity,
     IdentityType,

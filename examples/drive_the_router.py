@@ -6,8 +6,6 @@ libp2p (`luxrelay.node.net.driver`) does the same with sockets.
     python examples/drive_the_router.py
 """
 
-from __future__ import annotations
-
 import random
 
 from luxrelay.bus import VerdictKind, topic_namespace

@@ -6,8 +6,6 @@ seal. What shows is how many rows there are, how long they are, and when they ch
 Run it: `python examples/encrypted_state.py`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Run it: `python examples/lossy_channel.py`. `docs/reference/channel-events.md` explains its events.
 """
 
-from __future__ import annotations
-
 import anyio
 
 from luxrelay.channel import (

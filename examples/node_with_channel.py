@@ -4,8 +4,6 @@ Run it: `python examples/node_with_channel.py relay.toml room /chat/1/room alice
 lines that it reads and prints what others send; see `docs/reference/channel-events.md`.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Start a relay with `sync.allow_publish = true` and the content topic of your cho
     python examples/sign_by_hand.py 127.0.0.1:9641 /chat/1/room
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

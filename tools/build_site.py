@@ -6,8 +6,6 @@ A link that leads nowhere, a page that no table of contents names, or a page tha
 something from another host is an error. The pages search without a server: open index.html.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

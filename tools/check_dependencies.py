@@ -11,8 +11,6 @@ a known weakness only an advisory service can say: `make nightly PART=audit` ask
 Cargo itself holds them to the versions and checksums of Cargo.lock.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Wheels in clean virtual environments, and `luxrelay dev` from one; standard library only."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

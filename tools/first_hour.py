@@ -12,8 +12,6 @@ be left.
 Usage: ``python tools/first_hour.py [FOLDER] [--no-demo]``; exit code 1 when something fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ folder come from the environment with the node.
 Usage, in an empty folder: ``python first_hour_user.py LUXRELAY_WITH_NODE``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -8,8 +8,6 @@ protoc derives module names from those paths, so this tool rewrites the names in
 Services also get a ``_pb2_grpc.py``. The stubs (``.pyi``) come from mypy-protobuf.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

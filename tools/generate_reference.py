@@ -1,7 +1,5 @@
 """Write the reference pages that are made from code; `--check` says whether they are current."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -20,8 +20,6 @@ All mutants take more than an hour. ``--shard`` and ``--sample`` run a part; ``-
 that were found at this commit, if the tree has no changes. The exit code is 1 when a mutant lives.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ Usage: ``python tools/nightly.py [--short] [--go-on] [--list] [PART ...]``; exit
 failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

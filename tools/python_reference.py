@@ -1,7 +1,5 @@
 """The Python reference as Markdown, from the signatures and docstrings of the public names."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import enum
@@ -9,6 +7,7 @@ import inspect
 import re
 import sys
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, cached_property
 from itertools import pairwise
@@ -249,14 +248,14 @@ def _item(code: str, text: str | None) -> str:
 
 
 def _returned(function: Any) -> str:
-    return str(function.__annotations__.get("return", "Any"))
+    return get_annotations(function, format=Format.STRING).get("return", "Any")
 
 
 def _code(name: str, function: Any, *, returns: bool = True) -> str:
     """Return a signature as a fenced block, with a line for each parameter if it is long."""
     function = inspect.unwrap(function)  # without the keywords that are deprecated
     parts, starred = [], False
-    for each in inspect.signature(function).parameters.values():
+    for each in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
         if each.name in {"self", "cls"} or each.name.startswith("_"):
             continue
         if each.kind is each.KEYWORD_ONLY and not starred:

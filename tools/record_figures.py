@@ -17,8 +17,6 @@ pages are then written from that file, at these marks:
 The pages have two significant digits, since the machine's speed varies by more than that.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -4,8 +4,6 @@ An edit names no line and, as a rule, no file. It keeps working when its definit
 module, is indented or wrapped differently, or gains comments.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

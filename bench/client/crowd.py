@@ -12,8 +12,6 @@ follows five quiet rooms and lists all relays; a third of them begins at each. N
 Prints one JSON line a result. Usage: ``python -m bench.client.crowd [clients]``
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

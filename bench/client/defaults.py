@@ -13,8 +13,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.client.defaults [SHAPE ...] [--rounds 3] [--scale 1] [--alone]``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

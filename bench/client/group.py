@@ -8,8 +8,6 @@ Of `ROUNDS` rounds, each with new servers, a row shows the one whose ratio is th
 Prints one JSON line a result. Usage: ``python -m bench.client.group``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

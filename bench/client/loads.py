@@ -1,7 +1,5 @@
 """The shapes of `shapes` that vary the load: latency at half of it, the most, and overload."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -8,8 +8,6 @@ reading and its cache is cold. The run fails unless the reader gets every messag
 Usage: ``python -m bench.client.many_senders``
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -9,8 +9,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.client.obvious [SHAPE ...] [--rounds 3] [--scale 1] [--alone]``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

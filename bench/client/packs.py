@@ -11,8 +11,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.client.packs [SHAPE ...] [--rounds 3] [--scale 1]``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

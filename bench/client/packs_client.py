@@ -4,8 +4,6 @@ Usage: ``python -m bench.client.packs_client ROLE JSON``
 Prints records a second and its memory as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -6,8 +6,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.client.payloads [--rounds 3] [--scale 1]``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

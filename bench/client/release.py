@@ -10,8 +10,6 @@ Usage: ``python -m bench.client.release [SHAPE ...] [--rounds 3] [--scale 1]``
 ``LUXRELAY_BENCH_RELEASE`` names another commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -8,8 +8,6 @@ need Java.
 Prints one JSON line a result. Usage: ``python -m bench.client.wide [--scale 0.1] [SUBJECT ...]``
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

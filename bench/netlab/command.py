@@ -1,7 +1,5 @@
 """The command of the lab: run scenarios, write the report, say what did not hold."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -5,8 +5,6 @@ each other. All of it is removed at the end, also after an exception or a signal
 was killed left is removed by the next one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -11,8 +11,6 @@ order unless `LinkState.reorder` picks one, which leaves without delay.
 *Bounds*: a queue of a rate has `queue_bytes`; a link without a rate holds what its delay holds.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import socket

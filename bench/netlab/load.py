@@ -1,7 +1,5 @@
 """Applications: publishers at some relays, a subscriber at each; what they see is recorded."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

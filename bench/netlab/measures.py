@@ -4,8 +4,6 @@ A *pair* is an acknowledged message and a measured relay. Times are seconds of t
 monotonic clock, which is the same in every namespace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -6,8 +6,6 @@ stand still, no addresses. A frame that it loses is lost for good, where TCP sen
 delivered share is a lower bound, and its latency knows no retransmission.
 """
 
-from __future__ import annotations
-
 from bench.netlab.measures import Measured
 from bench.netlab.scenario import CasePlan, LabScenario, StepPlan
 from luxrelay.errors import ScenarioError, SimulationError

@@ -1,7 +1,5 @@
 """One report of a run of the lab: JSON, and a table in Markdown."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

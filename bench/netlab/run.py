@@ -1,7 +1,5 @@
 """A run: the timeline of a scenario in its network, watched, and what it comes to."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -9,8 +9,6 @@ Times are seconds since the nodes are ready; relays are numbered from 0.
 *Bounds*: a file has `FILE_BYTES_MAX`, a network `RELAYS_MAX` nodes, a timeline `SECONDS_MAX`.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields

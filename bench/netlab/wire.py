@@ -14,8 +14,6 @@ with its input:
     {"op": "counts"}
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -10,8 +10,6 @@ delivered. The limit is the same work without a router: one encoding of the fram
 frame that was carried, decoding frame and envelope and naming the message.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import random

@@ -11,8 +11,6 @@ the first node publishes, and each window of messages has arrived everywhere bef
 `signed`, the publisher signs and each receiver verifies one Ed25519 signature a message.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

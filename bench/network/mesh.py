@@ -6,8 +6,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.network.mesh [SHAPE ...] [--relays 8] [--seconds 10] [--rates 2000,8000]``
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

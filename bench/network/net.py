@@ -12,8 +12,6 @@ Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Usa
     python -m bench.network.net [messages]     LUXRELAY_BENCH_NODES=2 leaves the networks of ten out
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

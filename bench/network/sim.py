@@ -7,8 +7,6 @@ The limit: the time that the run spends inside of the routers, which are the pro
 that costs nothing would take that time alone, so the ratio is the routers' share, of one timed run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -9,8 +9,6 @@ processes of their own; runs of ours and of the others take turns. What a row me
 * *into a node's store*: a node's own catch-up: pages, rules, signatures, one durable batch a page.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Not
 how busy the machine is.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -5,8 +5,6 @@ the limit, and so is the aim.
 Ours and the limit take turns, and the best round of each counts, which other load disturbs least.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

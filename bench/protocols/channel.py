@@ -9,8 +9,6 @@ counts. The stack in memory is compared by processor time, which a busy machine 
 stack on a disk by the clock.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -6,8 +6,6 @@ wire in memory, in the same run, is what the relays are measured against. Usage:
     python -m bench.protocols.channel_relays [messages]
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -4,8 +4,6 @@ A `Crowd` reads all its sockets in one thread and notes when each binary frame c
 message, or the readers would be the limit on two cores.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import selectors
 import socket

@@ -12,8 +12,6 @@ with other work, set ``LUXRELAY_BENCH_REPLICAS=1``: requests for replicas would 
 Prints one JSON line a result. Usage: ``python -m bench.relay.fleet``
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

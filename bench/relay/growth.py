@@ -9,8 +9,6 @@ Prints one JSON line a result. ``LUXRELAY_BENCH_SCALE=0.1`` makes every size a t
 Usage: ``python -m bench.relay.growth``
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -9,8 +9,6 @@ in ``LUXRELAY_BENCH_STORES``; later runs of the same day measure copies of those
 Prints one JSON line a result. Usage: ``python -m bench.relay.large_store [SIZE ...] [--fill]``
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ value, unit, against, ratio, aim. Usage:
     LUXRELAY_BENCH_STORED=0,100000,1000000 python -m bench.relay.node
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ Prints one JSON line a result: part, name, value, unit, against, ratio, aim. Of 
 best counts. Usage: ``python -m bench.relay.start``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor

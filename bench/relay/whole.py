@@ -12,8 +12,6 @@ best counts. Usage: ``python -m bench.relay.whole [way] [fan-out] [growth] [stor
 [sustained] [start]``; all without a word.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

@@ -8,8 +8,6 @@ Usage: ``python -m bench.soak.soak_stream [--minutes 30] [--gap-s 2]``; exit cod
 hold. Samples and log files stay in ``build/soak-stream``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

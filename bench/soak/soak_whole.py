@@ -11,8 +11,6 @@ Usage: ``python -m bench.soak.soak_whole [--minutes 120] [--rate 48]``; exit cod
 hold. Samples and log files stay in ``build/soak-whole``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

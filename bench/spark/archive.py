@@ -11,8 +11,6 @@ them, LUXRELAY_BENCH_ROWS at most. The ratio is against a scan of the whole tabl
 rows, which needs every file; the name says how many files the question had to open.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

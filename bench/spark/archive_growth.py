@@ -13,8 +13,6 @@ time is that of the whole machine, which has to be quiet: driver, JVM, its Pytho
 LUXRELAY_BENCH_OLDER names the sizes, with commas. The word ``warm`` leaves the command out.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

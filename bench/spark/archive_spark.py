@@ -18,8 +18,6 @@ The same relay is ingested by tasks that read where they check, as `ingest` does
 Spark hands over; each call asks the relay for its heads and starts a planner.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -13,8 +13,6 @@ lengthen the latency. LUXRELAY_BENCH_ROUNDS (3) sets the cold rounds, of which t
 and ten warm messages for each.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

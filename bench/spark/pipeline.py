@@ -7,8 +7,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.spark.pipeline [SHAPE ...] [--rounds 3] [--scale 1]``
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -8,8 +8,6 @@ Prints one JSON line a result, and fails if a ratio is above `AIM`.
 Usage: ``python -m bench.spark.sink_release [SHAPE ...] [--rounds 3] [--scale 1]``
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A standalone Spark cluster as processes on the loopback, for benchmarks and tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

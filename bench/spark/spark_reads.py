@@ -8,8 +8,6 @@ Prints one JSON line a result.
 Usage: ``python -m bench.spark.spark_reads [SHAPE ...] [--rounds 3] [--scale 1]``
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

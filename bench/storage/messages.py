@@ -1,7 +1,5 @@
 """Messages for the benchmarks of the store, in the form in which they arrive, and results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

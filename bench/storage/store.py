@@ -13,8 +13,6 @@ of each counts. Reads by id and the Merkle tree are measured against these figur
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

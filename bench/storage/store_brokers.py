@@ -9,8 +9,6 @@ publishes of JetStream.
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

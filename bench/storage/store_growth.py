@@ -10,8 +10,6 @@ process of its own.
 Prints one JSON line a result, each against the figure at the smallest size; above 1 is better.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@ which is swept message by message. Puts of one message are measured alone and be
 Prints one JSON line a result: part, name, value, unit, against, ratio, aim.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

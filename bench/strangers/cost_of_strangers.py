@@ -19,8 +19,6 @@ usage: python -m bench.strangers.cost_of_strangers [--seconds 60] [--only KIND].
        [--sample N] [--judge]
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import itertools

@@ -3,8 +3,6 @@
 Each function works until a time of the steady clock, in one of several threads of a process.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import itertools

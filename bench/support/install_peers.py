@@ -4,8 +4,6 @@ What is there already is left alone. A peer that cannot be installed is named; t
 say so in their table in place of its ratio.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The package of the last release, taken from the repository's history."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

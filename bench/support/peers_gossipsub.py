@@ -5,8 +5,6 @@ defaults, and sign and verify each message. They store nothing, and take and del
 through pipes.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -3,8 +3,6 @@
 `install_peers.py` fetches the broker, confluent-kafka and Spark's connector.
 """
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

@@ -6,8 +6,6 @@ with the `with` block. The client is nats-py, run by asyncio, with a window of p
 acknowledgements are awaited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

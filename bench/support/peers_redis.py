@@ -4,8 +4,6 @@ The server is what the distribution packages (`redis-server`); `install_peers.py
 listens on no port, keeps its data in the given folder and ends with the `with` block.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A relay as a process, for the benchmarks that need real ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

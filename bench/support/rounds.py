@@ -1,7 +1,5 @@
 """Which of several rounds a benchmark reports."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable

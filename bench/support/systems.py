@@ -1,7 +1,5 @@
 """LuxRelay and JetStream behind one interface, and their servers, for `shapes` and `defaults`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

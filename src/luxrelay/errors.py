@@ -11,8 +11,6 @@ where; what to do. A verdict on a message is a value (`luxrelay.bus.Verdict`), n
 Source: decisions J10.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ An ML-DSA key is also read with seed and expanded key together, as OpenSSL write
 Source: docs/reference/keys.md; LP-6411 §2.7; RFC 8410, RFC 5958, RFC 9881.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

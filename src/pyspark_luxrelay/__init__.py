@@ -5,8 +5,6 @@ An error there would take all such sources from the session, and every job waits
 So nothing of LuxRelay is loaded until somebody reads the format.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 
 from pyspark.sql.datasource import DataSource

@@ -4,8 +4,6 @@ Each process plays every n-th number. It is told ranges over a pipe, answers wit
 and with its last sequences, and is told to stop when the node shows a fault.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import sys

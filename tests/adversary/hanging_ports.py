@@ -1,7 +1,5 @@
 """Ports that keep whoever asks them waiting, each in its own way."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

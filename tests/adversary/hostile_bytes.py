@@ -4,8 +4,6 @@ Each sequence follows from the run's seed, its door and its number alone. A sequ
 steps at one connection: bytes for one TCP segment, the end of our side, a reset, or a pause.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -4,8 +4,6 @@ A peer lies in what it sends and in what it answers, stalls, resets, and leaves 
 frames follow from the seed and its number.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from collections.abc import Callable

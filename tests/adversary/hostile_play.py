@@ -1,7 +1,5 @@
 """Plays sequences at a door: over TCP byte by byte, and over gRPC's own client."""
 
-from __future__ import annotations
-
 import random
 import select
 import socket

@@ -1,7 +1,5 @@
 """Hostile sequences for the gRPC listeners: HTTP/2 frames by hand, and protobuf inside them."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Sequence as Several

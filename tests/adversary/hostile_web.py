@@ -1,7 +1,5 @@
 """Hostile sequences for HTTP and WebSocket."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A node under attack: who attacks, who is served meanwhile, and what is watched."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Sequences of hostile bytes at every door of a running node, which goes on serving."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

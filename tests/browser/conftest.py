@@ -5,8 +5,6 @@ axe-core below .make/browser; a test whose tool is missing is skipped and says s
 PART=firefox` runs the chat's tests in Firefox instead.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Headless Firefox, driven by WebDriver BiDi, which it serves without a driver program."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

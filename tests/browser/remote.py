@@ -1,7 +1,5 @@
 """What Chromium's DevTools protocol and WebDriver BiDi share: numbered commands on a WebSocket."""
 
-from __future__ import annotations
-
 import json
 import time
 from abc import ABC, abstractmethod

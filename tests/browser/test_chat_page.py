@@ -3,8 +3,6 @@
 Only ports, the home folder and the token differ from the page.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The dashboard as a person sees it: in Chromium, with a real node behind it."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -9,8 +9,6 @@ LUXRELAY_DAMAGE_PLACES sets the number of places; 100 is a long run.
 Source: docs/explanation/store.md.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

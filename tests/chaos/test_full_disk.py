@@ -6,8 +6,6 @@ not allow that, a limit on the size of files does what a full disk does to the l
 Source: docs/explanation/store.md.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

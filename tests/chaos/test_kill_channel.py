@@ -9,8 +9,6 @@ LUXRELAY_CHANNEL_KILLS sets the rounds: 3 here, 50 in `make nightly PART=chaos`.
 Source: decisions C2, C7.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

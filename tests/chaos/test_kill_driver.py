@@ -10,8 +10,6 @@ before each kind of commit, and each next one has to wait for its lease.
 Source: J8; 21-52.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -7,8 +7,6 @@ orphans, and compared with everything ever printed.
 Source: P3, P9, P43; 21-09, 21-16.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -6,8 +6,6 @@ compose` and `kubectl` commands go through `run`. Every image is this checkout's
 `image` names another. It needs root and `make .make/deployment/bin/kubectl`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

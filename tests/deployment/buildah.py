@@ -5,8 +5,6 @@ this file. Chroot isolation needs root, but no cgroups. `make nightly PART=image
 mount namespace of its own, so that an interrupted build leaves nothing mounted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -5,8 +5,6 @@ the image's folder, and a service has a name only while it runs. A container tha
 restarted.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -4,8 +4,6 @@ It has the user, capabilities, mounts and read-only root that its specification 
 cgroup and no seccomp filter.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A real Kubernetes control plane on the sandbox's loopback: etcd, API server and controllers."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

@@ -3,8 +3,6 @@
 Its network is one bridge, without a route to anything else.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

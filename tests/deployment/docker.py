@@ -1,7 +1,5 @@
 """The sandbox's ``docker``: the commands of the manual, and no others."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Starts the containers of a sandbox, each at an address that none has had before."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Mapping

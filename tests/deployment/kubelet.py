@@ -5,8 +5,6 @@ projected files behind a link that is replaced, the readiness probe, preStop and
 Names come from the EndpointSlices, so the real controller decides whether an unready pod has one.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Types the commands of the page on containers in a sandbox."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

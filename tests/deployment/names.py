@@ -1,7 +1,5 @@
 """The DNS server of the sandbox: A records, without recursion."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

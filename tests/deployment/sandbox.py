@@ -1,7 +1,5 @@
 """A machine with Docker Compose or Kubernetes, as far as the manual's commands need one."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

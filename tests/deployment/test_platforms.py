@@ -1,7 +1,5 @@
 """The page on containers, from an empty folder, under Compose and on Kubernetes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

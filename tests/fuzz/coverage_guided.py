@@ -4,8 +4,6 @@ What libFuzzer finds goes into a temporary folder, so that a run leaves the chec
 that is worth keeping is copied into ``corpus/`` by hand.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -5,8 +5,6 @@
 Resident memory is read after a tenth of the run, when caches are warm, and at its end.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -3,8 +3,6 @@
 A function returns True when the bytes decoded. Anything else that is raised is our bug.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable

@@ -5,8 +5,6 @@ if only time bounds were missed and the scheduler's lag explains them: repeat th
 A failing seed keeps its folder, with the logs of all processes and ``history.txt``.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

@@ -1,7 +1,5 @@
 """The promise to subscribers of every workload that an alarm has a cause. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 A workload says what stands between them and the relays, and has its faults.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`Client`: an application that faults kill and restart, with the events of all its runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

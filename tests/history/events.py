@@ -1,7 +1,5 @@
 """The history of a run: what each client was told, and which faults it met."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ One ends before the next begins, and the operator in it follows the manual: a re
 data is ready again before another is harmed. So ``replicas=2`` must lose nothing.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

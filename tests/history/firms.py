@@ -1,7 +1,5 @@
 """`Firms`: a steward's roster, and the relays of the firms that it may list."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """`Hardware`: the clock and the disk of one relay, which a fault can break while it runs."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Literal

@@ -1,7 +1,5 @@
 """`Link`: forwards one loopback port to another, unless it is cut."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """`LyingFirm`: a member of the roster that lies to one relay after another, in a thread."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence

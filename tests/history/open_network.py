@@ -1,7 +1,5 @@
 """`OpenNetwork`: five relays with default limits that know one address and list nobody."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The promises of a relay's answer to the question whether a period is complete. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ time in which a client cannot be served, because it does not run or cannot reach
 relays; its wait is counted from the end of that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The promises to publishers and subscribers, checked against a history and the stores. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """`BehindProxy`: the applications reach a relay through a proxy, set up as the manual says."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ also asks for the newest page of a busy topic, which may lack a message no longe
 An error, or a page that says that it is incomplete, is no answer: the reader goes on waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from .events import Event, Finding, of_kind, with_faults

@@ -1,7 +1,5 @@
 """Three relays from ``luxrelay cluster init``, at sites whose links can be cut."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Linux counts that time in the second field of /proc/PID/schedstat. A process tha
 a peer or is stopped by a fault adds nothing to it, so a stall of the product is not taken for lag.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict

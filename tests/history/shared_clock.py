@@ -1,7 +1,5 @@
 """Wall clocks that a workload can set: of one process, or shared by all processes of a run."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

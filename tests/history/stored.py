@@ -1,7 +1,5 @@
 """What a relay has of some topics, read through its gateway."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode
 from typing import NamedTuple

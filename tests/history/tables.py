@@ -1,7 +1,5 @@
 """Counts the rows of the tables that have one for each lane or topic, and judges their growth."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Each hits the relay that all clients use, and lasts longer than the bound on the
 none of them can wait it out. The operator removes the cause and never restarts the relay.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

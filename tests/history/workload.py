@@ -1,7 +1,5 @@
 """What a workload is given, and what it has to provide."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Peers of three languages on loopback: LuxRelay's in this process, the others as programs."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import inspect

@@ -1,7 +1,5 @@
 """One mesh of LuxRelay, js-libp2p and go-libp2p-pubsub (G29)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

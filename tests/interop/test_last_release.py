@@ -3,8 +3,6 @@
 `make history ARGS=--upgrade` takes whole clusters and consortia through an upgrade under traffic.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Our range reconciliation against go-nostr's, byte for byte, on both sides."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """RelaySync spoken by Node, from the published contract alone."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

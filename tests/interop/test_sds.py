@@ -3,8 +3,6 @@
 Both speak the bytes of the wire; the JavaScript side runs as a program that is told the time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 Usage: ``PYTHONPATH=tests/support python -m tests.lies --only 'pattern, first' --clients python``
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ It has no sender's key and no relay's key, like the operator of a proxy. It spea
 both subprotocols of the WebSocket, and reads messages in the binary format only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The lies of `vectors/lies/FORMAT.md`, under the names that the table gives them."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Mapping, Sequence

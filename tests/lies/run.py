@@ -5,8 +5,6 @@ honest ones. Its clock therefore advances only by ticks. A tick waits until each
 a query, and the forwarders and the client have handled what was waiting. All waits use that clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The cases of `vectors/lies/table.toml`, and whether what a client said fits one. No network."""
 
-from __future__ import annotations
-
 import tomllib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Questions to a relay's doors; each answer is held against the `Truth`."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

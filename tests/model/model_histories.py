@@ -4,8 +4,6 @@ Usage: ``python tests/model/model_histories.py [--histories 500] [--steps 100] [
 difference is printed as the shortest history found that still has it, and ends with exit code 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

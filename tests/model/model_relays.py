@@ -6,8 +6,6 @@ decides when things happen: it runs the background rounds, carries gossip envelo
 router, and wakes subscribers after each step.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -5,8 +5,6 @@ do not allow, and keeps the rows that follow. Which messages a full relay evicts
 choice; the model demands that it has a quota and counts them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

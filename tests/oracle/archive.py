@@ -5,8 +5,6 @@ a broken header. What is expected is noted while the corpus is made, row by row,
 nothing of the archive's code is used.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections import Counter, defaultdict

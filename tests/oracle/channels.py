@@ -1,7 +1,5 @@
 """Channel sessions on an unkind network in virtual time: a driver without a loop."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -6,8 +6,6 @@ headers are well-formed and which rule the others break. It speaks the line prot
 vectors/README.md and leaves out what needs cryptography, which the check must allow by name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

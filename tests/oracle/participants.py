@@ -1,7 +1,5 @@
 """Participants of scalable data sync on a lossy network in virtual time."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 Nothing but struct and hashlib; what needs cryptography is left out.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 

@@ -3,8 +3,6 @@
 Also forges the signed messages that the store tests share.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from luxrelay.bus import (

@@ -1,7 +1,5 @@
 """Checks by columns say of each row what the rules, stated row by row, say of it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Virtual time, no I/O: the machine, a network that answers in random order, and a set as the store.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 The model is a list of what was accepted from each member, with what the member had seen by then.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Codecs of the gossip room: what goes in comes out, and nothing but the declared error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """What says yes to a group says it only where each message by itself gets a yes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

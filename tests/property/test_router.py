@@ -1,7 +1,5 @@
 """Three routers under random inputs: nothing is raised, and the invariants hold after each step."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections import deque

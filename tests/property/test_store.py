@@ -4,8 +4,6 @@ Random batches, queries, expiry, skips and restarts, in any order, with contende
 holes, missing blobs and clocks that pass the time to live.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

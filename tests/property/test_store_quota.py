@@ -1,7 +1,5 @@
 """Whatever comes in: bounds hold, and nobody loses a message who did not have to (P1, P2, P13)."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

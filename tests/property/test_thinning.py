@@ -4,8 +4,6 @@ Batches in any order with contended slots and holes, time that passes, restarts 
 size. What a thinned store must hold is worked out from what its twin holds.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from importlib.util import module_from_spec, spec_from_file_location

@@ -1,7 +1,5 @@
 """The benchmarks: every part has its programs, and a report says what machine it was made on."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from pathlib import Path

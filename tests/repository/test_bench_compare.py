@@ -1,7 +1,5 @@
 """Two trees are compared pair by pair, each result by its own direction."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The statements of the specifications: each has a status, and evidence that is there."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

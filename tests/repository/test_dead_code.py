@@ -7,8 +7,6 @@ simulator and the vectors (``sim/``, ``testing/``) use counts for what stands in
 that only they apply is a half whose other half is missing.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """What is installed is what is pinned, and the checker would say so if it were not."""
 
-from __future__ import annotations
-
 import tomllib
 from importlib.metadata import Distribution, PathDistribution
 from importlib.util import module_from_spec, spec_from_file_location

@@ -4,8 +4,6 @@ The base is laid out here beside links to its requirements and nothing else.
 tools/first_hour.py does the same with the real wheel, which needs a package index.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -120,7 +118,7 @@ def test_what_spark_imports_at_its_start_loads_nothing_more() -> None:
     """Every job of the environment pays for it, also one that reads no relay."""
     code = (
         "import sys, pyspark.sql.datasource; before = set(sys.modules);"
-        "import pyspark_luxrelay; print(*set(sys.modules) - before - {'__future__'})"
+        "import pyspark_luxrelay; print(*set(sys.modules) - before)"
     )
 
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "pyspark_luxrelay\n"

@@ -1,7 +1,5 @@
 """No modules import each other in a cycle, not even under TYPE_CHECKING."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The longer runs: no part stops the others, and what failed is said."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import subprocess

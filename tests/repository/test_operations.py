@@ -1,7 +1,5 @@
 """What an operator copies from deploy/: its names are ours, and its parts fit together."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small archive as Delta tables, written without Spark."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

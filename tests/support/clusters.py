@@ -1,7 +1,5 @@
 """The relays of a folder that `luxrelay cluster init` wrote, as processes on free ports."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The certificates of a cluster's folder, signed again with other dates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

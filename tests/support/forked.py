@@ -11,8 +11,6 @@ the end threads are waited for, but the interpreter is not taken down. An
 environment in which others differ than those of `READ_LATER` is for a process that is started.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import multiprocessing.connection

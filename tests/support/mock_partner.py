@@ -5,8 +5,6 @@ visits it subscribes to everything, and it accepts every protocol that the sourc
 has a thread of its own, so its methods block. `partner_questions` and `partner_lies` use it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """A real S3 server on the loopback: versitygw over a folder, built by `make spark`."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Messages that a `MockPartner` should not send, the ways to send them, and floods."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

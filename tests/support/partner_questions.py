@@ -1,7 +1,5 @@
 """What a `MockPartner` can ask of a relay about messages whose ids and topics it has guessed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The source of the last release, which runs on the packages of today's environment."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Each expected exit code is written down from docs/reference/seals.md, and not computed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

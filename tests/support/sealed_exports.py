@@ -1,7 +1,5 @@
 """Messages, seals and exports for tests, made without a relay."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A relay for the Spark sink, with default limits, and the files that a task reads."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import Any

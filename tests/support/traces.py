@@ -1,7 +1,5 @@
 """`Traces`: the byte strings by which a topic or a message can be recognised, and their search."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -5,8 +5,6 @@ folder with the process that started the run, so it leaves a report of each batc
 informational: the tables' logs say what was written.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass

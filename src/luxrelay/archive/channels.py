@@ -9,8 +9,6 @@ The encryption hook reaches the executors inside the first function, and in no e
 plan shows it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterable, Iterator

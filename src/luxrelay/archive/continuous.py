@@ -6,8 +6,6 @@ that fails is followed by the next. Whatever is cut off is written by the next s
 Source: decisions J8, P42: the relay window is the longest a run may be late.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Keep Spark's errors printable after their JVM has ended."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import suppress
 

@@ -12,8 +12,6 @@ the relay's time to live and the relay has nothing of it.
 Source: 21-52; decision J8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What an ingest reads, relays or segment files, and what each needs before and after a run."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -9,8 +9,6 @@ With ``--s3`` a folder beside them gets Hadoop's S3A with the few modules of the
 that it calls: 16 MB, where the SDK's bundle has 654 MiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

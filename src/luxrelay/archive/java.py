@@ -1,7 +1,5 @@
 """Finds the installed Java, and checks that Spark can run on it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

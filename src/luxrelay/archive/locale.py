@@ -1,7 +1,5 @@
 """Java encodes file names by its locale; under C it writes ``?`` for every letter beyond ASCII."""
 
-from __future__ import annotations
-
 import locale
 import os
 import sys

@@ -5,8 +5,6 @@ It listens on the loopback unless it is given another address.
 Source: LP-6440, LP-6491.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -5,8 +5,6 @@ to every write in that session: another thread's second append to a table would 
 repeat. So each command works in a copy of the application's session, which nothing else uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final

@@ -3,8 +3,6 @@
 Spark's own trigger interval would read one bounded batch per interval, and so fall behind.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final

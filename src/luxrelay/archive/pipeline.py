@@ -14,8 +14,6 @@ tables record the numbers that they contain, and a checkpoint that disagrees wit
 Source: 21-51; decisions J11, P42.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

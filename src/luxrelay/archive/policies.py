@@ -4,8 +4,6 @@ They are verified as a relay verifies them, and saved in the archive, so that an
 needs no relay to check old messages.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ small page needs none. Labels are bounded: verdict codes and the relays of the c
 Source: Prometheus text exposition format 0.0.4.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

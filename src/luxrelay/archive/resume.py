@@ -1,7 +1,5 @@
 """Derives a run's start from the tables when its checkpoint is lost or cannot be trusted."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

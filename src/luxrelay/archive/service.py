@@ -12,8 +12,6 @@ If the archive is still busy 30 s after SIGTERM, the service leaves its batch an
 to the next start.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

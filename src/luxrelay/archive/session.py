@@ -8,8 +8,6 @@
 - It uses a session that the application owns (`ArchiveSession.attach`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

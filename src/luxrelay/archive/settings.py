@@ -1,7 +1,5 @@
 """The Spark settings of the archive's jobs, and how they are applied to any session."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Final

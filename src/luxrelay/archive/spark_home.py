@@ -4,8 +4,6 @@ Spark puts ``$SPARK_HOME/python/lib/pyspark.zip`` first on their path. That file
 so each of a dozen processes compiles PySpark again, and every task reads its index many times.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

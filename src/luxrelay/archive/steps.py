@@ -1,7 +1,5 @@
 """The steps that this process is working on, for a command that shows its progress."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

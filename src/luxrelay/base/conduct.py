@@ -8,8 +8,6 @@ sender, as a ban, a score, a penalty or a log line.
 Source: decision G38.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -9,8 +9,6 @@ last.
 Source: architecture, rules 4 and 9.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ key, a password or a token, and no pattern finds them all. So its text is never 
 its numeric codes and the place where it was raised are, and they cannot hold a secret.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ everything left of it. The headers are ignored unless a trusted proxy sent them.
 Source: RFC 7239 §4 to §8.1.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network

@@ -16,8 +16,6 @@ own pages have the listener's scheme and the name and port of ``Host``.
 Source: LP-6490; RFC 6454, RFC 9110 §7.2.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

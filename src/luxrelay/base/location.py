@@ -3,8 +3,6 @@
 Source: LP-6420 §6.1; decisions G21, G23.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache

@@ -6,8 +6,6 @@ The field stays a plain number, so counting costs nothing and needs no Prometheu
 reads the declarations when it is scraped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import cache

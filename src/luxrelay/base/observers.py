@@ -4,8 +4,6 @@ A collaborator that a part needs for its work is an argument of its constructor.
 to hear of an event subscribes, and so may be built after the part.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ Source: architecture, rule 4.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ taking it. To slow down work whose cost is known only afterwards, `take` it, whi
 and begin no more until `wait_s` is 0.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ Bytes are 0x and hex digits there. What a relay leaves out has the field's defau
 Source: LP-6421 §2.2; decisions P22, P25.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -15,8 +15,6 @@ header.
 Source: LP-6413; decisions J9, P40, S19.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

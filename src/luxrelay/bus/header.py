@@ -5,8 +5,6 @@ A decoded header keeps the bytes that it came from, and those are stored, hashed
 Source: LP-6411 §1, §2.4, §2.5, §2.8, §4; decisions H1, H2, H3, H11, H34, J11.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping

@@ -17,8 +17,6 @@ The proof of a pack's record has an excerpt in place of the blob.
 Source: LP-6440's proofs of inclusion; decision J11.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

@@ -19,8 +19,6 @@ verify.
 Source: LP-6411 §2.7, §2.8; decisions H5, H6, H7, H25, H26.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -15,8 +15,6 @@ parameters, because an empty map would be a second encoding of the same policy.
 Source: LP-6410 §3; docs/reference/fees-and-policies.md; decisions S1, S21, H33.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass

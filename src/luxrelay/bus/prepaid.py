@@ -12,8 +12,6 @@ The node's count is the one that counts: `PrepaidPayer.follow` takes it over.
 Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7; docs/how-to/prepaid.md.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Pure functions over lists of ``(first, last)``, both inclusive, and a subscriber
 Source: LP-6421 §2.3; decision P25.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence

@@ -10,8 +10,6 @@ u256 ciphertext of the largest kind does not fit (S17).
 Source: LP-6411 §2.10, LP-6470, LP-6471; decisions H3, H22, H23, S17.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 from enum import IntEnum

@@ -6,8 +6,6 @@ A `Receipt` is the verdict as a publisher gets it, the same on every transport.
 Source: decisions G19, S11, J10; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

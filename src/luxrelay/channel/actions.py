@@ -3,8 +3,6 @@
 Source: SDS; decisions C2, C6.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

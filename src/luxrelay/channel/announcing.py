@@ -7,8 +7,6 @@ number of requests bounds them.
 Source: reliable-channel-api (MessageEvents); decision C2.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, replace
 

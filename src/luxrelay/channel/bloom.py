@@ -14,8 +14,6 @@ implementation feeds characters as bytes, so ids that both sides hash must be AS
 Source: SDS (bloom filter); decision C5.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

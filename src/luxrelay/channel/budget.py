@@ -3,8 +3,6 @@
 Source: decision C9.
 """
 
-from __future__ import annotations
-
 from luxrelay.channel.bloom import RollingBloom
 from luxrelay.channel.params import SdsConfig, SegmentationConfig, SegmentRevision
 from luxrelay.channel.segments import HEADER_BYTES

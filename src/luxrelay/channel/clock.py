@@ -13,8 +13,6 @@ message of ours was too old for it.
 Source: SDS (Lamport clock); decision C6.
 """
 
-from __future__ import annotations
-
 from statistics import median_low
 from typing import Final
 

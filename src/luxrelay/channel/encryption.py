@@ -11,8 +11,6 @@ the recipient's public key.
 Source: reliable-channel-api (encryption hook); decision C1.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol, runtime_checkable
 
 from nacl import bindings

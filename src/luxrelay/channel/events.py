@@ -23,8 +23,6 @@ Exactly one of the last events of its profile ends each request: `sent` or `send
 Source: reliable-channel-api (MessageEvents); decision C2.
 """  # noqa: E501 - a table
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass, fields
 from typing import ClassVar, Final, NewType
 
@@ -174,9 +172,9 @@ def decode_event(position: int, row: bytes) -> ChannelEvent:
         end = at + 4 + int.from_bytes(row[at : at + 4], "big")
         data = row[at + 4 : end]
         at = end
-        if each.type == "bytes":
+        if each.type is bytes:
             values.append(data)
-        elif each.type == "bool":
+        elif each.type is bool:
             values.append(data == b"\x01")
         else:
             values.append(data.decode())

@@ -20,8 +20,6 @@ first, but an unacknowledged message keeps its bytes as long as its entry.
 Source: SDS (local history); decisions C6, C7.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import insort
 from collections import OrderedDict

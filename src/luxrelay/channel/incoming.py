@@ -16,8 +16,6 @@ The retrieval hints of ``log_max`` refused messages are kept, to fetch them when
 Source: SDS (incoming buffer, sweep); decision C6.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator

@@ -11,8 +11,6 @@ along with a report, so the exchange ends among any number of instances.
 Source: SDS (participant id).
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import OrderedDict

@@ -13,8 +13,6 @@ most the repair buffer; reminders one; sync and ephemeral messages never wait.
 Source: reliable-channel-api (outgoing processing); decisions C1, C3.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -29,8 +29,6 @@ later.
 Source: SDS (acknowledgement, outgoing sweep); decisions C2, C5.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

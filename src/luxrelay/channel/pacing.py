@@ -26,8 +26,6 @@ sent, so that a restart cannot reuse it. Nothing else changes the counter.
 Source: reliable-channel-api (rate limit manager); decision C3.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

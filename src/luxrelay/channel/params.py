@@ -3,8 +3,6 @@
 Source: reliable-channel-api (type definitions); decisions C1 to C9.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from enum import Enum
 from pathlib import Path

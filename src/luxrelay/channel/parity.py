@@ -15,8 +15,6 @@ integers, so no other library is needed. Cost: data x parity passes over a shard
 Source: segmentation specification (Reed-Solomon); decision C4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final

@@ -10,8 +10,6 @@ the key ends with the sender, and no row has a clock.
 Source: segmentation specification, revisions B and C; decision C4.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Final
 

@@ -8,8 +8,6 @@ postpone a retransmission for ever.
 *Bounds*: the records of the last ``keep_s`` seconds.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 

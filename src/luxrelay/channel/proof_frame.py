@@ -8,8 +8,6 @@ does not know this frame still reads an unencrypted payload behind them.
 Source: reliable-channel-api (rate limit manager); decision C3.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.base.parsing.wire import read_varint, varint

@@ -1,7 +1,5 @@
 """Interfaces through which an application supplies rate quotas and rate limit proofs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 

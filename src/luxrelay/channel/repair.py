@@ -20,8 +20,6 @@ most once in half of ``t_min``, so that requests cannot make us flood the channe
 Source: SDS-R.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ request disappears with its last row. Ended requests are remembered only in memo
 Source: reliable-channel-api (ReliableSendId); decision C2.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass

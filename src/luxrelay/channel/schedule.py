@@ -3,8 +3,6 @@
 Source: architecture, rule 2 (`wake_at`, `wake`).
 """
 
-from __future__ import annotations
-
 import heapq
 
 

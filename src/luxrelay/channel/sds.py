@@ -37,8 +37,6 @@ counts as absent. A stored message is named in a reminder instead of being sent 
 Source: SDS; SDS (Lamport clock); docs/how-to/use-a-channel.md; decisions C5, C6, C7.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict

@@ -32,8 +32,6 @@ recovered last segment in the payload; here the hash finds it again (at most 16 
 Source: segmentation specification, revisions B and C; decision C4.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ The same bytes may be a segment in both, so the revision is configured and never
 Source: segmentation specification, revisions B and C; decision C4.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

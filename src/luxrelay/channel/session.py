@@ -30,8 +30,6 @@ up ends its request, and its other segments are not sent again.
 Source: reliable-channel-api; decisions C1, C2, C6, C7.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ A row store needs to know nothing of the tables: to it a row is bytes under a na
 Source: reliable-channel-api (Persistence); decision C7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

@@ -12,8 +12,6 @@ postponed by another participant's sync message that has all that ours would.
 Source: SDS (sync messages).
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Collection, Iterable

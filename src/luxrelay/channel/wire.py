@@ -15,8 +15,6 @@ alone a *sync* message, content alone an *ephemeral* one; empty content counts a
 Source: SDS (message format); decision C5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """blocks: the commands for block announcements."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import closing

@@ -8,8 +8,6 @@ however it ended, is sent again by the next one. `channel send` has a sender id 
 own, so that it runs beside a chat with the same key and takes none of its lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import hashlib

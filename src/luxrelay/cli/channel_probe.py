@@ -4,8 +4,6 @@ A command without saved state reads no history. Without this look, a user with t
 learn of it only when somebody else speaks.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

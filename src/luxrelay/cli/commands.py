@@ -3,8 +3,6 @@
 One command loads one module, and the list of them none: together they take seconds to import.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 from typing import Final, NamedTuple

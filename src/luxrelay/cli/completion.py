@@ -1,7 +1,5 @@
 """completion: the shell's completion of this command, made from its parser."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

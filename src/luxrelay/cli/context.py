@@ -1,7 +1,5 @@
 """context: named relays with their tokens, one of which commands and `connect` use by default."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 

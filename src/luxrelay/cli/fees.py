@@ -1,7 +1,5 @@
 """fees issue, attach, show: prepaid quotas, and what a node has counted of them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

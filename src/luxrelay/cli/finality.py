@@ -1,7 +1,5 @@
 """finality sign: a validator's decision, as a signed statement for the file that relays read."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

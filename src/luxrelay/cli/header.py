@@ -1,7 +1,5 @@
 """header encode, decode, sign, verify: LP-6411 headers from and to JSON and hex."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from typing import Any, Final

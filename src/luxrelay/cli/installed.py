@@ -1,7 +1,5 @@
 """Maps a missing module to the extra that provides it."""
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 from typing import Final

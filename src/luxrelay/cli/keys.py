@@ -1,7 +1,5 @@
 """keys new, keys show and others: message keys in key files; and keys that channels share."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """logs: the records that logging handlers have left in their spools."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

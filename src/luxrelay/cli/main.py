@@ -4,8 +4,6 @@ Exit codes: 0 success, 1 a clear error on standard error, 2 wrong usage, 130 int
 143 terminated. `resolved` has 3 to 5 for a period that is not complete.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

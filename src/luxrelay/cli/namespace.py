@@ -3,8 +3,6 @@
 Source: LP-6410 §2; LP-6420 §2.2, §8.2; decision G35.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A place file is one JSON object: lanes with their sequences, ``version``, and ``
 lane. It names no topic.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

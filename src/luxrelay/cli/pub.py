@@ -1,7 +1,5 @@
 """pub: publish arguments, a file or the lines of standard input, and wait until they are stored."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """query and head: stored messages and heads of a relay."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """request: send one request and print its reply."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

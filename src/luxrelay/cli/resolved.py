@@ -1,7 +1,5 @@
 """resolved: whether a relay has all messages of a period."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """sim run, list, replay: a network of simulated nodes, and the recording of one of them."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """sub: print the messages of topics, stored ones first."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

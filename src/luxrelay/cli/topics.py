@@ -1,7 +1,5 @@
 """topics: the topics whose names a relay knows, with what it stores of them."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from itertools import islice

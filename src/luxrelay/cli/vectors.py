@@ -1,7 +1,5 @@
 """vectors write, check: the conformance vectors, also against another implementation."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks of the arguments that several clients take."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each connection starts with the relay's recent announcements, and the client dro
 yielded. So there is no position, and the next connection may go to another relay.
 """
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator

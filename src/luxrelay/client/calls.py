@@ -5,8 +5,6 @@ Both clients, the blocking one and the asynchronous one, run the same calls.
 Source: docs/reference/http.md; P18, P22, P23.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

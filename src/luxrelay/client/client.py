@@ -8,8 +8,6 @@ Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The limits that an application may set for publishing and subscribing."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ could use any token that it is sent.
 Source: docs/tutorial/get-started.md.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

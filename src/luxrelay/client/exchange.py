@@ -6,8 +6,6 @@ driver is a loop of four lines, so the blocking and the asynchronous client shar
 Source: RFC 9112; RFC 6455 §4; architecture, rule 2.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Files to pay from: prepaid quotas, or JSON with an on-chain payment, a voucher or a stake."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from json import JSONDecodeError

@@ -1,7 +1,5 @@
 """`Group`: the name and the settings of a consumer group."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 
 from luxrelay.bus.model.groups import (

@@ -7,8 +7,6 @@ answered as stored.
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import ssl

@@ -3,8 +3,6 @@
 Source: J6, H17.
 """
 
-from __future__ import annotations
-
 from luxrelay.bus import (
     FeePayer,
     MsgHeader,

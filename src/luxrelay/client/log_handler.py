@@ -3,8 +3,6 @@
 Source: docs/how-to/audit-log.md.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

@@ -1,7 +1,5 @@
 """The bases of an `AsyncClient`, and of the subscribers and responders that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, Self

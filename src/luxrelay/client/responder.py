@@ -3,8 +3,6 @@
 Source: docs/how-to/request-and-reply.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Self

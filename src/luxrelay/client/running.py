@@ -7,8 +7,6 @@ runs the same object on a loop in a thread, so the two cannot differ.
 Source: docs/reference/client.md.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

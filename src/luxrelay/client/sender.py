@@ -1,7 +1,5 @@
 """Turns the arguments of a client into its key and its `SenderContext`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -5,8 +5,6 @@ Each is a `ClientSubscription` or a group's `GroupMember` on the core of a clien
 Source: docs/reference/subscribing.md.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

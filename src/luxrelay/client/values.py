@@ -5,8 +5,6 @@ The layouts as bytes are those of docs/reference/http.md, big-endian.
 Source: LP-6411 §4; decisions P22, P23, J6.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

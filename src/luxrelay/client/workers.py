@@ -5,8 +5,6 @@ started. The caller's own thread or task supervises: it keeps long jobs alive, a
 stop. What was fetched ahead goes back to the group when the subscriber closes.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

@@ -5,8 +5,6 @@ They are not frozen: one is created for every message, and a plain one costs an 
 Source: LP-6420 §1.2, §4.2; decisions G2, G16, G21.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.bus import MessageId

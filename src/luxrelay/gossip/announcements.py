@@ -12,8 +12,6 @@ an old one cannot be replayed for ever. Cheap checks come first.
 Source: LP-6420 §3, §3.2, §3.3; 20-11, 20-12, 20-34; decisions G7, G8, G9, G10, G12, G19, G34, J7.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ what an entry holds is judged entry by entry, so that a bad one does not cost th
 Source: decision G43; docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ validated, and a peer cannot make the mesh carry old messages again by adding a 
 Source: LP-6420 §4.2, §4.3, §5; decisions G1, G34, G43.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import replace

@@ -26,8 +26,6 @@ Source: LP-6420 §6; decisions G21, G22, G23.
 # What else to change when you change this: `GossipRouter.refuses` is what the `net` package asks
 #   before it dials or accepts a connection.
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, fields
 from math import inf

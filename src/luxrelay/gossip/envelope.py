@@ -6,8 +6,6 @@ message everywhere.
 Source: LP-6420 §4.3, §7.1; decisions G4, G6, J7.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 from enum import IntEnum

@@ -12,8 +12,6 @@ Source: LP-6420 §2.2, §4.2, §4.3, §5; LP-6420, Security Considerations; 20-4
 G4, G16, G19, G24, G34, G42; ADR 0009.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -43,8 +43,6 @@ G42.
 #   verdicts, because then we are the slow side.
 # Related code: `flow` uses the holders to avoid sending a message to peers that have it.
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 

@@ -33,8 +33,6 @@ Source: LP-6420 §1.2, §4.1, §5.3; decisions G13, G14, G16, G21, G26; gossipsu
 # Related code: `lazy` announces to subscribers outside mesh and fan-out;
 #   tests/property/test_router.py checks the bounds.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from statistics import median

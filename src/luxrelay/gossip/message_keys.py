@@ -1,7 +1,5 @@
 """The keys by which the router identifies a message."""
 
-from __future__ import annotations
-
 from typing import NewType
 
 from luxrelay.bus import MessageId

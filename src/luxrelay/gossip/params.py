@@ -3,8 +3,6 @@
 Source: LP-6420 §1.2, §4.1; decisions G1, G13, G14, G15, G21, G25, G26.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from math import inf
 

@@ -3,8 +3,6 @@
 Source: LP-6420 §1.3, §5.3, §6; decisions G16, G21, G22, G23, G24.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

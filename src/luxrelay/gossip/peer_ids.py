@@ -3,8 +3,6 @@
 Source: LP-6420 §3; decision G7.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NewType
 

@@ -5,8 +5,6 @@ An outbox is bounded; it removes duplicate entries and combines announcements.
 Source: LP-6420 §1, §8; decisions G5, G21, G25; LP-6420 §4.2; 20-58.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

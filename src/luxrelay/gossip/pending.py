@@ -3,8 +3,6 @@
 Source: LP-6420 §4.2; decisions G1, G2, G3, G15.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.gossip.announcements import BlobAvailabilityHint

@@ -3,8 +3,6 @@
 Source: decision G43.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.bus import MessageId

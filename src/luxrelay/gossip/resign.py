@@ -7,8 +7,6 @@ messages are sent, and a message's single envelope is signed once, however often
 Source: LP-6420 §3.1; decisions G8, G34, G43.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Source: LP-6420 §1.1, §2.2, §2.3; decisions G24, G25, G26; 20-01, 20-48.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from enum import StrEnum
 from typing import Final

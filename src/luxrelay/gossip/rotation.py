@@ -17,8 +17,6 @@ Source: LP-6420 §6.2; decisions G21, G22.
 #   up for.
 # What else to change when you change this: `diversity`, whose params these are.
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from luxrelay.gossip.diversity import DiversityParams

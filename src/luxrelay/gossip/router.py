@@ -43,8 +43,6 @@ G29.
 # Related code: `luxrelay.node.net.driver` and `luxrelay.sim` drive it;
 #   tests/property/test_router.py checks the invariants.
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import replace
 from functools import partial

@@ -11,8 +11,6 @@ signature. A message with ``from``, ``seqno``, ``signature`` or ``key`` is malfo
 Source: LP-6420 §7.2; libp2p pubsub, signature policies; decision G29.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal

@@ -30,8 +30,6 @@ Source: LP-6420 §5; decisions G16, G17, G18, G19 and the table of score default
 #   topic of their own, with weight 1 (malformed input is a REJECT).
 # What else to change when you change this: docs/reference of scores; `GossipRouter.explain`.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import lru_cache

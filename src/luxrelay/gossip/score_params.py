@@ -6,8 +6,6 @@ gossipsub implementation, drop their minus signs.
 Source: LP-6420 §5; decisions G16, G17, G18 and the table of score defaults.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from math import inf
 from typing import Final

@@ -12,8 +12,6 @@ first, so that hints signed by ever new identities cannot circulate without end.
 Source: LP-6420 §3.2, §4.1, §4.3; 20-24; decisions G1, G2, G3, G4, G20.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import ClassVar, Final

@@ -3,8 +3,6 @@
 Source: LP-6420 §9; decisions G31.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 Source: LP-6420 §2, §8.2; decisions G5, G25.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

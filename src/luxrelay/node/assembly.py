@@ -5,8 +5,6 @@ dependencies. What two parts need of each other is an object of its own that com
 as `GossipState` or `CatchUpState`. A part that only wants to hear of events subscribes to them.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ replaced file is read from its beginning.
 Source: LP-6413; decisions J9, S19.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Compares finality statements with what a relay has stored: messages, and signers' numbers."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterable, Mapping

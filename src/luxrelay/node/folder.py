@@ -3,8 +3,6 @@
 Source: decisions J10: a foreign folder is refused, unchanged.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -3,8 +3,6 @@
 Source: docs/reference/http.md; LP-6490.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from functools import partial

@@ -9,8 +9,6 @@ place: a line stays one line, is valid UTF-8 and cannot steer a terminal. A line
 of a topic whose name is known gets the field ``content_topic``.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

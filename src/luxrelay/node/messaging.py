@@ -8,8 +8,6 @@ store and ingest are called in worker threads.
 Source: docs/how-to/use-a-channel.md; J6, J7, C10.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field

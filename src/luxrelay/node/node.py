@@ -14,8 +14,6 @@ handled before anything is opened, and a second one ends the process at once.
 Source: docs/development/architecture.md; LP-6490.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -10,8 +10,6 @@ cannot fail the health check of its machine.
 Source: LP-6490, LP-6491; decisions P33, P34.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -5,8 +5,6 @@ What comes passes the same rules as in a running node: policies, signatures, fee
 Source: LP-6421 §2.3; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

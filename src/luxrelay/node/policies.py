@@ -6,8 +6,6 @@ and lines that begin with # are skipped. `luxrelay policy sign` appends to such 
 Source: LP-6410 §2; decisions H19, H20, H21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 

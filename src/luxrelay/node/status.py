@@ -1,7 +1,5 @@
 """Status of the node for pages, metrics and gateway."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ They join meshes and forward nothing. Flooders spare each other, because they ar
 Source: LP-6420, Security; decisions G1, G14, G16.
 """
 
-from __future__ import annotations
-
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip import Validate
 from luxrelay.gossip.rpc import RpcPacker, encode_graft, encode_ihave, encode_message

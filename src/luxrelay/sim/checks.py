@@ -4,8 +4,6 @@ A violation is a fault of the router or of the simulator, never of the scenario;
 has failed, whatever its measures say.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.gossip import GossipParams

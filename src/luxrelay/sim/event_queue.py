@@ -4,8 +4,6 @@ Time stands still during a tick and then jumps to the next tick that has an even
 tick keep the order in which they were scheduled, so that one seed gives one run.
 """
 
-from __future__ import annotations
-
 import heapq
 from typing import Final
 

@@ -4,8 +4,6 @@ A fault is a table `[[fault]]` with a `kind`; its other keys are the fields of t
 of all nodes; the seed decides which nodes they hit, and publishers are spared.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Deviations from a real transport: a lost frame is lost for good, and a corrupted
 where TCP would send it again and Noise would end the connection. Both are harder on the router.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -5,8 +5,6 @@ published and still up `settle_s` after, and the network was not partitioned the
 over all owed pairs; one that never arrived is later than all others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -14,8 +14,6 @@ Theory of operation
     of it. A connection takes three latencies; a peer whose connection breaks is told after one.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

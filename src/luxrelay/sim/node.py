@@ -1,7 +1,5 @@
 """One simulated node: router, stored messages, known peers, history."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Callable

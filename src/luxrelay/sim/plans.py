@@ -1,7 +1,5 @@
 """The sections of a scenario that describe the network, without its faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Protocol
 

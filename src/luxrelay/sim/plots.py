@@ -1,7 +1,5 @@
 """Plots of a report, by matplotlib, which is an extra."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final

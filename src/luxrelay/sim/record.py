@@ -9,8 +9,6 @@ pays nothing.
 Source: architecture, rule 2.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -7,8 +7,6 @@ are the product's own.
 Source: LP-6421 §2.3; decisions P24, P25, J6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

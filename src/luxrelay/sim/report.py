@@ -1,7 +1,5 @@
 """Report of a run: measures, expectations, violations, difference from a baseline."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

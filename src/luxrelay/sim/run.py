@@ -1,7 +1,5 @@
 """A run: from a scenario over simulated time to a report."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace

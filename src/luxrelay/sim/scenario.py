@@ -3,8 +3,6 @@
 A TOML file, or the same built in Python. The ones that ship are found by name.
 """
 
-from __future__ import annotations
-
 import errno
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Read the tables of a scenario into the dataclasses that declare its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

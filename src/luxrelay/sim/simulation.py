@@ -1,7 +1,5 @@
 """One scenario while it runs: its nodes, traffic and samples."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

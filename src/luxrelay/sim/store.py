@@ -1,7 +1,5 @@
 """The message store of a simulated node: lanes in dictionaries."""
 
-from __future__ import annotations
-
 from luxrelay.bus import NamespaceId
 from luxrelay.sim.traffic import NAMESPACE
 from luxrelay.sync.actions import AskPage

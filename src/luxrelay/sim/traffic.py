@@ -8,8 +8,6 @@ of a run; its time is modelled instead (`ValidationPlan`).
 Source: LP-6411 §1.2; LP-6420 §4.2; decisions J6, J7.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections import OrderedDict

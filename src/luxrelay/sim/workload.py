@@ -5,8 +5,6 @@ workload has the shape of a busy channel: few people say much, most say little, 
 with a long tail.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -6,8 +6,6 @@ two servers or under two identities.
 Source: AWS SDKs and Tools Reference Guide, "Service-specific endpoints".
 """
 
-from __future__ import annotations
-
 import configparser
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ error's parts in that text, `recover` finds them again, so that a user sees our 
 code and remedy and not a page of Java.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ shown without the secrets that this process knows, and without whatever has the 
 before cutting a text: a part of a secret is not recognised.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 No error repeats a path or a name, because a user may have put the token in its place.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -3,8 +3,6 @@
 Source: LP-6421 §2.3; decisions P24, P25, J6.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

@@ -15,8 +15,6 @@ bytes. So a lying peer costs at most one more fetch.
 Source: LP-6421 §5.2; decision P28.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from hashlib import sha3_256
 

@@ -47,8 +47,6 @@ several peers take part (P26). Heads are compared, digests of ranges are not.
 Source: LP-6421 §2.3; decisions P24, P25, P26, J6; 21-25 to 21-28.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ that clients check. For a head's position, which has 20 bytes, the tag is append
 Source: decision P19.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from hashlib import blake2b
 from hmac import compare_digest

@@ -1,7 +1,5 @@
 """A relay's list of displaced messages, as another relay or an archive receives it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -47,8 +47,6 @@ that peer has the blob and begins, the first answer is cancelled. A blob moves o
 Source: LP-6421 §5.2; decision P28; 21-37, 21-38.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields

@@ -3,8 +3,6 @@
 Source: docs/reference/relay-sync.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -25,8 +25,6 @@ time that the node leaves the meshes.
 Source: LP-6421 §2.3; decision G41.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final

@@ -6,8 +6,6 @@ merely the highest one seen. What is missing is kept as ascending, disjoint, inc
 Source: decisions P22, P25, P26, J6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -6,8 +6,6 @@ node learns from one answer everything that it lacks, except further candidates 
 Source: ADR 0006 §8; decisions P25, P26, J6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -6,8 +6,6 @@ a range of any length costs two lookups and at most 510 additions.
 Source: Negentropy protocol version 1; decision J5.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable

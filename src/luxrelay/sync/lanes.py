@@ -6,8 +6,6 @@ chooses the peers. A set of peers is a bit mask, so a gap and its history are th
 Source: 21-26; decisions P24, P25.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

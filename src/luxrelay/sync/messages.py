@@ -3,8 +3,6 @@
 Source: LP-6421 §2.2; decisions P23, P35, P36, P37.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from struct import Struct

@@ -32,8 +32,6 @@ seconds, and ids content ids (J5, J11).
 Source: the protocol's public description, version 1 (0x61); decision J5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from typing import Final, NamedTuple

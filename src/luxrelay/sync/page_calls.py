@@ -23,8 +23,6 @@ call may exceed by a quarter.
 Source: decision P24.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

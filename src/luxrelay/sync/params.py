@@ -3,8 +3,6 @@
 Source: decisions P24, P25, P26, P34; 21-27.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES

@@ -3,8 +3,6 @@
 Source: 21-27, 21-28; decision P26.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from luxrelay.base.pause import doubled

@@ -11,8 +11,6 @@ Source: docs/development/peer-formats.md; retention document,
 "SyncDomain::Members"; decision H21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -14,8 +14,6 @@ Each table has at most ``entries_max`` entries; the oldest is forgotten and fetc
 Source: decisions G36, H14, P25.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

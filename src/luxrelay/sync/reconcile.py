@@ -28,8 +28,6 @@ fetches what it lacks when it is the initiator, through a sink that verifies wha
 Source: retention document, "Merkle Tree Implications" and "Sync Soft-Filter"; decisions J4, J11.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from hashlib import sha3_256

@@ -3,8 +3,6 @@
 Source: decisions P24, P25, P26; 21-25 to 21-28.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

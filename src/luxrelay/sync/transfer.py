@@ -24,8 +24,6 @@ nothing in flight does not count towards the rate.
 Source: LP-6421 §2.3, §5.2.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

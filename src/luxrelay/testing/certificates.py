@@ -1,7 +1,5 @@
 """Certificates for tests: an authority and its certificates, made in a moment."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

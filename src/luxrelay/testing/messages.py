@@ -3,8 +3,6 @@
 Source: LP-6411 §1.2, §3.1, §5; decisions H1–H12, H32, S6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache

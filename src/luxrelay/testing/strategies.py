@@ -4,8 +4,6 @@
 does not look at them. ``signed_headers`` verify.
 """
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from luxrelay.bus import (

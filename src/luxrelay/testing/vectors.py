@@ -15,8 +15,6 @@ name: a program that checks nothing must not pass. A key that nobody asked for i
 Source: decisions H35; 11-50.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

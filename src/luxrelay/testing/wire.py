@@ -8,8 +8,6 @@ reorder. Time is the loop's, so under a virtual clock (`trio.testing.MockClock`)
 for. With ``stored`` a store keeps every payload under its hash, and `fetch` and ``since_ms`` work.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

@@ -1,7 +1,5 @@
 """A standing ingest that reads the topic of the workload ``messages``; needs Java."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

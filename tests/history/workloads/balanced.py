@@ -4,8 +4,6 @@ Each site has such a balancer, as each node has for a Service of Kubernetes. It 
 whose health page does not answer at all, and keeps one that says that it is impaired.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 It needs `make npm`. nginx does not ask for a relay's health, so no disk hangs here.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Applications behind Caddy, which is reloaded every few seconds and then closes all WebSockets."""
 
-from __future__ import annotations
-
 import subprocess
 
 from ..proxies import BehindProxy, documented

@@ -5,8 +5,6 @@ order. The steward signs some of its changes only after the next procedure. Each
 complete, and lack no message. In the end each firm proves the whole time. It runs alone.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

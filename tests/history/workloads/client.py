@@ -1,7 +1,5 @@
 """The promises of `messages` with `Client`, which shares its socket with a second topic."""
 
-from __future__ import annotations
-
 from ..clients import Client, program
 from .messages import Messages
 

@@ -6,8 +6,6 @@ at the sender and at the receiver. Senders' clocks are off by up to 25 s. With
 ``--without deletions`` the relays keep everything, so only a wipe may cause a loss.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ The shipper has the cluster of relays 1 and 2, of which the second runs 0.7.0. N
 South has relay 4 and a mock that records all it can obtain; so does East, which comes and goes.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

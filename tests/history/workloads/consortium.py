@@ -4,8 +4,6 @@ The shipper has the cluster of relays 1 and 2 and the private topics, the carrie
 relay 4 joins later. The liar and a peer outside the roster record all that they can obtain.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

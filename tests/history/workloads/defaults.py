@@ -4,8 +4,6 @@ Nothing that is acknowledged is lost, and nothing reaches an outsider. It needs 
 curl and a C compiler. The relays see a small volume, so that a topic is full at 256 MiB.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """An operator erases messages, records, senders, topics and dead letters while relays fail."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

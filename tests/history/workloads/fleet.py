@@ -1,7 +1,5 @@
 """The promises of `messages` for hundreds of topics that a pattern carries, read by a pattern."""
 
-from __future__ import annotations
-
 from ..clients import program
 from ..events import of_kind
 from .messages import Messages

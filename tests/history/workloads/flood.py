@@ -1,7 +1,5 @@
 """One end user floods with bytes and new topics, at every relay, while two others chat."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterator, Sequence

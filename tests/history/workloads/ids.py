@@ -4,8 +4,6 @@ Near a fault a job may run twice, as one without an id may. So repeats are judge
 excuse: before the first fault, and when every id is submitted once more after the last.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ liar. The last lie outlasts the faults: it withholds the end of every lane from 
 The relay behind the liar's gateway is honest to its peers, and the publishers keep their files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

@@ -6,8 +6,6 @@ and then the clock of all processes jumps by just over half a time to live. Faul
 so a relay may be away for many times to live, but no reader may miss anything on any machine.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

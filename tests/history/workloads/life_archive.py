@@ -1,7 +1,5 @@
 """`life`, with a standing ingest of its pattern that the relays wait for; needs Java too."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from luxrelay.archive.tables.folder import committed_offsets, open_folder

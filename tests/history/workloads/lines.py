@@ -1,7 +1,5 @@
 """Applications on lines that close their connections, are slow, go down and fall silent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """An open network of five relays: kills, cuts, a newcomer and bursts. It runs alone."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

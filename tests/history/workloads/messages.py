@@ -1,7 +1,5 @@
 """Three publishers with two replicas and two subscribers with position files, on one topic."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

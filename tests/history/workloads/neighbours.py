@@ -1,7 +1,5 @@
 """Workers behind a round-robin forwarder, beside a producer whose jobs always fail."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

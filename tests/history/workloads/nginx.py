@@ -1,7 +1,5 @@
 """Applications behind nginx, which is reloaded every few seconds."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The promises of `messages`, with the TypeScript client in Node; needs `make npm`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..clients import Client

@@ -4,8 +4,6 @@ Nothing of `TOPIC` expires, so all of it must reach every node and subscriber. T
 keeps `BRIEF` for less time than its longest cut lasts, and must say what that has cost.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Packing producers beside a plain one, subscribers and an ordered group, in Python and Node."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The workload ``packs``, with a streaming query of Spark among its readers; needs Java too."""
 
-from __future__ import annotations
-
 from ..clients import program
 from .packs import TOPIC, Packs
 

@@ -1,7 +1,5 @@
 """Subscribers that start with the last messages of a busy topic, and its pages at every relay."""
 
-from __future__ import annotations
-
 from luxrelay import Client, connect
 from luxrelay.errors import LuxRelayError
 

@@ -6,8 +6,6 @@ configured one. That waits for the minute of grace and needs Java. Run it withou
 its fees apply to whole relays.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Every kind of client gets on, and nothing is lost, while one relay of three is in trouble."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import luxrelay

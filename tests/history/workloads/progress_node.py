@@ -1,7 +1,5 @@
 """`progress` with each kind of client in Node as well; needs `make npm`."""
 
-from __future__ import annotations
-
 from .node import COMMAND
 from .progress import Progress
 

@@ -3,8 +3,6 @@
 A fifth of the jobs always fail. A subscriber, which stays, records where each job is.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import defaultdict

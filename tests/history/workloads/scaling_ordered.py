@@ -1,7 +1,5 @@
 """`scaling` with an ordered group, whose jobs all succeed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from ..events import Event, Finding, of_kind

@@ -4,8 +4,6 @@ Each fault begins with new lies, and the last ones stay. Neither reader allows a
 are those in which no relay loses data.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Publishers of jobs and of packs, and two groups whose workers are killed and stopped."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

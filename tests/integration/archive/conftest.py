@@ -1,7 +1,5 @@
 """One Spark for all tests of the archive; starting it costs more than most of them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

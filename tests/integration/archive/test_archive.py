@@ -1,7 +1,5 @@
 """The archive from end to end: real stores, gRPC, Spark and Delta."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ One archive goes through it all in a session that belongs to somebody else, beca
 Spark's time; the tests look at what was noted after each step.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from dataclasses import dataclass, field, replace

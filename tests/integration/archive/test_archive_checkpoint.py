@@ -1,7 +1,5 @@
 """Every message is archived or counted once, whatever happens to a checkpoint or a relay."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

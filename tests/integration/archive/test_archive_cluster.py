@@ -5,8 +5,6 @@ the driver is a process of its own, as `luxrelay archive ingest --master …` is
 executor is killed after the first batch; Spark starts another one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

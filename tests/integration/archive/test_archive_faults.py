@@ -1,7 +1,5 @@
 """A relay that dies, and one that forgets, while a run reads them: what is lost stands in gaps."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator

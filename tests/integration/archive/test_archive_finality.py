@@ -1,7 +1,5 @@
 """Signed statements meet the messages of an archive."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The Delta jars by Spark's own resolver, from a local repository as a user may have it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A KZG blob of 2 MiB from the last of three relays into the archive, and out of it again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

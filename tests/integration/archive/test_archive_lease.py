@@ -1,7 +1,5 @@
 """One writer at a time on a real S3 server, and what is said when the server fails."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

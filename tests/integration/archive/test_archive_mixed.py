@@ -1,7 +1,5 @@
 """Segment files first and relays afterwards, from a relay whose clock says what it likes."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docs/how-to/ask-the-archive.md on an archive that Spark read from a relay."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """An archive's tables in a catalog."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

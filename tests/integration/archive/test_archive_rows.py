@@ -1,7 +1,5 @@
 """The rows that Spark makes of a batch: appended or merged, at once or after a crash."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The archive's clients and an S3 server that is slow, loses answers or keeps folder markers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

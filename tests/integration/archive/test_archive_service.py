@@ -1,7 +1,5 @@
 """The standing query: what a batch costs, and what goes on between two of them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import threading

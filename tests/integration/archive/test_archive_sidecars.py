@@ -1,7 +1,5 @@
 """A TFHE sidecar in the archive: read from a relay, checked, kept, audited and served again."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The data source in a job of one's own: nothing registered, relays as processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """The same command as a job of spark-submit."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

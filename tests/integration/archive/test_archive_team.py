@@ -1,7 +1,5 @@
 """An archive among a data team: tables that are followed, rules that are set, runs that are cut."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

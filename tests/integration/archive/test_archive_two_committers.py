@@ -1,7 +1,5 @@
 """Derived rows are committed by delta-rs, or by Spark when a team has set anything."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from datetime import date

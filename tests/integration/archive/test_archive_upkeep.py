@@ -4,8 +4,6 @@ One archive goes through everything, because each step costs Spark's time; what 
 noted after each step, and the tests look at these notes.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

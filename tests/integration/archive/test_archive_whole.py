@@ -3,8 +3,6 @@
 LUXRELAY_ARCHIVE_MESSAGES sets its size, up to 1,000,000; 20,000 when it is not given.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

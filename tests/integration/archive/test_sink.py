@@ -1,7 +1,5 @@
 """The sink's writers against a real relay; the test plays Spark's part, without a JVM."""
 
-from __future__ import annotations
-
 import pickle
 import random
 import threading

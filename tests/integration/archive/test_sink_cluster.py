@@ -1,7 +1,5 @@
 """The sink on a standalone cluster of two workers, with its checkpoint on the S3 server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Source and sink in a user's own session, on each PySpark that they support."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Whatever stands behind the address that a command is given, the command comes to an end."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

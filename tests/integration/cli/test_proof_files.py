@@ -1,7 +1,5 @@
 """`archive prove`, `verify` and the independent program, on honest and changed files."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Relays with default limits, a gateway on a port that survives a restart, and a token."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`Client`: many topics, subscriptions, groups and requests on one connection."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

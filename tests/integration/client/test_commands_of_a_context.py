@@ -1,7 +1,5 @@
 """Commands that need nothing but a context: its gateway, its admin listener, its sync port."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import threading

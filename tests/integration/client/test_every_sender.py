@@ -1,7 +1,5 @@
 """Every kind of sender at one relay, under signed policies, with fees required."""
 
-from __future__ import annotations
-
 import io
 import json
 import threading

@@ -1,7 +1,5 @@
 """Clients of several relays. The relays do not know each other, so a test decides what each has."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

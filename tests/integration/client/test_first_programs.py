@@ -1,7 +1,5 @@
 """The programs that a newcomer wrote from the pages, and the mistakes made in a configuration."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A relay that takes connections and answers nothing is waited for once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A subscriber of several relays asks the others before it believes a gap or a head."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

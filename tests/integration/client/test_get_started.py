@@ -1,7 +1,5 @@
 """The pages Get started and Limits, and the commands dev, pub, sub and context."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

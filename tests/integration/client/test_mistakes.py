@@ -1,7 +1,5 @@
 """A relay that was emptied, and what a newcomer's mistakes are answered with."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Networks of one name are told apart by their ids."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """With replicas, a sequence is not signed twice and a recorded message is not dropped."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

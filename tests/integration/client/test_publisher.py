@@ -1,7 +1,5 @@
 """A publisher against real relays, with answers lost and processes killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

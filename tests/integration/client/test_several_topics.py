@@ -1,7 +1,5 @@
 """One subscriber of several topics."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Subscribers and channels against real relays."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A blob that is read over a connection which is cut again and again comes whole, once."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

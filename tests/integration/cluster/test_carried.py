@@ -1,7 +1,5 @@
 """Namespaces that running nodes follow: by call, by command, by what applications ask for."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

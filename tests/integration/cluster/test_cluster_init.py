@@ -1,7 +1,5 @@
 """`luxrelay cluster init`, and the pages that use it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """One large payload in several messages, from a publisher to the reader of another relay."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """What a subscriber of a node is told of gaps while the node may catch up."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A copied identity among real nodes, as their operators learn of it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import urllib.request

@@ -1,7 +1,5 @@
 """Publishing with replicas at three relay processes, over every transport."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

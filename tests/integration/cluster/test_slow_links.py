@@ -1,7 +1,5 @@
 """Real nodes over a link that carries less than is offered: spared, told, whole in the end."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A gateway on a real store and real doors, in a thread of its own; libp2p stays away."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

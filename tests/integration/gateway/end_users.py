@@ -1,7 +1,5 @@
 """An issuer of JWTs, and a WebSocket that is opened the way a browser opens one."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -1,7 +1,5 @@
 """A reliable channel with its defaults on the bus: segments of 100 kB over blobs, across relays."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A large file over a reliable channel, three relays, one of them killed on the way."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

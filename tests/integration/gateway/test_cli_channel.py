@@ -1,7 +1,5 @@
 """channel chat and channel send as people run them: processes beside a relay that is one too."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

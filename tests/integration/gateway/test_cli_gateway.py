@@ -1,7 +1,5 @@
 """The commands that speak to a gateway: sub, channel chat, channel send."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

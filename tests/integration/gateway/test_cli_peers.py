@@ -1,7 +1,5 @@
 """`luxrelay peers` against two real relays."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Consumer groups, through `Subscriber` and through the frames of a WebSocket."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Subscribers learn that a message they may have received has lost its slot."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An end user's token has an untrusted caller's limits, each user its own, and it expires."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Subscriptions as Server-Sent Events and as lines of JSON, read with curl."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Many subscribers of one topic share reads of the store, and each gets what it asked for."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The gateway over gRPC: the answers, tokens, scopes and bounds of HTTP."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """A node under load is stopped and started; clients stay connected, nothing is lost or repeated."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

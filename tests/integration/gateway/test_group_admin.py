@@ -1,7 +1,5 @@
 """The lag of groups in the command, the routes and the metrics; reset and delete."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Attempts and waits that one relay takes from another; the test carries the frames."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Jobs that expire after their group has read them, while it has a worker."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

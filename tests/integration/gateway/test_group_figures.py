@@ -1,7 +1,5 @@
 """Due, delayed and running jobs are counted apart, with and without members."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.bus import MsgHeader

@@ -1,7 +1,5 @@
 """A group whose senders come and go: what it remembers, what it reports, and in which order."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -3,8 +3,6 @@
 The tests carry the frames between two relays.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The order of a group whose sender has lost its state, and signed its sequences again."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The gateway over gRPC keeps its doors open, whatever callers without a token do."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import threading

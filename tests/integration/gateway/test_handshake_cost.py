@@ -1,7 +1,5 @@
 """A handshake of TLS is paid by the address that asks for it, at both ports that speak it."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The examples of the page on clients run as they stand, and the page shows them as they are."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Clients learn from two real gateways, which are not peers, that one is impaired."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

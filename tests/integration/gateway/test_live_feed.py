@@ -1,7 +1,5 @@
 """Up-to-date subscribers share a topic's live feed: counts of reads, encodings and wake-ups."""
 
-from __future__ import annotations
-
 import json
 import random
 import socket

@@ -1,7 +1,5 @@
 """Channels over a node: through its gateway, and in its own process."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, field
 

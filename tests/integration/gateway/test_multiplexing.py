@@ -1,7 +1,5 @@
 """The subprotocol luxrelay.v2, spoken frame by frame."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A gateway answers from an archive what its store no longer holds; no JVM is there."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The OpenAPI documents: true to the routes, and to what the node answers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

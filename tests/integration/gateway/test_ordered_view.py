@@ -1,7 +1,5 @@
 """The ordered view of a validator, at the doors: the next message, or nothing (H16, H18)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A read of what strangers send to the gateway is paid for, however little comes with it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """The proxies of docs/how-to/tls-and-proxies.md: what they send is answered as it says."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import tomllib

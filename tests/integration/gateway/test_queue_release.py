@@ -1,7 +1,5 @@
 """One unfinished job does not fill a queue: what groups, peers and readers see of the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

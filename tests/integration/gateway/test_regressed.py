@@ -1,7 +1,5 @@
 """Timestamps that go back: refused with the numbers at each door, and told of history (H13)."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

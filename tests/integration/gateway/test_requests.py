@@ -1,7 +1,5 @@
 """Request and reply, at a relay that carries only the topics that it is configured with."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What the gateway refuses before it is a request has status, code and numbers as any other."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Subscriptions over gRPC: the same promises as over a WebSocket."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """The Python clients get their token from a callback, and a new one when it is refused."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import replace

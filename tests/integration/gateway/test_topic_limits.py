@@ -5,8 +5,6 @@ is asked too. Each is sent with the ids of another topic and with ids that exist
 two answers must not differ.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Peers of gRPC that vanish without a word: neither side waits for ever, no place is kept."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

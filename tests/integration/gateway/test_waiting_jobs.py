@@ -1,7 +1,5 @@
 """Jobs that wait for a retry, a delay or their id, on a relay whose wall clock stands still."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace

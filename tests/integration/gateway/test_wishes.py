@@ -1,7 +1,5 @@
 """Subscriptions that want some senders, a rate, or blobs that come later, at each door."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """The page on certificates, at relays that run throughout."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """A real node whose wall clock jumps by a year, either way, while it runs and while it is down."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

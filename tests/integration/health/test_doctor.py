@@ -1,7 +1,5 @@
 """Why nothing arrives, as doctor, receipts and the log of real nodes tell it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Real nodes whose clock is wrong, or that nobody is heard by, as each door tells it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """An address costs the operator's pages what the configuration allows; others are answered."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

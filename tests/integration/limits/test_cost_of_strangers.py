@@ -1,7 +1,5 @@
 """An address without a token costs a node what its configuration allows, at every door."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gc

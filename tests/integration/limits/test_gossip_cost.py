@@ -1,7 +1,5 @@
 """Gossip is on the meter of cost: who floods is not read from, who brings messages is."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import time

@@ -1,7 +1,5 @@
 """Nodes on addresses 127.x.0.1, none of which is exempt from a limit because it is local."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -1,7 +1,5 @@
 """Refusals say why, how much is allowed and when again, at every door of a whole node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Ports and the peer id are the only things that differ: a test may not count on a port being free.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Every example of the command's reference works as it stands there."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

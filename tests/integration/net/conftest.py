@@ -1,7 +1,5 @@
 """Real hosts on loopback ports of the system's choice; async tests run under trio."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import random

@@ -1,7 +1,5 @@
 """A relay whose address changes is followed by its newer signed record (G40)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """Peers that mean harm on real sockets: each bounded, and harmless to an honest one."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Frames that have nothing to wait for are written in the call that makes them."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The blob stream between real hosts, honest and hostile."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress

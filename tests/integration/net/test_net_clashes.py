@@ -1,7 +1,5 @@
 """Shared identities and addresses over real connections, and what only looks so."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Clocks over real connections: hello tells them, again and again, and silence is looked at."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A blob is sent on while it arrives, between real hosts."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """One dialler a peer, the newest connection of an identity, and streams that are reset."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Real relays gossip over loopback: hosts, routers and drivers as a node has them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import Any

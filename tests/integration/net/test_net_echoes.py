@@ -1,7 +1,5 @@
 """A node as users run it tells in its receipts who has shown a message since."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

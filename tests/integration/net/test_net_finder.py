@@ -1,7 +1,5 @@
 """The distributed hash table between real hosts: found by it, and nothing more than found."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The host over real sockets: each fault of the stock library first, then that ours holds."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import socket

@@ -1,7 +1,5 @@
 """What a node's file says about peers, topics and blobs holds on the node as it is put together."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Who is let in, who is found, who is let go: real hosts on loopback."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a stranger or a peer may say at the gossip port, at a running relay: it ends there."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

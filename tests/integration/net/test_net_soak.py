@@ -5,8 +5,6 @@ The short form counts Python's objects and runs in seconds. ``make nightly PART=
 them with the memory at the end, and prints both.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from functools import partial

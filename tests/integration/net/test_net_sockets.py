@@ -1,7 +1,5 @@
 """A socket that was opened is closed, whoever is cancelled on the way."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

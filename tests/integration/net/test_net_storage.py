@@ -1,7 +1,5 @@
 """The storage protocol between real hosts with real stores, honest and hostile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager

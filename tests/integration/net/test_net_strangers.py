@@ -1,7 +1,5 @@
 """Strangers hold no places: before the handshake, and after it without a word."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Bytes that nobody reads: what strangers may make a relay hold, over real Noise connections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Relay processes that find each other by blob hints and by the DHT, within their limits."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 from functools import partial

@@ -1,7 +1,5 @@
 """Our frames against the protobuf code that libp2p itself ships."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

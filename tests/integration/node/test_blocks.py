@@ -1,7 +1,5 @@
 """Block announcements from a validator's admin listener to applications at other relays."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

@@ -4,8 +4,6 @@ The program is `examples/node_with_channel.py`: a whole relay and a channel in i
 standard input, its events on standard output.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -8,8 +8,6 @@ sidecar was swapped is refused with the same code at every door, gossip among th
 with a swapped sidecar stands in ``test_sidecars.py``, because no relay passes one on.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

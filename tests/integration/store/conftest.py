@@ -1,7 +1,5 @@
 """A forge for messages and a way to run a script with the store in another process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A folder that is not ours, not free or not for this version is refused and left as it was."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a store holds outlives the store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Real stores behind real servers on the loopback, at ports the system chooses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Blobs from the own store, then from relays, verified, over real gRPC."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

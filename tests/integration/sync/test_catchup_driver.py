@@ -1,7 +1,5 @@
 """Catching up over real gRPC between real stores."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Sequence

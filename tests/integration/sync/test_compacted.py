@@ -1,7 +1,5 @@
 """What a store lets go early leaves no hole: peers that sync from it get every sequence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connections to a port that speaks gRPC: who is let in, how fast, and who pays for calls."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Fair shares over real gRPC: stalled readers, rates, and many clients at once."""
 
-from __future__ import annotations
-
 import os
 import resource
 import threading

@@ -5,8 +5,6 @@ changed, doubled, left out and reordered, frames of wrong kinds, and ends withou
 ``LUXRELAY_HOSTILE_RUNS`` (default 150) and ``LUXRELAY_HOSTILE_SEED`` make it longer or another one.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import random

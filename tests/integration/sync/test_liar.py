@@ -1,7 +1,5 @@
 """Catching up from two relays of which one lies, while new messages arrive and things break."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

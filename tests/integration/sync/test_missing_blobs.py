@@ -1,7 +1,5 @@
 """Blobs that stored headers lack, fetched from relays over real gRPC into a real store."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """A node's own catch-up over real doors and real relays: forks, liars, blobs after a restart."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

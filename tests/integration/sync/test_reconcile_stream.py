@@ -1,7 +1,5 @@
 """Two real hosts: one compares itself with the other over a stream, and each may be hostile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Reconciliation with a real relay: intervals first, then ranges, and the tree."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """RelaySync over real gRPC on the loopback, with the real store behind it."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import queue

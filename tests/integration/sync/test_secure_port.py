@@ -1,7 +1,5 @@
 """TLS, mutual TLS, health and reflection over real gRPC."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

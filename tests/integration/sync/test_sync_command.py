@@ -1,7 +1,5 @@
 """`luxrelay sync`: a node's store is caught up and compared while the node does not run."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -1,7 +1,5 @@
 """What the wire adds to LP-6421: lanes in one call, watermarks, intervals, digests, blobs."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A group that is judged as one gets, at a node's doors, what each of its messages would."""
 
-from __future__ import annotations
-
 import re
 import time
 import urllib.request

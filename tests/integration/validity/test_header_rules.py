@@ -1,7 +1,5 @@
 """What a user met who held a running node against LP-6411: rules that stood in tables alone."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

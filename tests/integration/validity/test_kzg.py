@@ -1,7 +1,5 @@
 """KZG commitments through relay processes, and past relays and clients that cannot verify them."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """One key in one list: gossip's trust, the sync port's share and finality follow from it."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

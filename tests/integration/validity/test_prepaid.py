@@ -1,7 +1,5 @@
 """Prepaid quotas from the issuer's command to each door of running nodes (LP-6411 §2.9; S7)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

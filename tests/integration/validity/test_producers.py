@@ -1,7 +1,5 @@
 """What operators and developers sign by command, and what a running node makes of it."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

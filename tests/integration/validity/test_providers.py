@@ -1,7 +1,5 @@
 """Token gates, named writers and fee kinds 2 to 4 on running relays (LP-6411 §2.9, §3.2)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

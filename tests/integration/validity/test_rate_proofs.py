@@ -1,7 +1,5 @@
 """Rate limit proofs of channels over a running relay, inside it and through its gateway."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import AsyncIterator, Callable

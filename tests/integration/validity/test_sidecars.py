@@ -1,7 +1,5 @@
 """TFHE sidecars: published, fetched, checked and shown by node processes; swapped ones refused."""
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.error

@@ -1,7 +1,5 @@
 """The lab leaves nothing behind: namespaces and the wire go, whatever ends the run."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

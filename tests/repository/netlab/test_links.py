@@ -1,7 +1,5 @@
 """What becomes of a packet between two nodes of the lab: faults, order, rates, checksums."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """What the lab's applications count as told, and how loads begin and end."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

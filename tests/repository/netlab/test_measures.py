@@ -1,7 +1,5 @@
 """The lab's measures, from records made by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.netlab.measures import (

@@ -1,7 +1,5 @@
 """The lab's report: what held, what did not, and where it was measured."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The lab's scenarios: every file is sound, and what is wrong in one is named."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.netlab import scenario

@@ -1,7 +1,5 @@
 """A forge for messages and relays in memory, shared by the archive tests."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date

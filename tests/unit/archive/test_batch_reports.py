@@ -1,7 +1,5 @@
 """Reports of micro-batches as files, without Spark."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from dataclasses import asdict

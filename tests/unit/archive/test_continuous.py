@@ -1,7 +1,5 @@
 """Run after run, until somebody says stop."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

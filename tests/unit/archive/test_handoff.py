@@ -1,7 +1,5 @@
 """What relays are told of the archive's progress; the call itself is tested with real relays."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

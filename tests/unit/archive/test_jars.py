@@ -1,7 +1,5 @@
 """Where the Delta jars lie and how they get there."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A folder beyond ASCII is spelled alike by Java and Python, or refused."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

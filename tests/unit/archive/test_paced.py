@@ -1,7 +1,5 @@
 """A standing ingest drains its backlog, and then leaves the relays alone for its interval."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What of the pipeline needs no Spark; the rest is in tests/integration/archive."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from unittest.mock import MagicMock, Mock

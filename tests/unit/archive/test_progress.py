@@ -1,7 +1,5 @@
 """What Prometheus reads of a running archive."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http.client import HTTPConnection
 

@@ -1,7 +1,5 @@
 """A checkpoint that does not fit the tables is replaced, and the tables say where to go on."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import zlib

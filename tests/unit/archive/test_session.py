@@ -1,7 +1,5 @@
 """A Spark session, as far as it can be told without Spark."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

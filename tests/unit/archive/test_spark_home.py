@@ -1,7 +1,5 @@
 """Spark's Python processes import the installed PySpark."""
 
-from __future__ import annotations
-
 import os
 from importlib.machinery import PathFinder
 from pathlib import Path

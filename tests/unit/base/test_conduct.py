@@ -1,7 +1,5 @@
 """What a network could have caused is nobody's fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.base.conduct import Cause

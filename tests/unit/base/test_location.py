@@ -1,7 +1,5 @@
 """Addresses, their groups, and tables of networks."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

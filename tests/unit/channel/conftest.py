@@ -1,7 +1,5 @@
 """What the tests of channels share: participants and sessions in virtual time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The rolling Bloom filter."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

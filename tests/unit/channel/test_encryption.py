@@ -1,7 +1,5 @@
 """The two encryption hooks."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.channel.encryption import Encryption, SealedBoxEncryption, SharedKeyEncryption

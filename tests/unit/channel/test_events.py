@@ -1,7 +1,5 @@
 """Events as values and as rows."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.channel.events import (

@@ -1,7 +1,5 @@
 """Messages an epoch."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Leopard-compatible parity."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

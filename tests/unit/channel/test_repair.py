@@ -1,7 +1,5 @@
 """SDS-R: who asks, who answers, when."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How a call of `send` ends."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

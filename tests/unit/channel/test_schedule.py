@@ -1,7 +1,5 @@
 """Names that come due."""
 
-from __future__ import annotations
-
 import random
 
 from luxrelay.channel.schedule import Schedule

@@ -1,7 +1,5 @@
 """Scalable data sync, several participants in memory and in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Putting segments together again."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 from typing import Any

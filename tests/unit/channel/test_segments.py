@@ -1,7 +1,5 @@
 """A segment as bytes, and cutting a payload."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

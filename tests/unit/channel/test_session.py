@@ -1,7 +1,5 @@
 """One participant: from bytes to events, several of them in virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from types import ModuleType

@@ -1,7 +1,5 @@
 """SDS messages as bytes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """completion: what a shell completes is what the command understands."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

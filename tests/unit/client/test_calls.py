@@ -1,7 +1,5 @@
 """What an answer means that is none of a call's own."""
 
-from __future__ import annotations
-
 import json
 import socket
 

@@ -1,7 +1,5 @@
 """Whose time a client signs with, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Lanes, subscriptions, members and requests through outages of hours, in virtual time."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import wraps

@@ -1,7 +1,5 @@
 """Where a gateway is, and what may be said on the way there."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.client import AsyncRelayClient, RelayClient

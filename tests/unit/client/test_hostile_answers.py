@@ -1,7 +1,5 @@
 """Whatever a node answers, a client raises its own errors and nothing else."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

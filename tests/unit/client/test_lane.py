@@ -1,7 +1,5 @@
 """A lane's timestamps never go back, whatever the clock of the caller does (J1)."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace

@@ -1,7 +1,5 @@
 """Clients leave a relay that lags or is impaired for a better one, in virtual time."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's side of the multiplexed WebSocket, against frames that a test writes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

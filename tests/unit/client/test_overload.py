@@ -1,7 +1,5 @@
 """Lanes at relays that are overloaded or stuck, in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 

@@ -3,8 +3,6 @@
 `vectors/owners` has the rule itself, and `vectors/lies` the lies at real relays.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import asynccontextmanager

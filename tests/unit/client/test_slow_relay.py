@@ -1,7 +1,5 @@
 """How long a request on the socket waits for one of several relays, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A socket's token is renewed before it expires, in virtual time."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 

@@ -4,8 +4,6 @@
 need a count of requests.
 """
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from unittest.mock import AsyncMock

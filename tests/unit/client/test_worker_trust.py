@@ -1,7 +1,5 @@
 """A member of a group beside a relay that forges jobs or states false heads, in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's core in virtual time, against relays in memory whose answers a test can lose."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Small gossip networks in memory: routers, a queue of frames, virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Container, Iterable

@@ -1,7 +1,5 @@
 """Actions."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 from luxrelay.bus import VerdictKind

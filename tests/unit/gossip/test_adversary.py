@@ -4,8 +4,6 @@ Every test asks the same three things: does what the router holds stay within it
 attacker's score fall, and does an honest message still arrive.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

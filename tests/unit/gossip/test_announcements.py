@@ -1,7 +1,5 @@
 """The payloads of the envelope."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Batches in the router: one validation and one frame, with ids, scores and limits by message."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The caches, one by one."""
 
-from __future__ import annotations
-
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip.params import GossipParams
 from luxrelay.gossip.rpc import decode_rpc, encode_message

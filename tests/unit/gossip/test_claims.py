@@ -1,7 +1,5 @@
 """What hints and block announcements claim."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

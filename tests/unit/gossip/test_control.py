@@ -1,7 +1,5 @@
 """What a frame says besides messages; here the exchange of peers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

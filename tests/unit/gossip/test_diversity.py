@@ -1,7 +1,5 @@
 """Admission by network."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages of ours that peers show to hold."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """RelayMessageV1."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ the same on every machine. ``LUXRELAY_SOAK_MESSAGES=1000000 LUXRELAY_SOAK_PEERS=
 one; it compares the memory of the process, because counting every allocation takes too long.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -1,7 +1,5 @@
 """The way of a message."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Hints that are renewed under one id."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

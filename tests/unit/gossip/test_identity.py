@@ -1,7 +1,5 @@
 """Peer ids with the key inside."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.bus import SignatureScheme, SigningKey

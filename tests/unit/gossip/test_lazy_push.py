@@ -1,7 +1,5 @@
 """Large messages are forwarded as their ids (G42)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Meshes, fan-outs and back-offs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

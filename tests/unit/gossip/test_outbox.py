@@ -1,7 +1,5 @@
 """The queue of one peer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Parameters and their relations."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 import pytest

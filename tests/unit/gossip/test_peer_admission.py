@@ -1,7 +1,5 @@
 """Who may be here."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Peers and subscriptions."""
 
-from __future__ import annotations
-
 from luxrelay.gossip import GossipParams, PeerId
 from luxrelay.gossip.peers import PeerState, PeerTable
 from luxrelay.gossip.score import PeerLedger

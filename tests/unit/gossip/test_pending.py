@@ -1,7 +1,5 @@
 """Messages in validation."""
 
-from __future__ import annotations
-
 from luxrelay.bus import MessageId
 from luxrelay.gossip import GossipParams, MessageType, PeerId
 from luxrelay.gossip.message_keys import EnvelopeDigest

@@ -1,7 +1,5 @@
 """Bytes of topics."""
 
-from __future__ import annotations
-
 from luxrelay.gossip.flow import TopicQuota
 
 

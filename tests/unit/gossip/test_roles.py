@@ -1,7 +1,5 @@
 """Roles and the proof of a validator."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

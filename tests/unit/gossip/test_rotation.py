@@ -1,7 +1,5 @@
 """Rotation: whom it drops, whom it spares, and whom it asks for."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The router as a whole."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

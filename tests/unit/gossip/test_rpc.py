@@ -1,7 +1,5 @@
 """Frames: decoding within limits, fragments, packing."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.base.proto.rpc_pb2 import RPC, ControlGraft, ControlMessage, Message

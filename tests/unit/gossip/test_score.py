@@ -1,7 +1,5 @@
 """Scores: one test a term, then the sum, decay and memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Score parameters and their relations."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.errors import GossipArgumentError

@@ -1,7 +1,5 @@
 """What is remembered together."""
 
-from __future__ import annotations
-
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.gossip import GossipParams, MessageType
 from luxrelay.gossip.message_keys import EnvelopeDigest

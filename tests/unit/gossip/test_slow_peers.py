@@ -1,7 +1,5 @@
 """Peers whose link takes less than is offered, in virtual time (G38, G39)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

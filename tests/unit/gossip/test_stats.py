@@ -1,7 +1,5 @@
 """Counters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

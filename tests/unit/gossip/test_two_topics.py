@@ -1,7 +1,5 @@
 """A header has two topics, its namespace's and ``headers/global``, and crosses a link once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The file of finality statements: what is appended counts, what does not check is told."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a catch-up asks of its driver."""
 
-from __future__ import annotations
-
 from luxrelay.bus.header import NamespaceId
 from luxrelay.sync.actions import AskHeads, Finished, SkipTo
 

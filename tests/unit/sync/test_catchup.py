@@ -1,7 +1,5 @@
 """The catch-up machine, input by input, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Fetching blobs in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.bus import sha3_commitment

@@ -1,7 +1,5 @@
 """Blobs that are still arriving at their sender, and requests that move, in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Fetching blobs over simulated links, from honest peers and liars."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Catching up beside gossip on a slow link, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.sync.handover import LISTING_MIN_MS, SEGMENT_BYTES, GossipHandover, HandoverConfig

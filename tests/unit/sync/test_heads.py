@@ -1,7 +1,5 @@
 """Heads and holes as arithmetic."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

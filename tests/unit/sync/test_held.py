@@ -1,7 +1,5 @@
 """Interval lists: what a relay holds in a few numbers."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

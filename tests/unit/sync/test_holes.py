@@ -1,7 +1,5 @@
 """Holes and whom they were asked of."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Sorted ids: order, sums and bounds agree with the obvious way."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

@@ -1,7 +1,5 @@
 """One namespace of a catch-up."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.bus.header import NamespaceId

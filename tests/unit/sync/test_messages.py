@@ -1,7 +1,5 @@
 """Values on the way between relays."""
 
-from __future__ import annotations
-
 from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey
 from luxrelay.sync.messages import HEADER_PEEK_BYTES, PublishReceipt, SyncStatus, WireMessage
 

@@ -1,7 +1,5 @@
 """Range-based reconciliation: both sides find the difference, and bounds and lies end well."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

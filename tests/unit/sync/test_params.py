@@ -1,7 +1,5 @@
 """Bounds of a catch-up."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 import pytest

@@ -1,7 +1,5 @@
 """What a catch-up knows of a peer."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.sync.peers import PeerRecord

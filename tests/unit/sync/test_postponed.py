@@ -1,7 +1,5 @@
 """What peers served before its time: kept by peer, until it is due, and never more than allowed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

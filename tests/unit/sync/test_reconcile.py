@@ -1,7 +1,5 @@
 """Merkle sync: two trees, each filtered by its own cut-off."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """What a catch-up tells."""
 
-from __future__ import annotations
-
 from luxrelay.sync.report import AcceptResult, CatchUpReport, Outcome, PeerReport
 
 

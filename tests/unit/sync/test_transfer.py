@@ -1,7 +1,5 @@
 """`Transfer` and `LinkWindow`, on simulated links."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Certificates for tests."""
 
-from __future__ import annotations
-
 from cryptography import x509
 
 from luxrelay.testing.certificates import TestAuthority

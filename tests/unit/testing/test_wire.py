@@ -1,7 +1,5 @@
 """The layer below in one process."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import anyio

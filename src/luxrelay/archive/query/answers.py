@@ -5,8 +5,6 @@ Source: LP-6440; decisions P20, S16.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import date

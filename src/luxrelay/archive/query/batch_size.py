@@ -6,8 +6,6 @@ slow. So a statement begins with a number that suits packs. The view that feeds 
 at a larger payload. Then the sizes are measured, and it runs again with the number that they allow.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import date

@@ -1,7 +1,5 @@
 """Registers an archive's tables in a Spark catalog, as external tables that stay where they are."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote

@@ -5,8 +5,6 @@ Apart from `charts`, so that a page can be described where matplotlib is not ins
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

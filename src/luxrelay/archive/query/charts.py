@@ -5,8 +5,6 @@ merely scaled down to a telephone cannot be read; so each chart is drawn twice a
 the one that fits.
 """
 
-from __future__ import annotations
-
 import html
 import io
 import re

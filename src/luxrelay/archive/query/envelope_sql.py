@@ -8,8 +8,6 @@ plain message. What a message does not have is null. Positions count from 1, as 
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Final
 

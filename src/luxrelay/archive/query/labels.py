@@ -1,7 +1,5 @@
 """The names that a report shows beside the ids of namespaces and senders."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from luxrelay.archive.rows.schema import MESSAGES, PEOPLE, TOPICS

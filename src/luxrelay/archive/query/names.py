@@ -10,8 +10,6 @@ do not erase.
 Source: decisions J6, H27.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Mapping

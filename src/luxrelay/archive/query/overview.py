@@ -4,8 +4,6 @@ Volumes and latencies by minute, the largest namespaces and senders, gaps and ho
 and what retention will remove in the coming days: mostly from the derived tables.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace

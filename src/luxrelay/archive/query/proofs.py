@@ -1,7 +1,5 @@
 """`PageProver`: the proofs of a page's messages, for which each day is read and hashed once."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from datetime import date

@@ -13,8 +13,6 @@ day proves a message (`proofs`); there is no proof until that root is written.
 Source: LP-6440; decisions P20, P21, S16, P38.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from copy import copy

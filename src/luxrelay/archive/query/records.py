@@ -1,7 +1,5 @@
 """Pages of records, from pages of the signed messages that hold them. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from operator import gt, lt

@@ -4,8 +4,6 @@ The page makes no request: style and charts are inside. It is made from plain va
 run without Spark can be reported too; a section without data is left out.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterable, Mapping, Sequence

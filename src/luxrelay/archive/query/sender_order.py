@@ -1,7 +1,5 @@
 """Pages in the order of a store's sender index: namespace, sequence, content id."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pyarrow as pa

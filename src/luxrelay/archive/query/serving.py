@@ -11,8 +11,6 @@ of heads, so that no relay gives up sequences because of it.
 Source: LP-6440; decisions P22, P37, J6; architecture, rule 10.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

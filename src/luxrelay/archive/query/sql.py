@@ -3,8 +3,6 @@
 Source: LP-6440.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -15,8 +15,6 @@ Source: LP-6440 (queries by namespace, time, sender and blob, proofs of inclusio
 P21, S16.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping, Sequence

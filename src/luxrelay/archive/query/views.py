@@ -1,7 +1,5 @@
 """The views ``records`` and ``chat``, in the SQL of Spark and of delta-rs. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.archive.query import envelope_sql

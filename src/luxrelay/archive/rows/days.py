@@ -11,8 +11,6 @@ archive's own gaps, which may still be filled: the audit adds those.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, replace
 from datetime import date, timedelta

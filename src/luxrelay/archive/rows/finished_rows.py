@@ -8,8 +8,6 @@ Source: 21-52; decisions J8, J11, P42.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -15,8 +15,6 @@ Source: decisions P23, P25; H18.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -7,8 +7,6 @@ Source: LP-6440's proofs of inclusion; decision J11.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from functools import reduce

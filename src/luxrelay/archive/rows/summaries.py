@@ -9,8 +9,6 @@ Source: LP-6440; decision J11.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import date

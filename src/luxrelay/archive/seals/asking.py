@@ -1,7 +1,5 @@
 """Asks relays for seals, each signer in a thread of its own, so that none holds up the others."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping

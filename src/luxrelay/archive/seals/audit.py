@@ -1,7 +1,5 @@
 """Compares each sealed day with the table ``messages``, in one pass for all its topics."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

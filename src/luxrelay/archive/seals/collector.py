@@ -8,8 +8,6 @@ before them, and kept once the archive has read what they list: a run that began
 may end after it, and an export needs all of that run.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import defaultdict

@@ -5,8 +5,6 @@ It applies the verifier's rules, but knows why the archive lacks some messages.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

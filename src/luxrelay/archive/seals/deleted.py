@@ -1,7 +1,5 @@
 """What an archive has deleted or left out on purpose, in the terms of seals."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import lru_cache, partial
 from typing import Final

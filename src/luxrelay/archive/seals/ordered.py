@@ -5,8 +5,6 @@ table ``passed`` then closes. But if the archive has another message with that s
 order is left. It must fit the run's time, or it would also excuse the loss of that other message.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

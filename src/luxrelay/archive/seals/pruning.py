@@ -1,7 +1,5 @@
 """Deletes the seals of the days of which `erase` or `retain` leaves a topic no message."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """`ArchivedTopic`: the seals and messages of one topic, for an export. Needs no Java."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -5,8 +5,6 @@ Days are counted from 1970-01-01.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from math import inf
 from typing import Final, NamedTuple

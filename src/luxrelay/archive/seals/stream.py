@@ -3,8 +3,6 @@
 The table has them in no order, so they are sorted in pieces, which wait in a temporary file.
 """
 
-from __future__ import annotations
-
 import heapq
 import marshal
 import os

@@ -1,7 +1,5 @@
 """Reads and changes the table ``seals``, which has a row for each part of a seal."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date

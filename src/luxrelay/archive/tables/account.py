@@ -19,8 +19,6 @@ recomputes it from the table of messages instead: for the audit, for an archive 
 account yet, and after another program has changed the tables.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -16,8 +16,6 @@ gap or a lane again, or has also read segment files, the same rows are merged by
 Source: 21-52; decisions J8, J11, P42.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

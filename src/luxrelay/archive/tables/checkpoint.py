@@ -5,8 +5,6 @@ would lose what it reads under such a number, and one that is ahead of the table
 what they lack.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from itertools import dropwhile

@@ -14,8 +14,6 @@ that may have been read before, such as those that fill a gap, are merged by key
 Source: Delta transaction protocol, "Transaction Identifiers".
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping

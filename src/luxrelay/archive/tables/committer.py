@@ -9,8 +9,6 @@ another's, and repeat it as the next version.
 Source: Delta transaction protocol, "Delta Log Entries" and "Commit Provenance Information".
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass

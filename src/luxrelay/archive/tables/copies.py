@@ -1,7 +1,5 @@
 """Joins the copies of a message: those in one batch, and those of a row that ``messages`` has."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

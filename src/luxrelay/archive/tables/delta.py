@@ -5,8 +5,6 @@ notes names (`names`), and commits the driver's rows to ``runs`` and to derived 
 nobody has set anything (`merge_rows`); every other row is written by Spark (`commits`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -17,8 +17,6 @@ driver compares the derived rows with those before, and commits the difference (
 Source: LP-6440; decisions H17, J11, P25.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections import Counter

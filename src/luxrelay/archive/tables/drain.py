@@ -4,8 +4,6 @@ Each step may be repeated after a crash. Appended rows carry the number of their
 table's log, and the other steps are differences of sets. The staged files go when all is committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 

@@ -12,8 +12,6 @@ A whole commit is kept, with all before it: after a mere kill its readers may st
 a backup that is copied over an older one brings back the files of commits that ended long ago.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

@@ -4,8 +4,6 @@ The offsets cannot say that of a lane which they had dropped, but the account re
 one has begun again when a batch reads, within its range, something newer than all of that range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ erasure has found them and is not confirmed if they have an erased message (`_ol
 Source: Delta's documentation, "Concurrency control", on MetadataChangedException.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -6,8 +6,6 @@ the column is behind: after a crash between the two commits, or in an archive wh
 only the table. An archive of version 1 has only the column, and the table is filled from it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final

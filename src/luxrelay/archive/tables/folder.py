@@ -12,8 +12,6 @@ time: on a path by a lock that goes with the process, on an object store by a le
 Beside a standing ingest, writers take turns (`_turns`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -11,8 +11,6 @@ Delta's commit on S3 takes no condition of ours, so `_fence` stops the batch tha
 *Bounds*: a term is ``LUXRELAY_LEASE_S`` seconds, ``TERM_S`` when not given.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

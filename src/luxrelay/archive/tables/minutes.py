@@ -1,7 +1,5 @@
 """Updates the derived table ``minutes``: what the relays received in each minute."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from datetime import date, timedelta

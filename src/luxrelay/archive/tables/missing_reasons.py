@@ -15,8 +15,6 @@ taken for the range they were asked for alone.
 Source: decisions P25, J2, J8.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

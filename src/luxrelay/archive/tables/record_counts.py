@@ -4,8 +4,6 @@ The rows are not updated: that would fail the streams that follow the table, and
 forbids it. Only their payloads are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -6,8 +6,6 @@ marker and lease. Each takes endpoint and credentials from the environment of it
 as `OSError`, like those of a disk.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

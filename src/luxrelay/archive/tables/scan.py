@@ -6,8 +6,6 @@ own file system, and all else is read by threads of Python. So are payloads: the
 row group whole, and one of well-compressed logs may have a gigabyte.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -5,8 +5,6 @@ Obsolete files are deleted even while a reader uses them: by `compact` and `reta
 of that version is missing too, it reports the archive as damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from datetime import date
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ it to the other tables later. A task that runs again replaces its note; files th
 are ignored.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import uuid

@@ -4,8 +4,6 @@ A query can outlive its service: on a Spark Connect server, or in a process that
 its claim was taken over. The next ingest replaces the file, and that query writes nothing more.
 """
 
-from __future__ import annotations
-
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass, replace

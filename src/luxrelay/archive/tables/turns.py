@@ -16,8 +16,6 @@ Delta's optimistic commits cannot replace the lock, not even on a local disk:
   remove the staged files of a batch that is about to commit.
 """
 
-from __future__ import annotations
-
 import fcntl
 import math
 import os

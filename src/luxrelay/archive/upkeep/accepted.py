@@ -5,8 +5,6 @@ that was missed, the periods that relays have reported, and digests of the diffe
 So it covers no later loss.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """`DayCloser`: saves the relays' resolved times and losses in the table ``days`` (`rows._days`)."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence

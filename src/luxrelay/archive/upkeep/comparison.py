@@ -30,8 +30,6 @@ here.
 Source: retention document, "Merkle Tree Implications"; decisions J4, J8, J11, P26.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal

@@ -7,8 +7,6 @@ relays for their heads.
 Source: 21-52; decisions H17, J11, P25, P26, P42.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

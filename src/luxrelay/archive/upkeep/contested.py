@@ -1,7 +1,5 @@
 """The contested messages that relays list and the archive lacks."""
 
-from __future__ import annotations
-
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.gaps import above

@@ -1,7 +1,5 @@
 """The audit's verdict on each day: the table ``days``, less what the archive itself lacks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

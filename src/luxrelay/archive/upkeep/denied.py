@@ -9,8 +9,6 @@ accepts the loss. If a relay may have forgotten whole lanes of it by the time th
 again, that period is *missed*, as if the archive had been away.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A record's id shares all but its first bytes with its pack's, so Spark finds the
 those. They come to the driver, which applies the rule of the relays (`cut_pack`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from itertools import islice

@@ -4,8 +4,6 @@ Spark finds messages by their columns. A dead letter or a retry names its origin
 payload, and a rejected row has no columns, so the beginnings of those come to the driver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cache

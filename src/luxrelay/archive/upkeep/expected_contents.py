@@ -11,8 +11,6 @@ content ids, so the others are left out here as well.
 Source: retention document, "Merkle Tree Implications"; decisions J4, J11, P26, P40.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

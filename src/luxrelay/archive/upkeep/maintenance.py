@@ -19,8 +19,6 @@ in ``passed``. So is that of a pack that loses a record, whose row stays (`_eras
 Source: LP-6400 retention classes; decisions J1, J2, P42.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence

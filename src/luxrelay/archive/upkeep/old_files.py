@@ -7,8 +7,6 @@ bind other programs. So a file that no commit has ever named may be about to bec
 table. Only its age distinguishes it from what a killed writer has left.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

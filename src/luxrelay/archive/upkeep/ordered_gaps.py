@@ -9,8 +9,6 @@ write themselves, they are believed if an order can cover a job. Any other copy 
 own from ``node erase``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final

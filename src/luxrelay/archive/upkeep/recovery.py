@@ -9,8 +9,6 @@ Of two messages with one sequence number, ``archive restore`` takes the newer.
 Source: decisions J4, J11; LP-6440.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol

@@ -9,8 +9,6 @@ checked as in ``ingest`` and merged, so running again is harmless.
 Source: decisions P25, J8.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

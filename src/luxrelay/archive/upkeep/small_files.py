@@ -3,8 +3,6 @@
 `compact` sorts and rewrites whole days, which would be quadratic if it ran all day long.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.archive.rows.schema import TABLES

@@ -13,8 +13,6 @@ last number is kept in the run's receipt, so the next run can tell that a file h
 Source: LP-6413; decisions J9, P40.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

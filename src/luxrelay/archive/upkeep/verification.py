@@ -10,8 +10,6 @@ It makes three checks:
 Source: LP-6440, LP-6411 §2.4; decisions J4, J11, P26.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Mapping, Sequence

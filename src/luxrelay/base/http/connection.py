@@ -4,8 +4,6 @@ The gateway adds keep-alive, tokens, bodies and WebSockets (`luxrelay.node.api.h
 `Http10Connection` serves one request, for the monitoring pages.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """`MeteredLoop`: a trio loop in a thread of its own, which measures each task's CPU time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -23,8 +23,6 @@ slots, the connection is *delayed* without a slot or a read, until that ends or 
 Source: LP-6440, LP-6490, LP-6491.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

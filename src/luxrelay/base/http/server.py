@@ -8,8 +8,6 @@ and the server keeps accepting when file descriptors run out.
 Source: LP-6490; ADR 0004.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`SharedPage`: concurrent requests for one page share the work of making it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

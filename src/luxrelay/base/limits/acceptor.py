@@ -33,8 +33,6 @@ receiver has taken them; the slots of `ConnectionTable`; `BACKLOG`.
 Source: docs/development/decisions/0007-entrance-before-grpc.md; P34.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import selectors

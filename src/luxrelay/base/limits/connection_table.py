@@ -27,8 +27,6 @@ Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23, P34.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, fields

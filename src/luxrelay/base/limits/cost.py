@@ -44,8 +44,6 @@ Source: decisions P33, P34; architecture, rule 4.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from dataclasses import dataclass, fields

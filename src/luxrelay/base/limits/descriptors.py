@@ -1,7 +1,5 @@
 """The limit on this process's file descriptors."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Final

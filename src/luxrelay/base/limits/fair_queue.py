@@ -3,8 +3,6 @@
 Source: LP-6421 §6.1, §6.2; 21-40 to 21-42; decisions P33, P34.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -43,8 +43,6 @@ Source: LP-6421 §6.1, §6.2; decisions P32, P33, P34; 21-40 to 21-42.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from typing import Final
 

@@ -18,8 +18,6 @@ exclusively as a check.
 Source: architecture, rule 4.
 """
 
-from __future__ import annotations
-
 import ctypes
 import random
 import socket

@@ -8,8 +8,6 @@ core. `MachinePace` measures the factor: it periodically times a workload that r
 Source: decisions P33, P34; `luxrelay.base.limits.cost`.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

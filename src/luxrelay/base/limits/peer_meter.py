@@ -14,8 +14,6 @@ A pooled peer and any other also have a share that no neighbour can use up. Iden
 a share lasts as long as a connection does, and connections have limits by address.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

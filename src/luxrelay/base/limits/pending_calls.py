@@ -12,8 +12,6 @@ their total number, their number per address and their lifetime are limited.
 Source: architecture, rule 4.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, OrderedDict

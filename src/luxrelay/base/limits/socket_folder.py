@@ -1,7 +1,5 @@
 """A private temporary folder for Unix sockets, which cleaners of old files leave alone."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

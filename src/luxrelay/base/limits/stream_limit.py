@@ -18,8 +18,6 @@ progress are limited to a quarter of the slots.
 Source: architecture, rule 4; decision P34.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

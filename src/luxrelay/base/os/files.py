@@ -12,8 +12,6 @@ Every function raises OSError with a readable ``strerror``; the caller adds what
 Source: docs/development/attacks.md.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

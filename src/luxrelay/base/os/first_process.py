@@ -6,8 +6,6 @@ as zombies until it waits for them. So the command runs in a child, and process 
 This is not left to an init in our image, because users also install the command into their own.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """What stored formats share: the version check, and the checksummed lines of append logs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from zlib import crc32
 

@@ -4,8 +4,6 @@
 caller would then start without its saved state, overwrite it, or call an unread store empty.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from fnmatch import fnmatchcase

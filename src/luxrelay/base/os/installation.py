@@ -1,7 +1,5 @@
 """What the user of this environment has to type to add an extra."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _WITH_NODE: Final = frozenset({"archive", "connect", "dev", "node", "plots", "traces"})

@@ -1,7 +1,5 @@
 """What the file system of an open file does."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -7,8 +7,6 @@ open yet. SIGHUP is remembered, and the node reloads its configuration once it i
 Source: LP-6490; docs/how-to/deploy.md.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -3,8 +3,6 @@
 Each asks whether the system has a feature, not for the system's name.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

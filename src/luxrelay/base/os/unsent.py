@@ -3,8 +3,6 @@
 Without a limit it takes megabytes for a reader that does not read, which no budget counts.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable

@@ -6,8 +6,6 @@ lines that it has seen. A file that was renamed or deleted is followed until the
 content, because its writer may still have it open, and is then read to its end.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

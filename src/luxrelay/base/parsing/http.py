@@ -6,8 +6,6 @@ of blanks: two seconds for 16 KiB. So this reader follows the framing just far e
 from payload, and checks the lines first. h11 still decides where a message ends.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

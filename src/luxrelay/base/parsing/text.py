@@ -13,8 +13,6 @@ Source: docs/development/attacks.md.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

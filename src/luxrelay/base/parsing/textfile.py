@@ -7,8 +7,6 @@ Like `luxrelay.base.os.files`, it raises OSError with a text for people in ``str
 caller says whose file it was.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import json

@@ -9,8 +9,6 @@ each caller wraps `ValueError` in its own error.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

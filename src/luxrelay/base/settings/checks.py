@@ -1,7 +1,5 @@
 """Checks of values from a file: each returns what was expected, or None if the value is valid."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -9,8 +9,6 @@ The field's docstring is the description that users read in the template and the
 range applies to values from a file; what the constructor accepts is up to the class.
 '''
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -11,8 +11,6 @@ A variable with a section's prefix but no such key, or one that nearly matches a
 Other ``LUXRELAY_`` variables give a warning, except those of our tools and of Kubernetes.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The check of paths, apart from the others because protocol cores do not import `files`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from luxrelay.base.os.files import uri_fault

@@ -1,7 +1,5 @@
 """Render settings as commented TOML."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping

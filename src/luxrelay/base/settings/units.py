@@ -1,7 +1,5 @@
 """Durations such as ``"7d"`` and sizes such as ``"2GiB"`` in the values of configuration keys."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

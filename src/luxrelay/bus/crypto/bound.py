@@ -13,8 +13,6 @@ the weaker one. headerHash, digest and the ids stay those of LP-6411.
 Source: decisions H3(e), H4.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import replace

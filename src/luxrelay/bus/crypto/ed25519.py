@@ -4,8 +4,6 @@ Every Ed25519 verification of the package goes through `verify_batch`. The two b
 same verdict on every input; otherwise relays would disagree on which messages exist.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import cache

@@ -5,8 +5,6 @@ its size. MurmurHash3 comes from mmh3, which a node has, or else is computed her
 of a few dozen bytes are hashed with it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import cache

@@ -20,8 +20,6 @@ whose SHA-256 stands below. A commitment hides nothing (S18): equal blobs have e
 Source: LP-6411 §2.4; decisions H2, S18.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ counts the payload alone.
 Source: LP-6411 §2.4; decision H2; vectors/kzg/FORMAT.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from typing import Final, Protocol

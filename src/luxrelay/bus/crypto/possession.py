@@ -4,8 +4,6 @@ The proof is ``senderPubKey.signature`` in hex. The signature is over SHA3-256 o
 statement, which names the site and the user, so that the proof is of no use to anybody else.
 """
 
-from __future__ import annotations
-
 from hashlib import sha3_256
 from typing import Final
 

@@ -8,8 +8,6 @@ use.
 Source: LP-6411 §2.7, §2.8; decisions H25, H26.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Verifies many signatures in one call, each with a verdict of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import repeat
 from typing import Final

@@ -8,8 +8,6 @@ by its handshake. So a proof is no secret, and useless to any other party.
 Source: LP-6420 §1.1, LP-6421 §6.2; decisions G24, P33.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Container
 from struct import Struct

@@ -11,8 +11,6 @@ are kept or dropped like its orders.
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress

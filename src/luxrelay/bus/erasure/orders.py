@@ -11,8 +11,6 @@ returns and `Erasures.rest_of` leaves out. It does cover every copy that holds t
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -19,8 +19,6 @@ Source: LP-6411 §2.9, LP-6422 §4, LP-6442 §3.2, LP-6481; docs/reference/fees-
 decisions H12, S6, S7.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace

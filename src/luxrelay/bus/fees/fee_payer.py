@@ -1,7 +1,5 @@
 """`FeePayer`: attaches a fee proof of any kind to each message."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from luxrelay.bus.crypto.schemes import SCHEMES, SIGNATURE_FLAGS

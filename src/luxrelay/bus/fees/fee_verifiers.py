@@ -10,8 +10,6 @@ header's own fields, so every node and every later reader finds the same answer.
 Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7; 11-33, 11-34; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple, Protocol

@@ -27,8 +27,6 @@ honour a spent quota again.
 Source: LP-6422 §4; decision S7.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -14,8 +14,6 @@ cost is bounded before any memory is taken, so that a prepared file cannot exhau
 Source: docs/reference/keys.md; RFC 7914.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

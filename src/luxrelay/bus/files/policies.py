@@ -1,7 +1,5 @@
 """Reads a file of signed policies, for the relay and for commands that work without it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from luxrelay.base.parsing.textfile import read_text

@@ -8,8 +8,6 @@ signer's numbers jump from one file to the next, so readers save each signer's l
 a file a signer may skip numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final

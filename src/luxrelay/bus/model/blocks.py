@@ -1,7 +1,5 @@
 """A block announcement as applications see it (LP-6420 §3.3)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field

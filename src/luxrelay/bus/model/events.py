@@ -1,7 +1,5 @@
 """The events that a subscription delivers beside messages, the same in relay and clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The services of a relay, as it names them to its clients and peers when some are impaired."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

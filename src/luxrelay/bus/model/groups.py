@@ -1,7 +1,5 @@
 """What the member of a consumer group asks of a relay."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

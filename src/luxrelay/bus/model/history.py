@@ -1,7 +1,5 @@
 """The order of a topic's history, which relays and clients share."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

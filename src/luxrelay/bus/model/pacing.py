@@ -13,8 +13,6 @@ one was spent in a queue. The window grows while that queue is short, and shrink
 Source: docs/reference/failover.md; the idea is that of LEDBAT (RFC 6817).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """What a client hands to a relay, and what the relay has counted of its prepaid quota."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

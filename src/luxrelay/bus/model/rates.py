@@ -1,7 +1,5 @@
 """What a relay names as exceeded when it refuses a request with ``gateway.rate``."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """A subscription request, as every transport passes it to the relay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Final

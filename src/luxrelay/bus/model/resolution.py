@@ -4,8 +4,6 @@ All times are the signed timestamps of messages, in Unix milliseconds. A period 
 and excludes its end.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass
 from typing import Any, Final, Literal, get_args
 

@@ -13,8 +13,6 @@ Any relay may lie. The earliest time and the losses of all count, so a liar can 
 make it fail, but cannot close a period that another relay holds open.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice

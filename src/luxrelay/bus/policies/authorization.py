@@ -8,8 +8,6 @@ policy (J6).
 Source: LP-6410 §4; decisions H22, H27, H28; LP-6460.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from enum import Enum
 from typing import Final, Protocol

@@ -11,8 +11,6 @@ must not depend on how a library rounds, or on a type it invents.
 Source: RFC 8949 §3, §4.2.1; LP-6410 §3, S21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

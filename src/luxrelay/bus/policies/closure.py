@@ -12,8 +12,6 @@ otherwise a relay that has some would refuse the messages that the others list.
 Source: docs/reference/fees-and-policies.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -13,8 +13,6 @@ numbers that the former owner signs.
 Source: vectors/owners/FORMAT.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -17,8 +17,6 @@ for it: nothing in the document shows whether it was signed before the hand-over
 Source: LP-6411 §2.6, LP-6410 §3; decision H21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

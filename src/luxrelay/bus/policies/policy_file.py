@@ -1,7 +1,5 @@
 """Parses the text of a policy file: a signed document in hex on each line, and comments."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.base.parsing.wire import from_hex

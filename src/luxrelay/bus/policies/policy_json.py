@@ -18,8 +18,6 @@ unknown keys are refused.
 Source: LP-6410 §3; decision H34.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import IntEnum

@@ -6,8 +6,6 @@ cursor begins again, so a reader polls with its last cursor, and usually gets no
 `node_cursor` asks for one node of a retirement's list instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import pairwise

@@ -17,8 +17,6 @@ namespace.
 Source: LP-6410 §2, LP-6411 §2.6; decisions H19, H20, H21, S2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from struct import Struct

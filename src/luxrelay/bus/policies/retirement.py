@@ -10,8 +10,6 @@ sequence, with any timestamp. ``lastSeq`` bounds the lane for those who do not h
 Source: docs/reference/fees-and-policies.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

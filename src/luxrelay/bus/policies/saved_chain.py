@@ -4,8 +4,6 @@
 documents, the rivals and the closures.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

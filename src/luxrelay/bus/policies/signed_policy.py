@@ -11,8 +11,6 @@ field: scheme byte and key.
 Source: LP-6410 §2, §3; decisions H19, H20, H21.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ parent has its hash. The owner signs one only to give it to a relay ahead of the
 Source: docs/reference/fees-and-policies.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections import OrderedDict

@@ -20,8 +20,6 @@ than 100 microseconds.
 Source: retention document, "Merkle Tree Implications"; decisions J4, J11.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from hashlib import sha3_256
 from itertools import islice

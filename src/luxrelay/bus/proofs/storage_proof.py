@@ -9,8 +9,6 @@ Salts and fillers are derived from a seed. If the relay that asks could choose t
 peer sign for a statement that the peer has never checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from hashlib import sha3_256, shake_256

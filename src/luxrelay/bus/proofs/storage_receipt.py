@@ -6,8 +6,6 @@
 The client chooses the nonce, so a receipt from before a relay lost its disk proves nothing later.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

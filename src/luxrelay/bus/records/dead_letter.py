@@ -6,8 +6,6 @@ nothing proves. If it is too large for one message, two consecutive ones have th
 of the payload each.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -18,8 +18,6 @@ message that is signed again keeps its whole delay, and expiry counts from the s
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Mapping

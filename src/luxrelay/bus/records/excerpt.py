@@ -26,8 +26,6 @@ tree for one header, so storage receipts, an archive's roots and seals need the 
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterable, Sequence

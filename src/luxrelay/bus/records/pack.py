@@ -14,8 +14,6 @@ hash, that leads back to the pack. The ``+ 1`` keeps the first record's id from 
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence

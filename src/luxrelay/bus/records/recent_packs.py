@@ -1,7 +1,5 @@
 """`RecentPacks`: the packs that came last on a member's connection, as both of its ends count."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`Record`: one of the payloads of a pack, as a message or a dead letter gives it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

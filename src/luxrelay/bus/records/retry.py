@@ -3,8 +3,6 @@
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

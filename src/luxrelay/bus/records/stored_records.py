@@ -1,7 +1,5 @@
 """The records of a stored message, which has its blob, an excerpt, or neither."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -27,8 +27,6 @@ starts at 0.5 anyway.
 Source: LP-6422; decisions G20, S1, S8, S9.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import OrderedDict

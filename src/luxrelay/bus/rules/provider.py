@@ -1,7 +1,5 @@
 """`Provider`: what a relay asks of a chain or a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -21,8 +21,6 @@ ignore an unknown policy and do not reject it (H19).
 Source: LP-6411 §3.2; decisions H14–H29, G20, G28, J6, J11.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ sender that was already dropped.
 Source: decisions P1, H17.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

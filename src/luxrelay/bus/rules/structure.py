@@ -20,8 +20,6 @@ in `luxrelay.bus.rules.structure_batch`; also ``Code``, the vectors, docs/refere
 Source: LP-6411 §3.1, §5; decisions H1–H12, H32, H36, S6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct
 from typing import Any, Final, NamedTuple

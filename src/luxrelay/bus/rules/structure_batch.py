@@ -29,8 +29,6 @@ computed and thrown away.
 Source: LP-6411 §1.2, §3.1; decisions H3, J11, H1, H10.
 """
 
-from __future__ import annotations
-
 import hashlib
 import operator
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

@@ -16,8 +16,6 @@ sequence.
 Source: LP-6411 §2.6, §2.9, §2.10, §3.2; LP-6410 §4; decisions H19, H21, J6.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Collects the seals of all relays that have a topic, through the one relay that is asked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

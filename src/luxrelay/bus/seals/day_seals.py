@@ -1,7 +1,5 @@
 """`DaySeals`: the seals of one UTC day from all files, and the times that they cover."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A sender that begins again at 1 uses its sequences twice. So an erasure explains
 only in a run of its own time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from typing import NamedTuple

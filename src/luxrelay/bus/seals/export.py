@@ -1,7 +1,5 @@
 """Writes an export from the seals and the messages of a relay or an archive."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The lines of an export, and `ExportReader`, which checks their form and their order."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """`Seal`: a relay's statement about a period, and its text as a C2SP signed note."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator

@@ -16,8 +16,6 @@ If the run's own message was erased, the other takes its place and the digest di
 also names the sequences that may have a *stand-in*, which the export can declare as erased.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right, insort
 from collections.abc import Collection, Iterable, Iterator

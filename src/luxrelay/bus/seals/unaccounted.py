@@ -5,8 +5,6 @@ and leaving it out would look like a forgery. So the maker does neither, and giv
 The verifier knows nothing of this, so it gives a dishonest firm no excuse.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple

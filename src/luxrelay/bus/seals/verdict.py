@@ -1,7 +1,5 @@
 """`ExportVerdict`: what the verifier has found. Only its list of seals grows with the days."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 

@@ -17,8 +17,6 @@ Requiring a further signer only adds witnesses and runs, so it never takes a fau
 Memory grows with the runs of one day, and not with the messages or the days.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import compress, islice
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """How far back a topic's horizon lies, on which relays and their readers must agree."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _MARGIN_MS_MAX: Final = 3_600_000

@@ -4,8 +4,6 @@ A name is split into parts at each ``/``. In a pattern, the part ``*`` stands fo
 a last part ``**`` for one or more.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field

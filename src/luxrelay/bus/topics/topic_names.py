@@ -3,8 +3,6 @@
 An id is the hash of its name, so a name cannot be attached to the wrong id.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

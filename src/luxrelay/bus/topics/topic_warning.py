@@ -1,7 +1,5 @@
 """Warnings for a topic or pattern that is valid, but probably a mistake."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Of the channel's events the application gets the messages; the others are counte
 logged.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Any
 

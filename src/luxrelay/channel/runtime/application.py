@@ -7,8 +7,6 @@ and options.
 Source: docs/how-to/use-a-channel.md.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import AbstractAsyncContextManager
 from functools import partial

@@ -9,8 +9,6 @@ While the session has no room, payloads wait here and then in the transport; non
 Source: reliable-channel-api; decisions C1 to C9.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

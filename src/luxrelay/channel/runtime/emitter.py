@@ -6,8 +6,6 @@ returned; only then is it forgotten. What is not taken is delivered again after 
 Source: reliable-channel-api (messageEvents); decision C2.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ A send that fails raises at once, because the channel retransmits by itself. Pay
 while a request is under way leave together with the next one, in the order of their calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice

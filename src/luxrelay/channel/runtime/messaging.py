@@ -22,8 +22,6 @@ use.
 Source: reliable-channel-api; decisions C8, C9.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Source: reliable-channel-api (createReliableChannel, closeChannel, NodeConfig); 
 C10.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

@@ -3,8 +3,6 @@
 Source: reliable-channel-api (Persistence); decision C7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from luxrelay.channel.state import ChannelScope, Row, RowStore, StateTable

@@ -1,7 +1,5 @@
 """`subscription`: a client's subscriber under the contract of `Messaging.subscribe`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from datetime import UTC, datetime, timedelta

@@ -7,8 +7,6 @@ itself after a lost connection; a payload's name for `fetch` is its blob's commi
 Source: docs/how-to/use-a-channel.md; J6, J7.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

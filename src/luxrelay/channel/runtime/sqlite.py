@@ -7,8 +7,6 @@ dies; a second opener, in this process or another, gets an error.
 Source: reliable-channel-api (Persistence); decision C7.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The state has unacknowledged messages, and delivered ones for repair. On another
 would send both to participants who were never meant to get them.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

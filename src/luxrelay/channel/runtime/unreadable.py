@@ -1,7 +1,5 @@
 """Logs what a channel receives and cannot read, which would otherwise look like silence."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

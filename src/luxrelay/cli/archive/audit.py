@@ -1,7 +1,5 @@
 """archive audit: completeness of the archive, alone and beside relays."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -1,7 +1,5 @@
 """archive: the subcommands that fill, check, maintain and query an archive."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

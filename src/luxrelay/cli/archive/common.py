@@ -1,7 +1,5 @@
 """Shared parts of the archive subcommands: Spark session, folders, relays, output."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

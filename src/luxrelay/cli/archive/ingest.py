@@ -1,7 +1,5 @@
 """archive ingest: from relays or segment files into the tables, once or for ever."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

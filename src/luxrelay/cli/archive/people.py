@@ -1,7 +1,5 @@
 """archive name and archive erase: topics and people by their names."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Final

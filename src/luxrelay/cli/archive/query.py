@@ -1,7 +1,5 @@
 """archive query and prove: answers from Delta without Java, as tables or JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """archive register: the archive's tables in a Spark catalog."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

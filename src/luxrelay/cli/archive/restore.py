@@ -1,7 +1,5 @@
 """archive restore and serve: from the tables back to relays; they need no Java."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """cluster renew and cluster authority: new certificates for a cluster that runs."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Sequence

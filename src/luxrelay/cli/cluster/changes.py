@@ -1,7 +1,5 @@
 """cluster add, cluster remove and cluster can-stop: changing a cluster that runs."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """cluster init: the configurations, keys and common token of relays that name each other."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import secrets

@@ -1,7 +1,5 @@
 """consortium: the steward's commands on a roster, and a member's view of the others."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The configuration and the status of a consortium's relay on this machine."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

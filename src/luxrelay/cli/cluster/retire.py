@@ -1,7 +1,5 @@
 """cluster retire: ending a relay's responsibility before it is removed or wiped."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

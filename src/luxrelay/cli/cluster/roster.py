@@ -1,7 +1,5 @@
 """What `cluster init` adds for a firm that is a member of a consortium, or is about to be."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

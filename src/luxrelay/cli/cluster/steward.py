@@ -1,7 +1,5 @@
 """The commands that write a roster's file."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """What the commands that open a `Client` share: its relays, its key and its warnings."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import re

@@ -1,7 +1,5 @@
 """The arguments --since and --until."""
 
-from __future__ import annotations
-
 import argparse
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """`Deadline`: how long a command polls for something that another process does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

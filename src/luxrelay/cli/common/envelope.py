@@ -1,7 +1,5 @@
 """The options for a message's attributes, and how commands show an envelope."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Arguments of commands that speak to a node's gateway."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Text that a command reads from standard input, or from a file that may be a pipe."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import select

@@ -1,7 +1,5 @@
 """Loading the modules of a relay, which stay as long as its process."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ chose is written with `printable` where it is a label or a preview, and with `pa
 is the result.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

@@ -1,7 +1,5 @@
 """--owner: the option by which a command that reads names who may write."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

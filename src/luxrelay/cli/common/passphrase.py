@@ -1,7 +1,5 @@
 """Passphrases of key files: from a file, or asked for on a terminal; never an argument."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import sys

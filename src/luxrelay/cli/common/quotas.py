@@ -1,7 +1,5 @@
 """Fees of a command line: the options that name them, and who pays from them."""
 
-from __future__ import annotations
-
 import argparse
 
 from luxrelay.bus import FeePayer, SigningKey

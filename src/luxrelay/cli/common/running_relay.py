@@ -1,7 +1,5 @@
 """Asks the relay that runs on a data folder for its status; that needs no token."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How a command in a pipeline learns that it has to stop: SIGTERM, or its reader has gone."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -3,8 +3,6 @@
 Spark is an extra; without it the demonstration ends before this leg, and says how to get it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

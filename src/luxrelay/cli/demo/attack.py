@@ -8,8 +8,6 @@ peers is consulted; a message that is not counted there never arrived, and is se
 identity.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ which ends with it on every system; and Linux sends SIGKILL when the parent is g
 is stopped as well.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """demo: real messages from a signer, through relays, an outage and a rogue, to the archive."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """report.html: the run on one page."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from pathlib import Path

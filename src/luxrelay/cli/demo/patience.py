@@ -1,7 +1,5 @@
 """Waiting by progress: a deadline that starts again with each step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

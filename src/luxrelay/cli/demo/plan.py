@@ -1,7 +1,5 @@
 """The plan of the demonstration: relays, messages, faults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

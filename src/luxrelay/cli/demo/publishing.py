@@ -1,7 +1,5 @@
 """Chat messages become signed headers in the senders' lanes, and go to one relay at a pace."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Sequence

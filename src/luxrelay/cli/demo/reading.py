@@ -1,7 +1,5 @@
 """The demonstration's subscriber: an ordinary `Client` that begins at the relay that will stop."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 The final check reads every relay back over RelaySync instead of trusting receipts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Relays as operating-system processes on loopback, each with its own folder and key."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

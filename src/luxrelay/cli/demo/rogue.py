@@ -4,8 +4,6 @@ Each kind breaks one rule of a message that would otherwise be accepted, so that
 the rule it names.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The generated traffic of the demonstration: chat, and two senders that ship logs and files."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

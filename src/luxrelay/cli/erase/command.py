@@ -1,7 +1,5 @@
 """node erase: sign an erasure order, give it to a relay, and say which relays have obeyed it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

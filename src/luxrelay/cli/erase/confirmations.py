@@ -1,7 +1,5 @@
 """Which relays have confirmed the erasure orders of a running relay."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The orders for a request of `node erase`, and what they delete at this relay."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field

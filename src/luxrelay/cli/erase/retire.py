@@ -1,7 +1,5 @@
 """What `node erase --retire` keeps and drops of a former key's orders."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """group: list the consumer groups of relays with their lag; reset and delete them."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

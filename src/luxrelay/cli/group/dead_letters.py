@@ -1,7 +1,5 @@
 """group dead-letters and group retry: show a topic's dead letters, and publish them again."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import sys

@@ -1,7 +1,5 @@
 """The options for the settings of a consumer group."""
 
-from __future__ import annotations
-
 import argparse
 
 from luxrelay.bus.model.groups import ATTEMPTS_MAX, WAIT_MS_MAX

@@ -3,8 +3,6 @@
 The relays keep that. Marker files keep it for this machine where they cannot.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

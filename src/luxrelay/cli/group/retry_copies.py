@@ -1,7 +1,5 @@
 """`RetryCopies`: makes the messages with which dead letters run again."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

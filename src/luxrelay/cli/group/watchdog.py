@@ -7,8 +7,6 @@ parent-death signal would reach only the program itself, and not its children.
 This file is also that process's script, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -3,8 +3,6 @@
 A program that fails while its worker is stopping, as when systemd signals both, costs no attempt.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """node init, id, check, run, repair, erase and token: one relay from its configuration file."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

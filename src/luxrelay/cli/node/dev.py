@@ -3,8 +3,6 @@
 Its folder holds an ordinary configuration, which is written once and may be edited.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

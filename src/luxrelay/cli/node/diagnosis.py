@@ -6,8 +6,6 @@ node's own words, so that a receipt, its log, its dashboard and `luxrelay doctor
 Source: decisions G36, G37.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 With ``--config`` or ``--gateway`` it asks instead why nothing arrives at a relay.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import socket

@@ -3,8 +3,6 @@
 Nothing is published and nothing changed. Only ``--config`` needs the node's distribution.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

@@ -3,8 +3,6 @@
 Source: LP-6420 §5.1; 20-25; decision G36.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping

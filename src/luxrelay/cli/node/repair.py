@@ -1,7 +1,5 @@
 """node repair: brings a relay with a damaged store back, whether it runs or not."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Waits until the peers of a running relay have saved its revocations."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.cli.common.deadline import Deadline

@@ -1,7 +1,5 @@
 """store: inspect, verify, clean, export and repair a relay's store."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -9,8 +9,6 @@ lower head senders would sign a sequence twice; with a lower account a spent quo
 Source: LP-6411 §4; decisions J6, J11.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """sync: catch a node's store up while it does not run, or compare it with relays."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

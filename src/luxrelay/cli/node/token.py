@@ -5,8 +5,6 @@ once and forgets a revoked one within a second. A revocation succeeds once the r
 saved it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -5,8 +5,6 @@ becomes invalid. If relays differ, one may have added a message or another may w
 shows which, so the owner is warned, or asks for a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -1,7 +1,5 @@
 """policy encode, decode, sign: namespace policies from and to JSON, hex and signed documents."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """`KeyMessages`: what relays have of one key in one topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from heapq import merge
 from itertools import groupby

@@ -1,7 +1,5 @@
 """policy publish, show: the versions of a policy on a running relay."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any, Final

@@ -7,8 +7,6 @@ has stored what it had admitted. So a second one can list whatever came in betwe
 comes after that.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """What `prove` and `archive prove` share: an export is verified while it is written."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

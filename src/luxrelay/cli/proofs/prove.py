@@ -1,7 +1,5 @@
 """prove: export a period of a topic from a relay, with the seals of all relays that have it."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`RelayRecords`: the seals and messages of one topic, read from a relay for an export."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 import time

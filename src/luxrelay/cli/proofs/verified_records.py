@@ -1,7 +1,5 @@
 """The file of `verify --records`: it gets its name only once the verdict is known."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """verify: check the proof of a message or of a period offline; the client's wheel is enough."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """verify, for the export of a period; and the verdict that the exporting commands print."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

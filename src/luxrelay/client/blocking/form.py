@@ -1,7 +1,5 @@
 """`BlockingForm`: the base of the blocking clients."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -12,8 +12,6 @@ The loop must need no lock that a caller may hold while it waits for the loop:
 A callback of the application may still block the loop, so a caller can limit its wait for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

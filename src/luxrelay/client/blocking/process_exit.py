@@ -1,7 +1,5 @@
 """`ExitHooks`: the last chance of a blocking client that the application did not close."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starting and waking threads, also where gevent has replaced them with greenlets."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`Activity`: the base of lanes, subscriptions, members and requests, and what they wait with."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

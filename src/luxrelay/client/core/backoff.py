@@ -1,7 +1,5 @@
 """How long the client pauses and waits."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

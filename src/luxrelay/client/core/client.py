@@ -7,8 +7,6 @@ Whether signatures are bound decides which messages are valid, so it is not left
 messages are checked. Unless the application has chosen, opening asks all relays, and most decide.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -8,8 +8,6 @@ own: its own clock then decides between two relays, and a single relay that answ
 Source: LP-6411 §2.3; decision G36.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Lanes, records and relays see only the blob, so whatever keeps a message keeps these too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

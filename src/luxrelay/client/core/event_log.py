@@ -1,7 +1,5 @@
 """The warnings that a subscriber logs for its events, unless the application takes them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -19,8 +19,6 @@ client was publishing to it, in this run or an earlier one, and still does in it
 That is kept once for the firm, so the word of any of its relays replaces that of the others.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -7,8 +7,6 @@ If a sequence was signed twice, both messages are in the history, each at its ow
 Relays send whole packs, so a page is cut to its records here.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

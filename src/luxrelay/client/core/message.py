@@ -5,8 +5,6 @@ must cost about a microsecond for each, so a record's header and attributes are 
 first read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, fields

@@ -4,8 +4,6 @@ The client moves only to a relay that has just said that it is not, and takes th
 so that clients with one list meet. Without such a relay it stays and takes what is served.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ To learn whether signatures are bound, a client takes the majority of the relays
 and a tie is an error.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

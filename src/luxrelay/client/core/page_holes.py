@@ -5,8 +5,6 @@ be checked at its ends, nor for a sender of which it has no message. An excerpt 
 other relays are asked for more of its pack.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ It says the name again at every change of topic. So a name goes once the horizon
 use, unless a queued message needs it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from hashlib import sha3_256

@@ -1,7 +1,5 @@
 """What the core is given: a runtime, and an object for each relay."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence

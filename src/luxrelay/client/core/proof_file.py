@@ -1,7 +1,5 @@
 """The proof files of a published and of a received message."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from luxrelay.bus import MsgHeader

@@ -15,8 +15,6 @@ relay. The limit of ``failover_s`` doubles with each further timeout within a mi
 moves. After a sign of overload in the last 30 s it stays, and waits 1.5 times ``failover_s``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """Asks whether a period is complete, and waits for that."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace

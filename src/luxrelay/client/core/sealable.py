@@ -5,8 +5,6 @@ any line, so a lock could stay held or deadlock. Each change is one `dict.setdef
 atomic.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 

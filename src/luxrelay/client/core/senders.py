@@ -4,8 +4,6 @@ The client filters, not the relay: a relay's filter could not be told from an om
 does not give its lane, so the owner of a lane is learnt from a verified header.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final

@@ -4,8 +4,6 @@ A relay is asked each time. An idle publisher or a subscriber with a full queue 
 outage, and a service that is not ready gets no traffic that would show its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`Topics`: the topics of one subscriber, and the one that a message was signed for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """`UnnamedTopic`: stands for the name of a topic that the application gave by its id."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.bus import NamespaceId

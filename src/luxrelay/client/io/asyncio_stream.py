@@ -4,8 +4,6 @@ The stream of anyio registers and unregisters its socket for every read, and giv
 loop for every write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

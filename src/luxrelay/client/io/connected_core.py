@@ -1,7 +1,5 @@
 """`ConnectedCore`: a client's core on the event loop's runtime and on real connections."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from functools import partial

@@ -6,8 +6,6 @@ and callers wait as in an outage (`may_retry`). It is final for a fixed token, a
 scope, and a revoked user whose new token is refused too.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import threading

@@ -4,8 +4,6 @@ The next attempt begins when the one before has failed or has been silent for `S
 address that drops packets does not use up the timeout.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """`RelayDialler`: opens the socket to one relay, and decides when HTTP has to do instead."""
 
-from __future__ import annotations
-
 import copy
 import math
 from functools import partial

@@ -1,7 +1,5 @@
 """Clients of several relays: each call goes to the current one, and to the next if that fails."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ anyio sets and cancels a timer for each. Here all waits of an asyncio loop share
 set again only when it fires or when a wait is due before it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any, ClassVar, Final

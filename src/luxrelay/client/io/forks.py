@@ -4,8 +4,6 @@ A relay learns that a worker has died when its connection ends, and TCP ends it 
 copy of the descriptor.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

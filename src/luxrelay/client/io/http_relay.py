@@ -1,7 +1,5 @@
 """`HttpRelay`: a relay by its HTTP routes, which serve everything but streams."""
 
-from __future__ import annotations
-
 import copy
 import math
 import secrets

@@ -1,7 +1,5 @@
 """Listings of several pages that continue at another relay, where their cursor is not valid."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from luxrelay.bus import ContentId, NamespaceId

@@ -4,8 +4,6 @@ Behind a proxy that passes no WebSocket, and at a relay without a free one, it p
 `HttpRelay`. Queries and blobs always go by HTTP.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import math

@@ -14,8 +14,6 @@ request has `_LIVE_FACTOR` times the limit of a silent relay, unless this one ha
 disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final

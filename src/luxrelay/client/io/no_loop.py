@@ -5,8 +5,6 @@ instead, so one ``send(None)`` runs it to its end. It runs in the caller's threa
 Ctrl-C and the callbacks, gevent patches its sockets, and a fork has no loop to lose.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time

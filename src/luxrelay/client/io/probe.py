@@ -1,7 +1,5 @@
 """The core's questions about a relay as HTTP calls, for the core and the low-level clients."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Which forward proxy the environment names for a gateway."""
 
-from __future__ import annotations
-
 import os
 import socket
 from base64 import b64encode

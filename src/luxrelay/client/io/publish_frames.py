@@ -8,8 +8,6 @@ halved when one exceeds the caller's budget, and double with each success.
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A client that nothing refers to closes once its queue is stored and its subscribers have ended.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The address may be a load balancer's, so a further connection may reach another 
 is kept meanwhile: the last relay of a cluster calls itself cut off too, and is all that is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final

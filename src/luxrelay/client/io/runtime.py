@@ -1,7 +1,5 @@
 """`AnyioRuntime`: the core's time and tasks on asyncio or trio."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

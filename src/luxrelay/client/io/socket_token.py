@@ -5,8 +5,6 @@ it fails, returns the same token, or returns one that the relay refuses. That ti
 of two readings of the relay's clock, so the client's own may be wrong.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, Final

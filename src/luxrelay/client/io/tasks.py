@@ -1,7 +1,5 @@
 """Tasks that belong to the event loop and not to the task that starts them."""
 
-from __future__ import annotations
-
 import contextvars
 import importlib
 import sys

@@ -3,8 +3,6 @@
 Source: architecture, rule 2.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -14,8 +14,6 @@ lookups hang at once in the process.
 Source: architecture, rule 4.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

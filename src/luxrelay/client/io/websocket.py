@@ -1,7 +1,5 @@
 """Opens the connection of a stream, and the WebSocket."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

@@ -6,8 +6,6 @@ and then marks those positions. The client's outbox cannot do this: the messages
 have to be saved in one step.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """`LogDestination`: the settings that decide which spool a handler uses, and their file."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

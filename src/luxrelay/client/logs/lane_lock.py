@@ -4,8 +4,6 @@ Spools of different users or state folders have only the key file in common. So 
 that file if possible, and it carries the last sequence from one state folder to another.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

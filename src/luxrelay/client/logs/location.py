@@ -1,7 +1,5 @@
 """Where a user's spools are, also if that user has no writable home."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

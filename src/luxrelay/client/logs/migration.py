@@ -1,7 +1,5 @@
 """Brings a spool that an earlier release has left into today's place and form."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from itertools import chain

@@ -3,8 +3,6 @@
 No record in a spool depends on any of this. It only decides how soon records are shipped.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -10,8 +10,6 @@ records have lain in the spool for `_WATCH_S`. It keeps the turn until none has 
 *The task takes no lock*: a signal handler may flush from any line of a log call.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

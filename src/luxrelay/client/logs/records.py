@@ -1,7 +1,5 @@
 """The payload and attributes of a log record, and of the handler's own notices."""
 
-from __future__ import annotations
-
 import logging
 import math
 import socket

@@ -1,7 +1,5 @@
 """How the handler reports its own failures: on standard error, never through `logging`."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -17,8 +17,6 @@ deleted before it. A segment that is shorter than its length file says, or missi
 lost records. A segment may lack that file. All methods raise OSError.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -10,8 +10,6 @@ or a budget, drops nothing: it may end, and the next process may have a better t
 *If no relay can say whether a message was stored*, its records go again, marked as repeated.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -17,8 +17,6 @@ processes that run at once, however many have ended. Only locks say who is alive
 ids, so containers may share the folder. Nobody waits for a lock.
 """
 
-from __future__ import annotations
-
 import errno
 import heapq
 import os

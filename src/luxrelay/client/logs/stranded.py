@@ -5,8 +5,6 @@ leaves the old spool behind. Nothing here ships such a spool, because its record
 another network, or may not be ours to sign. They are named until an operator ships them.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -8,8 +8,6 @@ file, but never opens or closes one. *The queue's task never waits for the lock*
 call may be waiting for that task. Each counter has one writer: the lock's holder, or the task.
 """
 
-from __future__ import annotations
-
 import _thread
 import errno
 import math

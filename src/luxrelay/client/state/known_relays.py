@@ -4,8 +4,6 @@ A scheduled job is a new process each time, and knows a relay that does not answ
 address. Without a record, or a folder for it, such a relay counts as a stranger.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

@@ -11,8 +11,6 @@ The marks of the 65,536 lanes that were written last are kept. A sender whose ma
 the relay's head, and readers recognise a sequence that it signs again by the newer timestamp.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import os

@@ -16,8 +16,6 @@ warning. No relay has acknowledged their messages to the application.
 The application has not chosen this folder, so a failure causes one warning and no error.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

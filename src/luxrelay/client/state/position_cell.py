@@ -13,8 +13,6 @@ A store into mapped memory is cheapest, but fails with SIGBUS. So the line is ma
 system where a full disk or a lost connection cannot make it fail.
 """
 
-from __future__ import annotations
-
 import io
 import mmap
 import os

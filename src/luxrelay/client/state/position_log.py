@@ -16,8 +16,6 @@ The snapshot names the first topic as ``namespace``, and any others as ``otherNa
 is taken by a subscriber that has at least one of them.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import threading

@@ -10,8 +10,6 @@ listed relay does not answer, the message keeps its sequence number, and readers
 sequence number for its key is below the message's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack, suppress

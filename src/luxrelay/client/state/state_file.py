@@ -1,7 +1,5 @@
 """`StateFile`: a versioned file that one process at a time keeps for one namespace."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager

@@ -5,8 +5,6 @@ it, and never synced: a topic that is forgotten merely waits for the client's ow
 A full file replaces the one before it, and a topic that is still in use is noted again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

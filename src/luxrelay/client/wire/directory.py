@@ -1,7 +1,5 @@
 """The calls that list a relay's topics by name."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """`EventDecoder`: the events in the messages of one stream."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Iterable, Mapping, Sequence

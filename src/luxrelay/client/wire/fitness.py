@@ -1,7 +1,5 @@
 """Reads which services a relay calls impaired."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

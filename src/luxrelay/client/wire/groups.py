@@ -1,7 +1,5 @@
 """The frames of a group's member."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

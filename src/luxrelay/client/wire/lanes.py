@@ -1,7 +1,5 @@
 """Reads what a relay says of itself, of a lane and of a policy."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ that takes nothing delays no other stream and no receipt.
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The frames of subscriptions to many lanes: topics' names, and positions in parts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads why a relay has refused a request."""
 
-from __future__ import annotations
-
 from luxrelay.bus.model.rates import Exceeded
 from luxrelay.errors import ClientRefusedError
 

@@ -1,7 +1,5 @@
 """Refuses a relay that is too old, whose missing fields would be read as defaults."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The call that publishes with replicas, and verifies the storage receipts of its answer."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A message in a single frame, which is all that relays and clients send, is frame
 wsproto takes a fifth of the time of verifying it. wsproto gets control frames and fragments.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import struct

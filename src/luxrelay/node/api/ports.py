@@ -1,7 +1,5 @@
 """Names the setting of a port that cannot be opened."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 Source: docs/reference/http.md; LP-6490.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ its suites are ECDHE with GCM, its least version is 1.2.
 Source: RFC 9325 §3.1, §4.2; docs/development/attacks.md.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import threading

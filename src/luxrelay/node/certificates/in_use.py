@@ -6,8 +6,6 @@ credentials in use only when two looks have found them unchanged, they load, and
 no handshake that succeeds now. Until then the old ones stay, and a warning says why.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -8,8 +8,6 @@ they are valid, because a peer may depend on them. Once they are not, they are l
 the replacement of an authority, unless the file has nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

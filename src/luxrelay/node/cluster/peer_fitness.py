@@ -13,8 +13,6 @@ The first question on a stream also asks the peer's name, and how much it keeps 
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping

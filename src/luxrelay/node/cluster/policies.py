@@ -5,8 +5,6 @@ With a gossip peer: when it connects, after each change, before a comparison of 
 learn. A relay without signed policies asks nobody.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

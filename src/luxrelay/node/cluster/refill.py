@@ -10,8 +10,6 @@ No step waits for a peer to be ready, and an unready relay serves its peers. So 
 together do not wait for each other.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator

@@ -5,8 +5,6 @@ message there, so contents are compared next; that is also how gossip peers are 
 leave large payloads out, and the list of wanted ones is bounded, so the store is searched last.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack

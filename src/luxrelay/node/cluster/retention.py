@@ -3,8 +3,6 @@
 A relay that keeps less loses messages that its peers have, and nothing else would show the cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

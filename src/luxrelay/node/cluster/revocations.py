@@ -16,8 +16,6 @@ once it is saved.
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Collection, Iterator

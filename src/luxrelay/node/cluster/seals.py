@@ -6,8 +6,6 @@ them, one at a time.
 Source: docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from struct import Struct

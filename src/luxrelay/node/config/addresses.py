@@ -1,7 +1,5 @@
 """Checks of the network addresses in a relay's file, made without loading libp2p."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

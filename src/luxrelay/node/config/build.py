@@ -1,7 +1,5 @@
 """Build a `NodeConfig` from a document, and report the settings that contradict each other."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings of ``[channel]``: defaults of the channels that are opened in a relay."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The settings of ``[consortium]``, and those that would let outsiders in."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

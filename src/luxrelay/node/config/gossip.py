@@ -1,7 +1,5 @@
 """The settings of ``[gossip]``, in the groups in which `NodeConfig` holds them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings of ``[limits]``: rates of live messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

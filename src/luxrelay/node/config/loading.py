@@ -3,8 +3,6 @@
 An invalid value is reported with its file, its line and what was expected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final

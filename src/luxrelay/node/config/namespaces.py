@@ -1,7 +1,5 @@
 """The ``[[namespace]]`` tables, and the ``[[retention]]`` tables that give them defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

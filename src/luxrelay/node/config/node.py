@@ -1,7 +1,5 @@
 """`NodeConfig`: the whole configuration of a relay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a relay keeps: the bounds that commands write and print, and what a change would delete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Every setting of a relay's file, collected from the dataclasses that declare them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from luxrelay.base.settings.field import settings_of

@@ -1,7 +1,5 @@
 """The settings of ``[store]`` that `NodeConfig` holds as a group."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.base.settings.field import setting_of

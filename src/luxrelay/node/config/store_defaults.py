@@ -1,7 +1,5 @@
 """The defaults of ``[store]`` that depend on the network and on the volume."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

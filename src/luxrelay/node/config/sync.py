@@ -1,7 +1,5 @@
 """The settings of ``[sync]`` that `NodeConfig` holds as a group."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Defaults are commented out, so the file shows every key and pins only what the operator changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.base.settings.load import REPEATED

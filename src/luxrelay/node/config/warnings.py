@@ -4,8 +4,6 @@ These are warnings, not errors, because the relay works with such a file. Only k
 differ from their default are reported, because the operator did not choose the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """The administrative calls of `Relay`: tokens, bans, connections, namespaces and groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

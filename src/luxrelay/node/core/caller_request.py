@@ -1,7 +1,5 @@
 """`CallerRequest`: a publish request with the rights and the CPU budget of its caller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 import trio

@@ -1,7 +1,5 @@
 """A relay's wall clock, corrected by its peers' while it is wrong."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING

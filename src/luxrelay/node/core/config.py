@@ -1,7 +1,5 @@
 """`GatewayConfig`: the settings of the HTTP, WebSocket and gRPC listeners for applications."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final

@@ -8,8 +8,6 @@ every listener checks all of its lanes.
 Source: LP-6421 §2.3.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

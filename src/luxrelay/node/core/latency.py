@@ -1,7 +1,5 @@
 """A histogram of durations with fixed buckets; thread-safe."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Logger names are public (``node.log_levels``), so code that moves keeps the name that it had.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

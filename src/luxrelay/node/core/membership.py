@@ -9,8 +9,6 @@ A roster can *limit* a pattern to some members. Its topics then cross only betwe
 and are sent only to a relay that has confirmed the limit, because any other would pass them on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product, starmap

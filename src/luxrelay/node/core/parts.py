@@ -1,7 +1,5 @@
 """The components of a node that `Relay` is built from."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 Source: LP-6421 §2.2, §4, §5.2; docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A transport decodes a request, calls `Relay` and encodes the result. All methods
 loop; whatever blocks runs in a worker thread.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The documents about peers and limits, which every transport returns with the same keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, fields
 from typing import Any

@@ -14,8 +14,6 @@ pause that doubles.
 Source: LP-6490; LP-6421 §2.3.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """`LoopWakeup`: lets any thread end the pause of a task on the loop."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

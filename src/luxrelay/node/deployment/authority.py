@@ -1,7 +1,5 @@
 """A private certificate authority for the relays of one operator."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from ipaddress import ip_address

@@ -5,8 +5,6 @@ The relay's store is read from its folder and the peers are asked at their sync 
 needs no token, and does not depend on whether the relay runs.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

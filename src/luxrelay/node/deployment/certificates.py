@@ -5,8 +5,6 @@ replacement. Each holder of a certificate has a copy, in which an operator's own
 Every file is replaced atomically, in an order that lets an interrupted command be repeated.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

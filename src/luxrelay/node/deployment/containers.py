@@ -4,8 +4,6 @@ Those files name the relays' folders and copy nothing from them, so the folders 
 of a cluster, and the commands that change tokens and certificates work on them as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

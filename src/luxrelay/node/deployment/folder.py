@@ -4,8 +4,6 @@ The relays' own files are the only record of a cluster. They are edited in place
 comments, and a new relay's file is a copy of an existing one, so an operator's changes carry over.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

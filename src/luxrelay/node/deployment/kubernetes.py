@@ -1,7 +1,5 @@
 """The files that run a cluster on Kubernetes, for ``kubectl apply -k``. No I/O."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The addresses and configuration files of relays that name each other. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

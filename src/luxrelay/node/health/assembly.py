@@ -1,7 +1,5 @@
 """Builds a relay's `FitnessMonitor` and what it reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reports a damaged store, and runs the background check that finds damage early."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Final

@@ -12,8 +12,6 @@ save acknowledgements. Another program may take that room too, so some is held b
 without a name, which is given up when the disk is full.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

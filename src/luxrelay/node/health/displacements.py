@@ -1,7 +1,5 @@
 """Warns the operator of stored messages that lost their slot."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from typing import Final

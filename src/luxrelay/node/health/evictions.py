@@ -1,7 +1,5 @@
 """The health check for messages that are evicted before their time to live has passed."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

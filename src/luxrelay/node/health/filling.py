@@ -1,7 +1,5 @@
 """The health check for a topic or a store that will refuse publishers when it is full."""
 
-from __future__ import annotations
-
 from luxrelay.bus import NamespaceId
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.health.problems import Problem

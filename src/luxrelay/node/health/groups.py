@@ -1,7 +1,5 @@
 """The health checks of consumer groups. They only warn, since any worker can cause them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

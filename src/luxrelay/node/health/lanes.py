@@ -1,7 +1,5 @@
 """The health check for a store that is running out of lanes."""
 
-from __future__ import annotations
-
 from luxrelay.node.health.problems import Problem
 from luxrelay.node.store import RelayStore
 from luxrelay.node.store.quotas import END_USER_LANES_PERCENT, WARN_LANES_PERCENT

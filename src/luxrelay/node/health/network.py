@@ -21,8 +21,6 @@ It keeps `WINDOW_S` / `LOOK_S` samples, and repeats a log line of one kind every
 Source: LP-6411 §2.3, LP-6490; decisions G36, G37, H14.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The paths to a relay's messages that a token's topic limit does not cover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.base.gate import is_loopback

@@ -1,7 +1,5 @@
 """`Health`: the checks of a relay. `luxrelay.node.core.fitness` acts on them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What an operator sees of the provider."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.node.core.provider.checks import ProviderChecks

@@ -1,7 +1,5 @@
 """The health checks of what a node's role in an open network requires of it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Final

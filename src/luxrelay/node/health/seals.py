@@ -1,7 +1,5 @@
 """The health check for records that do not suffice for seals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from luxrelay.bus import NamespaceId

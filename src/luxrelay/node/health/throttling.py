@@ -1,7 +1,5 @@
 """The health check for peers that this relay keeps slowing down."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Container

@@ -1,7 +1,5 @@
 """The periodic tasks of a running node; ``rounds.py`` runs and supervises each round."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ Its store may be empty or an old copy, and a sender that is given an old head si
 So the start gate stays shut until a peer that the relay knows has answered, whichever side dialled.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

@@ -1,7 +1,5 @@
 """What a running relay does when it begins or ends to follow a namespace."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

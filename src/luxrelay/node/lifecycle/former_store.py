@@ -1,7 +1,5 @@
 """Whether a relay may have acknowledged messages or revocations on a store that it has lost."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.base.os import fs

@@ -1,7 +1,5 @@
 """The file in which a relay remembers, apart from its store, which peers it has had."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping

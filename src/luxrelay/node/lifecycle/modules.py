@@ -13,8 +13,6 @@ reverse order, within `stop_s` in all; a module that does not end is logged and 
 Source: LP-6490.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

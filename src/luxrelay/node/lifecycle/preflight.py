@@ -1,7 +1,5 @@
 """Loads what a start loads beyond the configuration, with the start's code, and changes nothing."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping

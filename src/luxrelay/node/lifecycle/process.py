@@ -1,7 +1,5 @@
 """Tunes the interpreter and the allocator of a process that runs one node."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import sys

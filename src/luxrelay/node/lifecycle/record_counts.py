@@ -1,7 +1,5 @@
 """Finishes counting the records of a store that was written without those counts."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Compares two configurations: what a running node can apply, and what needs a restart."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from typing import Final
 

@@ -6,8 +6,6 @@ that is killed meanwhile finds the request at its next start. Files need no toke
 relay's user can write them.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

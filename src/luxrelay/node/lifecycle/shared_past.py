@@ -1,7 +1,5 @@
 """Which stored topics a start would send to members that could not have them in the last run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A receipt is sent only after its message is on disk, so a forced exit loses noth
 the orderly close of connections.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -4,8 +4,6 @@ The rule with the longest literal beginning gives a topic its limits. So a share
 can hide a rule with lower ones, which comes into force when a wider pattern replaces it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from luxrelay.bus.topics.patterns import TopicPattern

@@ -6,8 +6,6 @@ to read, and the metrics that are computed from several values. Labels come from
 Source: LP-6420 §9, LP-6421 §8, LP-6491; decisions G30, P45.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace

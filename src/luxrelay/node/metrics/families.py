@@ -1,7 +1,5 @@
 """Build Prometheus metric families from declared fields and from computed values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import accumulate

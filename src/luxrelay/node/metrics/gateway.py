@@ -1,7 +1,5 @@
 """The metrics of the gateway. Those not of groups restart from zero with the gateway."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.node.api.http.connection import ServerCounters

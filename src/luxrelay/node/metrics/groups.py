@@ -4,8 +4,6 @@ Each group has its own series, which `gateway.groups_max` bounds. End users choo
 groups that they create with JWTs, so those groups are summed, under names that no alert reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The metrics of the gossip port and the router."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The metrics of global topics, blobs, hosted namespaces and channels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

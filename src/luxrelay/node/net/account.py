@@ -15,8 +15,6 @@ that sends only useless data pays for all of it.
 Source: decisions P33, P34; LP-6420 §10; `luxrelay.base.limits.cost`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

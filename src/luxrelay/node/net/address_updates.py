@@ -20,8 +20,6 @@ that connection may be dead and is pinged first. The old addresses stay as a fal
 Source: LP-6420 §1.2; decisions G21, G40.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence

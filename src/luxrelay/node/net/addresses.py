@@ -1,7 +1,5 @@
 """Multiaddresses and peer ids: text to checked values and back."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

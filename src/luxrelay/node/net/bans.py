@@ -9,8 +9,6 @@ is capped at `OLD_BAN_MAX_MS`.
 Source: LP-6420 §5.3; decisions G16.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

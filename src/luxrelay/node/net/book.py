@@ -8,8 +8,6 @@ only connected to us have half of it, and a newcomer replaces only a peer that h
 Source: LP-6420 §1.2; requirements 20-02, 20-03, 20-05; decisions G21, G22.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

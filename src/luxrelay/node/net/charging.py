@@ -18,8 +18,6 @@ in `held` and logged once a minute.
 Source: decisions P33, P34; `luxrelay.node.net.account`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

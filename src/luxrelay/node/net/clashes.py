@@ -1,7 +1,5 @@
 """Recently seen clashes of identities and addresses, and their descriptions. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Every limit of the `net` package, declared once, with its unit and its reason."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Final
 

@@ -6,8 +6,6 @@ others. A flood from one address or one rented /24 therefore gets only its share
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from ipaddress import ip_network
 from typing import Final

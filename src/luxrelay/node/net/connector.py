@@ -3,8 +3,6 @@
 Source: LP-6420 §1.2, §1.3; decisions G21, G22; requirements 20-02, 20-05, 20-06.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Collection, Sequence

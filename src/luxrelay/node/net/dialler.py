@@ -14,8 +14,6 @@ connections and dials together.
 Source: LP-6420 §1.3; decisions G21.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 

@@ -23,8 +23,6 @@ The limits are in `NetConfig`. A full verdict queue answers IGNORE; a full write
 Source: decisions G39, G41; 20-58.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace

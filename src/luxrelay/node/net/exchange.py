@@ -9,8 +9,6 @@ candidates to dial. PRUNE carries the same records between gossip peers
 Source: LP-6420 §1.2; decisions G21; requirement 20-03.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

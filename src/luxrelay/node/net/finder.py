@@ -21,8 +21,6 @@ ignored.
 Source: LP-6420 §1.2; decisions G21; requirement 20-04.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`GossipState`: what other parts may know of gossip without calling its driver."""
 
-from __future__ import annotations
-
 from luxrelay.base.observers import Observers
 from luxrelay.gossip import PeerId
 from luxrelay.node.net.config import NetConfig

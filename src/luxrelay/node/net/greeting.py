@@ -3,8 +3,6 @@
 Source: decisions G32, G36; requirements 20-03, 20-55.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -14,8 +14,6 @@ Theory of operation
 Source: LP-6420 §1.3; decision G21.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator

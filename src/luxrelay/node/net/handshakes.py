@@ -13,8 +13,6 @@ cryptography starts, so that silent connections do not use up the rate.
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

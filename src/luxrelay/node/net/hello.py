@@ -10,8 +10,6 @@ time is not asked again.
 Source: LP-6420 §1.1; decisions G32, G36, G42; requirement 20-55.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

@@ -11,8 +11,6 @@ protocol. The ping protocol is answered too.
 Source: LP-6420 §1.1; decisions G29, G21.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

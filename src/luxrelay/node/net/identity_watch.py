@@ -20,8 +20,6 @@ is not probed for `clash_hold_s`, and not at all while the instance that answere
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple

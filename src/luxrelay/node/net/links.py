@@ -1,7 +1,5 @@
 """The gossip driver's state of one connected peer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -3,8 +3,6 @@
 Source: RFC 1035 §2.3.4, RFC 1123 §2.1; the libp2p peer id specification.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any, Final

@@ -19,8 +19,6 @@ the link, so the node does not pull again until the queue has drained once.
 Source: LP-6420 §4.1; decision G41.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

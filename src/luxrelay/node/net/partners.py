@@ -1,7 +1,5 @@
 """What the network needs to know of a consortium, and the tasks that follow its members."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import Protocol
 

@@ -22,8 +22,6 @@ and nobody agrees with us, so that a peer's restart changes nothing.
 Source: LP-6411 §2.3; decisions G36, H14.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Rate-limited log lines about peers that disconnect, reconnect, slow down or recover."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable

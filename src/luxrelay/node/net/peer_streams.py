@@ -6,8 +6,6 @@ reconnects, because only a restart changes its answer. `InboundStreams` lets a p
 replace its earlier one, which may be open on this side only.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ For tests and the demonstration, where something must send what no honest router
 `RelayHost` of its own, listens on nothing, and keeps no mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 

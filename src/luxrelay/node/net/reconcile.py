@@ -17,8 +17,6 @@ Source: docs/development/architecture.md; decisions J4, J5, J11; retention docum
 Implications".
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Sequence

@@ -6,8 +6,6 @@ rust-libp2p signs under another domain unless its ``_interop`` methods are used.
 Source: LP-6420 §1.2; decisions G21; requirement 20-03.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv6Address, ip_address

@@ -1,7 +1,5 @@
 """Keeps configured peers connected, dialling again after each loss."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Cancel scopes for cleanup in a task that is being cancelled."""
 
-from __future__ import annotations
-
 import math
 from typing import Protocol
 

@@ -26,8 +26,6 @@ counts as at least `LATE_S`.
 Source: LP-6421 §5.2.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Counters of the gossip driver, and the snapshot that contains them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from luxrelay.base.metrics import counter, gauge

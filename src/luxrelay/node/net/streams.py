@@ -12,8 +12,6 @@ carry a few, because a peer that follows no topic greets with an empty RPC; othe
 Source: LP-6420 §10, G29; requirement 20-58.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ choose our outbound peers. So the connection takes any free slot, and counts as 
 Source: LP-6420 §3.2, §6; decisions G10, G21.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -8,8 +8,6 @@ read at once and uses almost none.
 Source: decisions G21, G32; requirement 20-58.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

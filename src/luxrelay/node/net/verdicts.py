@@ -1,7 +1,5 @@
 """The bounded queue of gossip messages that wait for validation, in batches."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice

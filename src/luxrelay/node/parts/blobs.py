@@ -3,8 +3,6 @@
 Source: LP-6420 §2.2, §3.2, §4.2; decisions G11, G12, P28.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

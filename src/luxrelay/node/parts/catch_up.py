@@ -1,7 +1,5 @@
 """Builds the parts of a relay that fetch from peers what it has missed."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from typing import Final

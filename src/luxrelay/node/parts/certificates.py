@@ -3,8 +3,6 @@
 Source: LP-6490; docs/how-to/secure.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

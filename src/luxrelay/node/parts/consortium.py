@@ -1,7 +1,5 @@
 """Builds what a relay with a roster has in addition."""
 
-from __future__ import annotations
-
 from luxrelay.node.cluster.consortium.table import MemberTable
 from luxrelay.node.cluster.link.links import PeerLinks
 from luxrelay.node.parts.foundation import BaseParts

@@ -1,7 +1,5 @@
 """Builds a relay's parts for erasure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.bus import SignatureScheme

@@ -1,7 +1,5 @@
 """`BaseParts`: the parts of a relay that need only its configuration and its data folder."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Builds the driver of gossip, and its way into `Ingest`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Builds the path of messages into a relay: validation, `Ingest`, and the way of clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the links of a relay to its configured peers."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 

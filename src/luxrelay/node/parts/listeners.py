@@ -6,8 +6,6 @@ Two listeners of one node that share a port keep it from starting, and the syste
 Source: LP-6490; P37.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Limits of messages before the store: rates, fees, finality."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds what follows the messages that only this node has, on an open network."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

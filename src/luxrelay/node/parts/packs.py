@@ -1,7 +1,5 @@
 """Decides in which topics a relay lets senders pack records unasked."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Build the parameters of the gossip port and the router from a relay's configuration."""
 
-from __future__ import annotations
-
 from luxrelay import __version__
 from luxrelay.base.settings.field import arguments_for, values_in
 from luxrelay.bus import kzg_available

@@ -1,7 +1,5 @@
 """Whose block announcements a relay accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final

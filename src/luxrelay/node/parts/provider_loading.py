@@ -1,9 +1,8 @@
 """Loads the provider that a configuration names."""
 
-from __future__ import annotations
-
 import inspect
 import threading
+from annotationlib import Format
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -64,7 +63,9 @@ def _load(config: ProviderConfig) -> ProviderChecks:
     factory = _factory(config.entry_point)
     try:
         with suppress(ValueError):  # it has no signature
-            inspect.signature(factory).bind(config.folder, **options)
+            inspect.signature(factory, annotation_format=Format.STRING).bind(
+                config.folder, **options
+            )
     except TypeError as error:  # its text has names of parameters, and no values
         raise ConfigError(f"provider.options do not fit: {error}") from None
     checks = ProviderChecks(factory(config.folder, **options), config)

@@ -1,7 +1,5 @@
 """Builds a relay's `StartupRefill` with the steps that its peers call for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

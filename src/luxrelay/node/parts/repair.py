@@ -1,7 +1,5 @@
 """Builds a relay's `Repairer`, and subscribes it to the events that call for a repair."""
 
-from __future__ import annotations
-
 from itertools import filterfalse
 
 from luxrelay.gossip import PeerId

@@ -1,7 +1,5 @@
 """Builds the parts of a relay that sign and collect storage receipts."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Builds the resolved time of a relay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from luxrelay.gossip.roles import NodeRole

@@ -1,7 +1,5 @@
 """Builds a relay's lists of revoked users and tokens, with their exchange."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the parts that sign and fetch seals."""
 
-from __future__ import annotations
-
 from luxrelay.node.cluster.seals import SealStreams
 from luxrelay.node.core.resolved.values import AHEAD_MS
 from luxrelay.node.core.seals.service import SealService

@@ -1,7 +1,5 @@
 """Build the limits of the sync port and the status pages from a relay's configuration."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Derives the store's limits from a relay's configuration, and checks that the two fit."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The gossip topics that a relay's configuration makes it subscribe to and announce on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Builds the sync port, and the streams on which gossip peers make the same calls."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.bus.model.fitness import Service

@@ -1,7 +1,5 @@
 """Apply a file's overrides to the router's parameters, and read its table of peer locations."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Sequence
 from dataclasses import fields, is_dataclass, replace

@@ -8,8 +8,6 @@ slice says that it is needed. No counter is read and written back, so no counter
 Source: LP-6421 §5; decisions P11, P29; 21-39.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.bus import MsgHeader, NamespaceId

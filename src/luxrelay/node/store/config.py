@@ -5,8 +5,6 @@ Source: LP-6421 §1.1; retention document, "Parameters"; decisions J2, P1, P2, P
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum

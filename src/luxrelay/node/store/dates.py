@@ -7,8 +7,6 @@ as the bytes of its row, because every lane has one in memory.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 from typing import Final

@@ -5,8 +5,6 @@ times are written with the deletion itself, under ``deleted/``. A topic's rows s
 listed head or is configured, and then join those of its pattern, so the table is bounded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from struct import Struct

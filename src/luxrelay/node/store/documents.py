@@ -6,8 +6,6 @@ durable when it returns, and nothing expires.
 Source: decisions H19, H20.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, MutableMapping
 from itertools import islice

@@ -15,8 +15,6 @@ z                      `_Totals`
 ====  ===============  ============================================================================
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache

@@ -12,8 +12,6 @@ more.
 Source: decision J8.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

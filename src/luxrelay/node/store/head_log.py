@@ -5,8 +5,6 @@ The log is in memory. A cursor of another log of this process, as from before a 
 everything again; the server tells those of other processes apart.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable

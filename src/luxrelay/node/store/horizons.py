@@ -25,8 +25,6 @@ come and gone elsewhere, so its marks begin at what had expired by then. A short
 All this outlasts a restart, under ``absence/``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha3_256

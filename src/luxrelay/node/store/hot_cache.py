@@ -17,8 +17,6 @@ Source: LP-6421 §1.1, §8; decisions P30, P44, P45; 21-02.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

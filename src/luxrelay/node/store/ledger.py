@@ -7,8 +7,6 @@ published one, so a reader's state stays consistent without a lock. Rows and tre
 Source: retention document, "Merkle Tree Implications"; decisions P3, P4, J4, J8.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence

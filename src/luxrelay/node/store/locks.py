@@ -7,8 +7,6 @@ released it. A deletion cycle would thus keep it across all its chunks while a p
 Source: ADR 0006 §1; retention document, "Why GC writes via direct Arc"; decision P3.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

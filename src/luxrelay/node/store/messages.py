@@ -5,8 +5,6 @@ Source: LP-6421 §1.2; decisions P11, P14, P27, J6, J11.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from struct import Struct

@@ -18,8 +18,6 @@ Source: LP-6421 §2.2, §2.3; retention document, "Edge Cases"; decisions P1, P2
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter

@@ -22,8 +22,6 @@ Source: LP-6421 §1.1, "Why Per-Namespace Quotas?"; 21-31; decisions P13, P27, J
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field

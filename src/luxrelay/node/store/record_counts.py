@@ -8,8 +8,6 @@ A slice that was written without such rows has a row with an empty key. It says 
 key the others count; `maintenance.pack_rows` moves it to the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from luxrelay.bus import MsgHeader, NamespaceId

@@ -5,8 +5,6 @@ Any thread may call any method; writes are serialised. The read-only methods are
 Source: LP-6421; ADR 0006; docs/explanation/store.md.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

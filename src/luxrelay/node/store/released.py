@@ -14,8 +14,6 @@ one seek finds the run of a sequence. The value is the first sequence (8) and th
 (8).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from struct import Struct

@@ -33,8 +33,6 @@ If the wall clock jumps by more than five minutes against the monotonic clock, d
 Source: retention document, "GC Cycle"; 21-14; decisions J2, J8, P9, P12, P13, P14, P43.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left

@@ -6,8 +6,6 @@ the database open behind a closed one, so every handle lives in this module and 
 Source: architecture, rule 8; decisions P9.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -10,8 +10,6 @@ publishers have a receipt. They may exceed the store's limit by half.
 Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches".
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

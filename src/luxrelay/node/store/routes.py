@@ -14,8 +14,6 @@ Source: docs/development/link.md.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from enum import IntEnum

@@ -6,8 +6,6 @@ Held runs are disjoint, never adjacent, and sorted. There is at most one per sto
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple

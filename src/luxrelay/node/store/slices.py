@@ -23,8 +23,6 @@ slice without a table. A table without a row is garbage, and is dropped at openi
 Source: ADR 0006 §1; decisions P9, P12, J4; 21-12.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -10,8 +10,6 @@ Source: LP-6421 §8; retention document, "Metrics"; 21-46, 21-55; decisions P15,
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A write is not synced. It is in the log before the batch of the message that it 
 batch's sync covers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ A topic whose name is not known may match any rule, and has the longest time to 
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection, Mapping

@@ -6,8 +6,6 @@ thread.
 Source: decisions P22, P37, J6; architecture, rule 10.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol

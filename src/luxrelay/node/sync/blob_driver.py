@@ -7,8 +7,6 @@ cancelled at once. A caller either blocks until the fetch ends or gets a callbac
 Source: LP-6421 §5.2; P28; 21-37, 21-38.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

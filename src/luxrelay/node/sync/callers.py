@@ -7,8 +7,6 @@ all local programs have the same address: there each connection is a peer.
 Source: decisions P33, P34; 21-41.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import threading
 from collections import OrderedDict

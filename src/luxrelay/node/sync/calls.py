@@ -3,8 +3,6 @@
 Source: LP-6421 §8; decisions P34, J10.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -7,8 +7,6 @@ under way in memory is bounded by ``pages_max`` pages of ``page_bytes``.
 Source: LP-6421 §2.3; decisions P24, P25, P26; 21-25 to 21-28, 21-56.
 """
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

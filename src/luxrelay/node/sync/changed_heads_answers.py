@@ -4,8 +4,6 @@ The store's cursors count the changes of all topics. So those of a selection are
 differ in every answer: a token that is limited to topics must not learn when others change.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, cast

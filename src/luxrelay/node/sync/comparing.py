@@ -6,8 +6,6 @@ the window that both should hold, which also finds two contents of one slot.
 Source: decisions P25, P26, J5, J11; ADR 0006 §8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

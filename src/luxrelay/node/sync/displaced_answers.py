@@ -1,7 +1,5 @@
 """The server's side of ListDisplaced."""
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 

@@ -9,8 +9,6 @@ once a minute, with its count since the last line.
 Source: decisions J10; architecture, rule 9.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

@@ -1,7 +1,5 @@
 """`ListingAnswers`: the pages of ListHeads and ListHeld."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

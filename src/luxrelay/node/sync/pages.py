@@ -10,8 +10,6 @@ serialising submessages, against 2 µs. A test checks that both give the same by
 Source: LP-6421 §2.2; 21-18 to 21-22, 21-53, 21-57; decisions P18, P20, P21, P23, P35, P36, J11.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Source: LP-6421 §2.2; decisions P18, P22, P23, P35, J6; 21-18 to 21-24, 21-53, 21-56.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from functools import partial
 from math import ceil

@@ -13,8 +13,6 @@ time (`ContentTurns`). Interval lists still cover the whole window in every roun
 Source: decisions J4, J5, J11, P26; ADR 0006 §8.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

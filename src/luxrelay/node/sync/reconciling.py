@@ -3,8 +3,6 @@
 Source: decisions J4, J5, J11; retention document, "Sync Soft-Filter".
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict

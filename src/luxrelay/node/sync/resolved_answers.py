@@ -1,7 +1,5 @@
 """The server's side of GetResolved."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from typing import Final, Protocol

@@ -3,8 +3,6 @@
 Source: decisions P22, P26, J4, J11; ADR 0006 §8.
 """
 
-from __future__ import annotations
-
 from hashlib import sha3_256
 from itertools import filterfalse
 from typing import Final

@@ -3,8 +3,6 @@
 Source: LP-6421 §8 (`relay_sync_requests`, `relay_sync_latency_ms`).
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ it asks through. What gRPC gives a servicer, `StreamContext` gives here.
 Source: decisions J5, P33, P34, P37; retention document, "Sync Soft-Filter".
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

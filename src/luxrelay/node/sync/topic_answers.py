@@ -1,7 +1,5 @@
 """The server's side of ListTopics."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol
 

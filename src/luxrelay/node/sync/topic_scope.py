@@ -4,8 +4,6 @@ A call that names its namespaces is checked before it reaches the servicer. The 
 search apply this scope to their answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from collections.abc import Set as AbstractSet
 from contextvars import ContextVar

@@ -7,8 +7,6 @@ while and says how many it left.
 Source: LP-6421 §2.3; P24.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ A pack that loses a record keeps its row, header and content id, so the roots of
 lengths without a loop, so ``remainder`` has those as a pack, in which the omitted ones are empty.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ A pack has its payloads as Arrow has a column, so Python sees each pack and none
 For the column ``attributes`` it also decodes each distinct set of attributes in a pack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

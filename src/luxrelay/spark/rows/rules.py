@@ -18,8 +18,6 @@ Source: LP-6411 §3.2, LP-6410 §4; decisions H3(e), H14, H19, H20, J2, J6, P39.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache

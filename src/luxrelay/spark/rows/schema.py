@@ -6,8 +6,6 @@ are Unix milliseconds in UTC.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final

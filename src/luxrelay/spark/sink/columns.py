@@ -1,7 +1,5 @@
 """Maps the columns of a DataFrame to topic, payload, sidecar and envelope."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

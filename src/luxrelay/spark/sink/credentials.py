@@ -1,7 +1,5 @@
 """Reads keys, fees, token and certificates on the machine that runs a task."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping
 from pathlib import Path

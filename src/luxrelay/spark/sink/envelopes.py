@@ -1,7 +1,5 @@
 """Makes a message's envelope of a row's attributes, id and delay."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from itertools import repeat

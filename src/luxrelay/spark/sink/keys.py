@@ -5,8 +5,6 @@ different keys, which they derive from the one in ``keyFile``. The derivation is
 micro-batch of a query continues the same lanes, and their number stays bounded.
 """
 
-from __future__ import annotations
-
 from struct import pack
 from typing import Final
 

@@ -4,8 +4,6 @@ Spark prints options in plans and logs, so none of them is a secret: keys and to
 files or variables, which the tasks read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet

@@ -4,8 +4,6 @@ A pack stores its records as Arrow does, as offsets and data, so a pack is a few
 Nothing here explains why a row cannot be a record: such a row goes through `Columns.messages`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Publishes the messages of one task, through one client."""
 
-from __future__ import annotations
-
 import logging
 from asyncio import CancelledError
 from collections import defaultdict, deque

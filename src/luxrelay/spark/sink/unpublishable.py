@@ -1,7 +1,5 @@
 """Handles a row that cannot be published: it fails its task, or is skipped and counted."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ nothing to abort, and a commit only reports the rows that were skipped. A writer
 options and columns, which hold no secret.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain

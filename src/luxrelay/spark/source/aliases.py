@@ -1,7 +1,5 @@
 """The ids by which a planner knows the lanes that a cluster has numbered separately (`forks`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
 from typing import Final

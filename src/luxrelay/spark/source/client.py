@@ -1,7 +1,5 @@
 """`SourceClient`: the source's client of one relay, at a sync port or at a gateway with a token."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

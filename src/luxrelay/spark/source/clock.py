@@ -1,7 +1,5 @@
 """The time as a planner reads it and waits for it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Connects to a relay, and reads single fields of the messages that it serves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

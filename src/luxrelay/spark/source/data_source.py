@@ -12,8 +12,6 @@ relays' statements count.
 Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import MutableMapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The errors and warnings for the ledger's entries."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Final

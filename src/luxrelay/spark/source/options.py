@@ -6,8 +6,6 @@ value of them, so that every mistake is found before a relay is asked.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

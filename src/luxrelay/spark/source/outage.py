@@ -1,7 +1,5 @@
 """Waits for relays that have stopped answering, up to ``outageTimeoutMs``."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

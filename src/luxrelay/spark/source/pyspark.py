@@ -1,7 +1,5 @@
 """Refuses a Spark that the source and the sink do not run on."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ A segment is an Arrow IPC file or a Parquet file with the rows of ``schema.RAW``
 Source: decisions J8, P42; LP-6440.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ to be read is data loss, as with relays; one that cannot be read is an error tha
 Source: LP-6440; decisions J8, P42.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ partitions in the same way.
 Source: decisions J8, J11, P42.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor

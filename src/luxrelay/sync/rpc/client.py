@@ -8,8 +8,6 @@ caller verifies the messages themselves.
 Source: LP-6421 §2.2, §2.3; LP-6440; decisions P18, P22, P23, P24, P37, P38.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress

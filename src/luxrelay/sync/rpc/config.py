@@ -3,8 +3,6 @@
 Source: decisions P18, P22, P34, P37; architecture, rule 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 Source: RFC 6750; ADR 0002; decision P37.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -15,8 +15,6 @@ Theory of operation
 Source: decisions P24, P37; architecture, rule 4.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The client's side of ListDisplaced."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.base.proto import relay_sync_pb2 as pb

@@ -3,8 +3,6 @@
 Source: decisions J10; architecture, rule 9.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Final

@@ -6,8 +6,6 @@ frame it was.
 Source: LP-6421 §2.2; decisions P18, P22, P23, P35, P36.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

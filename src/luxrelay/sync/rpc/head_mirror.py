@@ -1,7 +1,5 @@
 """`HeadMirror`: a copy of some or all heads of one relay, kept current by ListChangedHeads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ grants no access, and counts only from the address of the peer's gossip connecti
 not know it ignore it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Several entries of ListHeads or ListHeld in one frame, which costs gRPC as much as one entry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Source: decisions P37, J8, H17.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 

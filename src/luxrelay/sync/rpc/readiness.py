@@ -1,7 +1,5 @@
 """A relay's readiness and identity on its sync port, as service names of gRPC's health protocol."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`RecalledLanes`: a copy of the lanes that one relay has forgotten since a time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The frames of RelayNode.PublishReplicated, to and from their values."""
 
-from __future__ import annotations
-
 from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.bus.proofs.storage_receipt import (
     NONCE_BYTES,

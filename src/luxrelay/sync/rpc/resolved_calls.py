@@ -1,7 +1,5 @@
 """The client's side of GetResolved."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.base.proto import relay_sync_pb2 as pb

@@ -1,7 +1,5 @@
 """`CallScope`: lets one thread end the calls that others are waiting in."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

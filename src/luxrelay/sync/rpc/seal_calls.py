@@ -1,7 +1,5 @@
 """Both sides of GetSeal."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

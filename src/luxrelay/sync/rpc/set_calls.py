@@ -3,8 +3,6 @@
 Source: decisions P22, P26, P28, J11.
 """
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Generator, Iterator, Sequence

@@ -6,8 +6,6 @@ same whatever carries it.
 Source: decisions J5, P37.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing

@@ -7,8 +7,6 @@ refusal (a gRPC status code and a text). One question at a time; a stream may ca
 Source: docs/development/sync.md; J5, P37.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, Final
 

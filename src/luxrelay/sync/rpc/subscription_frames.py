@@ -3,8 +3,6 @@
 Source: decision P23.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Final

@@ -7,8 +7,6 @@ and the key in it is the client's verified identity.
 Source: decisions P33, P37.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client's side of ListTopics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -33,8 +33,6 @@ remembered, and `GIVEN_MAX` each of given and of fetched blobs.
 Source: LP-6421 §5.2.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable

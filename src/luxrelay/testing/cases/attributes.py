@@ -1,7 +1,5 @@
 """Vectors of the message envelope, which carries attributes, an id and a delay in a blob."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.base.parsing.wire import from_hex, to_hex

@@ -3,8 +3,6 @@
 Source: decision G43.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """A case of a vector file, and the interface of a kind of vectors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 

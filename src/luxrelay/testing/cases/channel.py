@@ -1,7 +1,5 @@
 """Vectors of a channel's framing: segments, SDS messages, the Bloom filter and encryption."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -3,8 +3,6 @@
 Source: LP-6420 §3, §4.3, §7.1; decisions G4–G12, J7; 20-20, 20-33.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

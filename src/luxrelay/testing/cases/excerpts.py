@@ -1,7 +1,5 @@
 """Vectors of a pack's second signature, and of excerpts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -3,8 +3,6 @@
 Source: LP-6411 §2.9; 11-33, 11-34; decisions H3, H12, S6, S7.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import replace

@@ -8,8 +8,6 @@ Source: LP-6411 §1–§5; FIPS 204 §3.4; decisions H1–H12, H26, H32, J11; 11
 to 11-44, 11-50.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache

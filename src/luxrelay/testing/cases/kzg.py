@@ -1,7 +1,5 @@
 """Vectors of blobs with KZG commitments and proofs; writing them needs `luxrelay[kzg]`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Vectors of the multiplexed WebSocket: what a relay accepts, and how a client sorts its frames."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

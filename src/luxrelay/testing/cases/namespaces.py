@@ -3,8 +3,6 @@
 Source: LP-6410 §2; 11-12; decisions J6, S2, S3, S5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

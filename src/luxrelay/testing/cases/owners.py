@@ -1,7 +1,5 @@
 """Vectors of whose messages count for a reader that names a topic's owner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Vectors of packs, which carry many records in one message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 

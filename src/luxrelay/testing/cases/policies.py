@@ -3,8 +3,6 @@
 Source: LP-6410 §3; 11-23, 11-39, 11-40; decisions S1, S21, H33.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Vectors of the exchange of policy versions: a relay's chain, a frame, and what follows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any

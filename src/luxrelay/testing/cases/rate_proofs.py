@@ -1,7 +1,5 @@
 """Vectors of the frame that carries a channel's rate limit proof in a blob."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.base.parsing.wire import from_hex, to_hex

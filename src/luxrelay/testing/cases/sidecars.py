@@ -3,8 +3,6 @@
 Source: LP-6411 §2.10, LP-6470; 11-35, 11-36; decisions H3, S17.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import replace

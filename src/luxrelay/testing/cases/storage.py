@@ -1,7 +1,5 @@
 """Vectors of storage receipts, and of the frames by which relays ask each other for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

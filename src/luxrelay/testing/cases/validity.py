@@ -1,7 +1,5 @@
 """Vectors of the default policy, and of the verdict on a message of history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final

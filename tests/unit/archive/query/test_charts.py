@@ -1,7 +1,5 @@
 """The charts of the report."""
 
-from __future__ import annotations
-
 import re
 import xml.etree.ElementTree as ET
 

@@ -1,7 +1,5 @@
 """Places in the order of a store's index of senders."""
 
-from __future__ import annotations
-
 import random
 
 import pyarrow as pa

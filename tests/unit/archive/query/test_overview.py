@@ -1,7 +1,5 @@
 """The page about an archive, from tables written without Spark."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Questions to an archive, against a walk over all its messages."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import replace

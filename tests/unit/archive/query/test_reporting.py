@@ -1,7 +1,5 @@
 """The HTML page about a run."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from html.parser import HTMLParser

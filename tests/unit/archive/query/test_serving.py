@@ -1,7 +1,5 @@
 """An archive behind the sync port, through the real service and client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

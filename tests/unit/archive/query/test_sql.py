@@ -1,7 +1,5 @@
 """SELECTs over the tables of an archive, without a JVM."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """LP-6440's questions to an archive: by value, over HTTP, with proofs, and what is none."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

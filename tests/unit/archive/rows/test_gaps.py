@@ -1,7 +1,5 @@
 """The history of gaps, against sets of sequences."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

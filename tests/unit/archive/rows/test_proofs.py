@@ -1,7 +1,5 @@
 """Day roots and proofs of inclusion."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Summaries that grow are those that are made at once."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Any
 

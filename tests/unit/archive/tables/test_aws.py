@@ -1,7 +1,5 @@
 """Spark, delta-rs and obstore get one endpoint and one identity, and no error shows a secret."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What of writing a batch needs no Spark; the rest is in tests/integration/archive."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tables made and brought up to date without Spark."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Power cuts on a local disk, simulated by keeping only what was synced."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

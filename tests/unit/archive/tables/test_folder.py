@@ -1,7 +1,5 @@
 """The archive folder: marker, checkpoint and lock."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Why a sequence has no message, read from tables that delta-rs wrote."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every way to read a table gives the same rows, and none lets Arrow's threads call Python."""
 
-from __future__ import annotations
-
 import threading
 from datetime import date
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A version of messages under a reader, while others write and remove files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

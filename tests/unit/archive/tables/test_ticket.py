@@ -1,7 +1,5 @@
 """Only the current query of a living service writes batches."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Writers take turns beside a standing ingest; pauses are calls, so no test waits."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The archive beside relays: real stores behind real sync ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What an audit makes of its numbers; its queries are in tests/integration/archive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import date

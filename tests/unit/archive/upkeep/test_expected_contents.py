@@ -1,7 +1,5 @@
 """What of the archive a relay should hold, against sets and lists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What retention takes and leaves, by its own SQL; Spark runs it in tests/integration/archive."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import duckdb

@@ -1,7 +1,5 @@
 """From an archive into an empty relay store, with equal roots."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace

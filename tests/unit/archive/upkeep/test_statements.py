@@ -1,7 +1,5 @@
 """Reading signed statements; how they meet the tables is in tests/integration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Samples of an archive, checked against itself and against a real relay."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace

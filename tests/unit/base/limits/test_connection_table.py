@@ -1,7 +1,5 @@
 """Who may stand at a port, who gives way, and how fast connections are handed on."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.base.limits.connection_table import (

@@ -1,7 +1,5 @@
 """What a caller may cost, over all doors."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import fields
 

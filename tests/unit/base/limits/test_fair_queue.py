@@ -1,7 +1,5 @@
 """The fair queue for threads."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Fair shares in virtual time: rates, weights, ageing, places and stalled readers."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The pace of a machine beside the one on which prices were measured."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

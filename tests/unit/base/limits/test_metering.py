@@ -1,7 +1,5 @@
 """Whom the one meter of a node takes for known."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls that wait for their request, and streams that anybody may open."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """How many streams at once, and for how long."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 

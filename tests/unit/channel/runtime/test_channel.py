@@ -1,7 +1,5 @@
 """`ReliableChannel` on asyncio and on trio; long times under trio's virtual clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """One contract for whatever keeps the state of channels."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib.util import module_from_spec, spec_from_file_location

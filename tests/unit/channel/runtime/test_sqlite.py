@@ -1,7 +1,5 @@
 """State in SQLite: what a file may be like, and what a crash leaves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

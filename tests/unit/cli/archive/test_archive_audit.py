@@ -1,7 +1,5 @@
 """archive audit: what the command says of a comparison; its run needs Spark."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Options that the archive's subcommands share."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """archive ingest: options that reach the source; a run needs Spark."""
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

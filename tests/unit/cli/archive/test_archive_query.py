@@ -1,7 +1,5 @@
 """archive query: questions to an archive from the command; it needs no Java."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import shutil

@@ -1,7 +1,5 @@
 """archive register, as far as it needs no Spark."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

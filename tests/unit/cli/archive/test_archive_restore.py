@@ -1,7 +1,5 @@
 """archive serve: an archive that is looked at again and again."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 import threading

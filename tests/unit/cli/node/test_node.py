@@ -1,7 +1,5 @@
 """node init and node check: a file that works, and all that is wrong with one that does not."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A store written out by export and read in again by import is the same store."""
 
-from __future__ import annotations
-
 import io
 import json
 import time

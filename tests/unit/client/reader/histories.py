@@ -4,8 +4,6 @@ A history has up to three relays, of which one may lie, and a real subscription 
 from its position. docs/development/reader.md lists what is drawn and what is checked.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """Relays in memory for the reader's model: an honest one, by docs/reference/http.md, and a liar."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Usage: ``python -m tests.unit.client.reader.traces`` writes the file again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A relay's view of its certificates, and the commands that renew them; nothing listens."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The file as a whole: every mistake at once, the environment, profiles, the commented template."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the network says of a node: clock, silence, refusals; what is told, and how often."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

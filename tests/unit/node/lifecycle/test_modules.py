@@ -1,7 +1,5 @@
 """Modules: order of start and stop, restarts with a doubling pause, going down in order."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a running node takes over of a changed file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

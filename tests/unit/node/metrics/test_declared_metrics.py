@@ -1,7 +1,5 @@
 """Metrics that are declared on the fields of a dataclass."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.base.metrics import counter, gauge

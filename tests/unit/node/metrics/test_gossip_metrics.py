@@ -1,7 +1,5 @@
 """The gossip metrics of LP-6420 §9, from the numbers of a router that has worked."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Async tests of this folder run under trio, with virtual time and a deadline."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any

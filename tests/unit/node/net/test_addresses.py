@@ -1,7 +1,5 @@
 """Multiaddresses and peer ids: what is taken, and that nothing but AddressError is raised."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The list of bans: expiry, bound, and the file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The address book: what is worth keeping, and when to try again."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

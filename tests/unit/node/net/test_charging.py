@@ -1,7 +1,5 @@
 """What an inbound connection costs is charged, and what it brings is given back."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The bounds of the room hold together or are refused."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connections by address and subnet."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.node.net.config import NetConfig

@@ -1,7 +1,5 @@
 """The connector: a small network that never has enough peers is asked now and then, not always."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

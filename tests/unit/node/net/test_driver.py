@@ -1,7 +1,5 @@
 """What the driver does before there is a network; the rest is in the integration tests."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The hash table's memory: near peers first, so many and no more, signed records only."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

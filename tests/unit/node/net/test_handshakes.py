@@ -1,7 +1,5 @@
 """Who has a place before the handshake is done, and who goes for a newer one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The hello message: what goes in comes out, and nothing else is let in."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a host refuses before it touches the network; the rest is in the integration tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.errors import AddressError, ConfigError

@@ -1,7 +1,5 @@
 """Messages wait in bounded number and are judged in batches; our failures cost nobody a penalty."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import trio

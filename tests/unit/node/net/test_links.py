@@ -1,7 +1,5 @@
 """A link's waits end when they should, and its numbers survive its streams."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

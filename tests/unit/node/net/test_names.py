@@ -1,7 +1,5 @@
 """What a file may say is what can run: names and peer ids, checked without the library."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Protocol lines: short, in bounded memory, or an error of the library's own kind."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

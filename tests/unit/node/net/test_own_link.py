@@ -1,7 +1,5 @@
 """`OwnLink`: when our own link is slow, and when it is well again (G41)."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

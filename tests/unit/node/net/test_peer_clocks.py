@@ -1,7 +1,5 @@
 """Clocks of peers: what each says, who counts, and when our own clock is wrong (G36)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The library's loggers are silent, and stay so when asked twice."""
 
-from __future__ import annotations
-
 import logging
 
 import libp2p.network.connection.swarm_connection as connection_module

@@ -1,7 +1,5 @@
 """The diagnostic peer's one message of its own is what a router reads."""
 
-from __future__ import annotations
-
 from luxrelay.gossip import GossipParams
 from luxrelay.gossip.rpc import decode_rpc
 from luxrelay.node.net.raw_peer import subscription_rpc

@@ -1,7 +1,5 @@
 """Frames of the reconcile stream over links that are slow, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Signed peer records: ours, others', and forged ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Lost peers are dialled again at intervals that grow, in virtual time."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 from typing import cast

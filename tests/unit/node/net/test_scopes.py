@@ -1,7 +1,5 @@
 """Last words are spoken under cancellation, and not for ever."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The window of one connection over a simulated path: rate, round trip, a queue that drops."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

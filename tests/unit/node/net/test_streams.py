@@ -1,7 +1,5 @@
 """Frames are cut, gathered, bounded; slow takers end, and nobody waits for them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

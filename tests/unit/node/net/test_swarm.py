@@ -1,7 +1,5 @@
 """The swarm's own will is gone, and its limits are the configuration's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A TCP connection of ours, over a pair of sockets that never leave the machine."""
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The guarded multiplexer over an in-memory connection: lawful frames pass, others do not."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

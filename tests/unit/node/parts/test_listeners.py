@@ -1,7 +1,5 @@
 """Two listeners of a node on one port are found before it starts."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.node.parts.listeners import sharing_a_port

@@ -1,7 +1,5 @@
 """What a node's configuration means for those whom it serves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from luxrelay.base.limits.cost import Payer

@@ -1,7 +1,5 @@
 """What a node's file says of blobs, memory and quotas is what its store holds to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

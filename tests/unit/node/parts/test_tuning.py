@@ -1,7 +1,5 @@
 """What a file changes of the router's numbers, and the networks it names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A forge for messages and a way to open small stores, shared by the store tests."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A store whose disk refused a write takes writes again by itself."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

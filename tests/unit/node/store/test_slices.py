@@ -1,7 +1,5 @@
 """Slices are read as one table, cover every expiry once, and go as a whole."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Whom a call comes from."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """Frames joined by hand are the bytes protobuf would make."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

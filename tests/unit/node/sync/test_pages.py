@@ -1,7 +1,5 @@
 """Pages out of a store, without a network."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the server counts."""
 
-from __future__ import annotations
-
 from luxrelay.node.sync.stats import LATENCY_BOUNDS_MS, SyncCounters
 
 

@@ -1,7 +1,5 @@
 """An Arrow batch of raw rows into checked rows."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

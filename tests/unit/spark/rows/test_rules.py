@@ -1,7 +1,5 @@
 """Signing modes and policies, header by header."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 

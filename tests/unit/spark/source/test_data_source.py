@@ -1,7 +1,5 @@
 """The data source keeps PySpark's contract with sources."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Topics, bounds and decoded messages of the source; a value that names nothing is an error."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

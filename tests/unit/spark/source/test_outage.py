@@ -1,7 +1,5 @@
 """A stream outlives an outage of its relays, wherever it is, for a limited time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import ANY

@@ -1,7 +1,5 @@
 """What depends on the version of Spark; test_spark_versions.py runs the real ones."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pyspark

@@ -1,7 +1,5 @@
 """Asking relays: heads and messages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Segment files, written and read."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

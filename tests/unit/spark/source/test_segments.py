@@ -1,7 +1,5 @@
 """The source of segment files, without Spark."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from pathlib import Path

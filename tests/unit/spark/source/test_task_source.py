@@ -1,7 +1,5 @@
 """Tasks as rows: what says what to read, and who reads it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A limited micro-batch takes the oldest messages of all lanes, so that no later row is late."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """A client waits for a busy relay that says when to ask again, and for no other."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`get_blob`: how often a reading is gone on with when connections are lost."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

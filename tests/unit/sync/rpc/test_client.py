@@ -1,7 +1,5 @@
 """What the client refuses before it calls anybody."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

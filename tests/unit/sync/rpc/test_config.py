@@ -1,7 +1,5 @@
 """Bounds of server and client."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import fields
 

@@ -1,7 +1,5 @@
 """The channel to one relay, before it is dialled."""
 
-from __future__ import annotations
-
 import pickle
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A call that gRPC does not end is ended by a clock of ours, and nobody waits in it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

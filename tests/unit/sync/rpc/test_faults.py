@@ -1,7 +1,5 @@
 """Statuses as errors."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

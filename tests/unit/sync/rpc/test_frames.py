@@ -1,7 +1,5 @@
 """Frames to values and back, and what is not believed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

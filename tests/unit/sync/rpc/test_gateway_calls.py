@@ -1,7 +1,5 @@
 """The gateway's frames hold all that its JSON holds."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from google.protobuf.json_format import ParseDict

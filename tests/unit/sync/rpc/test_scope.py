@@ -1,7 +1,5 @@
 """Ending the calls that others wait in."""
 
-from __future__ import annotations
-
 from luxrelay.sync.rpc.scope import CallScope
 
 

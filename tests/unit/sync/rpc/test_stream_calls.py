@@ -1,7 +1,5 @@
 """Calls over a carrier in memory: the same answers as over gRPC, and an error for whatever else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

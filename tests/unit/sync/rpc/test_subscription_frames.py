@@ -1,7 +1,5 @@
 """Subscriptions as protobuf: there and back, and whatever else comes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

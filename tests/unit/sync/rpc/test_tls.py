@@ -1,7 +1,5 @@
 """Credentials are checked before anybody shakes hands."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Who gets a blob now and who is put off, on an uplink of a known rate."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.sync.rpc import uplink as bounds

@@ -5,8 +5,6 @@ leaves a relay that answers only once it has joined where `Placement` says, and 
 only after a new connection has failed too. A relay that has forged a job is tried last for a while.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

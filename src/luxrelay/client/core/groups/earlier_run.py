@@ -6,8 +6,6 @@ created later, and not after a deletion, it joins again as a member that reconne
 moves the group back to the earliest stored message.
 """
 
-from __future__ import annotations
-
 import re
 
 from luxrelay.bus.model.groups import JoinRequest

@@ -1,7 +1,5 @@
 """`Job`: a message of a group that the application acknowledges or fails explicitly."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -20,8 +20,6 @@ acknowledged, so the relay delivers it again.
 *A new stream* names what the application still holds, and repeats what is unconfirmed (`Reports`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine

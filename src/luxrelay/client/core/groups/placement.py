@@ -11,8 +11,6 @@ caught up when it shows that message itself. The check outlasts reconnections, w
 cause at will.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 Slow jobs are fetched one at a time, so that other members get the rest, and fast ones in batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A relay usually delivers each record of a pack as a job. One that cannot deliver
 Its records then run in turn under the pack's id, which is acknowledged only with the last one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from dataclasses import dataclass

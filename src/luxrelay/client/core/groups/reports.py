@@ -7,8 +7,6 @@ Application threads add to ``acks``, ``failures`` and ``progress``, whose single
 atomic. Everything else is for the loop.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import islice

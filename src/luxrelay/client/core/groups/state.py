@@ -23,8 +23,6 @@ In any other state an event changes nothing. Only the loop calls them, so they n
 application thread takes messages itself only while the member is ACTIVE.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final

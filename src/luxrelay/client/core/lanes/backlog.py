@@ -29,8 +29,6 @@ the resent message.
 Source: LP-6411 §2.2, §2.3; H17, J1, J6.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

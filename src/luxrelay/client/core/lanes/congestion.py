@@ -15,8 +15,6 @@ Without an earlier sign, a relay that lacks replicas is taken to be cut off from
 Source: docs/reference/failover.md.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

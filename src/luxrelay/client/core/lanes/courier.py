@@ -25,8 +25,6 @@ Unless its key is new too, its first batch is stored only on the condition that 
 Source: docs/reference/publishing.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Neither a relay nor this client can tell ciphertext from clear text. So the appl
 topics whose payloads it encrypts, and nothing is sent to any other topic with such a policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

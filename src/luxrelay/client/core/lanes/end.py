@@ -6,8 +6,6 @@ because a sequence must never be signed twice. A head beyond the other two needs
 without one it is only a *claim*, which `believed_end` weighs against those of the other relays.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ acknowledged is on at least one of any ``n - replicas + 1``, provided that those
 that is refilling a new disk has forgotten it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial

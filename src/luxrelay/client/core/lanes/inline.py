@@ -4,8 +4,6 @@ A `PublishLane` goes on trying in the background. A channel has its own retransm
 each batch itself. Both kinds use the same `Courier`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any, Final, Self

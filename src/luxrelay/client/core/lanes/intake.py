@@ -4,8 +4,6 @@ All lanes of a sender share one, because it has all the room that is left in the
 lane collects it between its batches; for an idle one, the thread has to `wake` the loop.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import groupby

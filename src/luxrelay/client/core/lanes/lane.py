@@ -5,8 +5,6 @@ only the callers' waits have an end. A second task signs the next batch meanwhil
 no task, timer or descriptor. While any lane is busy, application threads queue through an `Intake`.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """`OutagePauses`: the lanes of one client try an absent relay one at a time."""
 
-from __future__ import annotations
-
 import math
 
 from luxrelay.client.core.activity import Signal

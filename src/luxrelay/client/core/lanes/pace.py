@@ -1,7 +1,5 @@
 """`LanePace`: a sender's copy of the relay's token bucket, so that it is seldom refused."""
 
-from __future__ import annotations
-
 import math
 
 from luxrelay.base.token_bucket import TokenBucket

@@ -10,8 +10,6 @@ does a record that would be alone in its pack.
 *A pack that is refused for its size* is cut again, since relays do not announce all their limits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final

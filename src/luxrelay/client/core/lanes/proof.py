@@ -17,8 +17,6 @@ number only when every relay that may have the message reports that it does not.
 Source: docs/reference/publishing.md, docs/reference/known-issues.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final

@@ -1,7 +1,5 @@
 """`QueuedMessage`: one payload of a publisher, with the record of its attempts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final

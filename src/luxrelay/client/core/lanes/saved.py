@@ -1,7 +1,5 @@
 """The JSON in which a publisher's unfinished messages outlast its process."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`SenderContext`: what the lanes of one key and client have in common."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ Nothing says so in advance, and the relays that are away look the same as a rela
 So the client asks repeatedly, and for a while expects as many relays as it has found that way.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -19,8 +19,6 @@ follow a pack in one batch.
 *Bounds*: the caller bounds `SigningQueue.add` by ``records`` and ``size_bytes``.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

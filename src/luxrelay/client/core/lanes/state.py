@@ -30,8 +30,6 @@ event                  from                  to
 `StartStep` counts what a lane does only once. It is apart, because reviews begin during the start.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from luxrelay.bus.answers import Head

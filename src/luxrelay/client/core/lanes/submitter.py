@@ -13,8 +13,6 @@ large; all others are still sent. If an earlier attempt had no answer, clients w
 relay, and then report the message as possibly stored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """`PublishLaneTable`: the lanes of one key, each begun with its first message."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from dataclasses import asdict

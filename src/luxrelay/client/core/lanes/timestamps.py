@@ -9,8 +9,6 @@ message. One relay tells the second of them, but two relays would each acknowled
 relays of a cluster take turns with the milliseconds, and a lane signs with those of its relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

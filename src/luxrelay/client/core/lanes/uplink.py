@@ -10,8 +10,6 @@ link that it has not measured yet, the first such message may be signed and sent
 Source: docs/reference/failover.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

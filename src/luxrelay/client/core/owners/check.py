@@ -8,8 +8,6 @@ refused with. So a flood costs about a round a second, and leaves the stream mos
 A refusal also waits for a relay that has not answered, as long as the `PolicyWatch` awaits it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

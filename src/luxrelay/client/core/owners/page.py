@@ -1,7 +1,5 @@
 """`PageFilter`: the messages that one page of history may have, by ``senders`` and ``owners``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ A stream waits for its topics' policies one after another. So what one topic has
 relay must count for the others, or each would pay the same timeout. There is no I/O here.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

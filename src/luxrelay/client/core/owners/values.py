@@ -1,7 +1,5 @@
 """The argument ``owners``, and the versions in a position file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -12,8 +12,6 @@ grows back slowly while it answers. So a dead relay costs one turn, and one that
 of the time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

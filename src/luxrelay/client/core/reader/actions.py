@@ -1,7 +1,5 @@
 """What the reader says: items for the application's queue, and requests to its driver."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple
 

@@ -12,8 +12,6 @@ like a slow link, so what follows depends on the stream. There is no I/O here.
 | was not read, because the application took nothing | waits |
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

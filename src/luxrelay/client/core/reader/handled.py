@@ -8,8 +8,6 @@ relays send those again on every connection until they expire. So are those of a
 A message that is no longer remembered is repeated once, and never lost. There is no I/O here.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -15,8 +15,6 @@ before it was therefore never read: its sender has begun again, or the position 
 Source: docs/development/reader.md; LP-6411 §2.3.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -12,8 +12,6 @@ a relay passes over, declared or not, is first sought at the other relays.
 Source: docs/development/reader.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

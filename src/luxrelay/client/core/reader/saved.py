@@ -6,8 +6,6 @@ last `RETIRED_MAX` are remembered. Beyond that only a time remains, up to which 
 have been read.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64decode, b64encode
 from collections import OrderedDict

@@ -7,8 +7,6 @@ A relay that is silent about a gap is asked for another 12 times ``failover_s``,
 gives is ``late``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """`Sweeps`: how often a table of lanes is searched for those that the horizon has passed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _ROWS_PER_NOTICE: Final = 1024

@@ -20,8 +20,6 @@ behind a liar, so the reader reports the erasure and goes on asking.
 A relay that gives an excerpt votes for an erasure. The gap is then of the records that none shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise

@@ -6,8 +6,6 @@ relay sends it no other caller's replies. A random id pairs a reply with its cal
 Source: docs/how-to/request-and-reply.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import aclosing

@@ -9,8 +9,6 @@ can make a responder sign a reply to another caller, not even by copying that ca
 There is no I/O here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ the replies to other callers, so sequences cannot be counted as a subscriber's `
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace

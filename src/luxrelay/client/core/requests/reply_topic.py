@@ -1,7 +1,5 @@
 """`ReplyTopic`: where the replies of a service go, and the stream of those to one caller."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace

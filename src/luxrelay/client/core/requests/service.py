@@ -6,8 +6,6 @@ the member dies before that, another one gets it.
 Source: docs/how-to/request-and-reply.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ long to fill, so the limit is a quarter of the retention, unless acknowledgement
 suggest that this one was forgotten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ acknowledged, and every later change waits behind that one; inside a pack, that 
 of records is a number with a bit for each index, and a plain message has index 0. There is no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace

@@ -11,8 +11,6 @@ the same way, but never moves its lane: the gap that follows it does.
 *Other changes* of the position wait in the same queue, behind the events that report them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """`SubscriberQueue`: what the feeds have decided, and the application has yet to take."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -5,8 +5,6 @@ for open gaps. They share nothing else, and need no lock, since the reader's ite
 emits them. A task waits for room in the queue before it reads, and never after.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence

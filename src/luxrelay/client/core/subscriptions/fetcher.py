@@ -1,7 +1,5 @@
 """`RangeFetcher`: asks one relay for ranges of a lane, for a stream, a saved gap or a page."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

@@ -5,8 +5,6 @@ an excerpt has come, since a relay may yet give more. A pack that is no longer r
 repeated, and never lost. There is no I/O here.
 """
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from typing import Any, Final, NamedTuple

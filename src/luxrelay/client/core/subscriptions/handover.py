@@ -7,8 +7,6 @@ applies the claimed messages to the position. The claim of a pack is its `OpenPa
 finished before the next message is claimed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Queue, handover and position move by signed messages. A record costs only a step
 which is atomic, and a call of `OpenPack.save`. There is no lock, for the reasons in `SealableList`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from operator import length_hint
 from typing import Final

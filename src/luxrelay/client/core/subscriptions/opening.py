@@ -1,7 +1,5 @@
 """`FeedOpening`: where a feed begins, from the saved position, its start and the relays' heads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads all pages of a lane's range from a relay that may never end them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final

@@ -13,8 +13,6 @@ a repeat.
 *Bounds*: a place has the lanes that moved last, `LANES_MAX` or as many as the relay takes.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -21,8 +21,6 @@ goes on. Beyond the relay's ``positionsMax`` (at least 100,000), the longest idl
 earlier, and may be repeated. A subscriber remembers the last 1,024 gaps of a lane.
 """
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import Collection, Iterable

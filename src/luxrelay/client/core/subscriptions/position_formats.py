@@ -4,8 +4,6 @@ Opening replaces the file by a snapshot, so no other code meets an old format. M
 were also added within a version, so each is looked for by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ A position is valid at every relay, so a stream continues at the next one when i
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

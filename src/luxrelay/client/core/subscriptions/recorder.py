@@ -4,8 +4,6 @@
 past their newest message. So the position follows what the relay stores, not all that it ever had.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

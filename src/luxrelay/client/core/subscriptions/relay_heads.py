@@ -4,8 +4,6 @@ A relay may be behind its peers, for example while it refills a new disk. So a s
 the others' heads before it believes a gap, and to find where ``latest`` begins.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

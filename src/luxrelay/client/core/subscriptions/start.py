@@ -1,7 +1,5 @@
 """`Last` and times as the start of a subscription."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple

@@ -12,8 +12,6 @@ positions are by lane. The file keeps those of a topic that a run leaves out.
 Source: docs/reference/subscribing.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

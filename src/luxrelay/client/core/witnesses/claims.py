@@ -4,8 +4,6 @@ A head is only a claim. It is kept until the reader's position reaches it, or un
 asked the witness for the message. A witness that cannot show its messages is ignored for a turn.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ This is all that can be done for replies and for the ordered view, where a relay
 messages that it has. Any other subscriber has an `EndCheck`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress

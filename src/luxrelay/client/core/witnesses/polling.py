@@ -5,8 +5,6 @@ which lanes have changed, which costs nothing for idle lanes. All heads are list
 is incomplete: at first, and after a burst.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

@@ -13,8 +13,6 @@ period, so that the blocking low-level client needs no further thread.
 Source: docs/reference/failover.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ It runs in a task of its own, since a relay that does not answer must not delay 
 outlasts reconnections, which a relay could cause at will. It also leaves an impaired relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 

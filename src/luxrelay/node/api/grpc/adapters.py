@@ -1,7 +1,5 @@
 """`Relay` behind the blocking interfaces that `RelaySyncServer` takes as arguments."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextvars import ContextVar

@@ -1,8 +1,6 @@
 # ruff: noqa: N802 - methods have the names of relay_gateway.proto
 """The service RelayGateway: each method decodes a request, calls `Relay` and encodes."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Final

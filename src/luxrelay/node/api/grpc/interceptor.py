@@ -12,8 +12,6 @@ Tokens and rates are left to a `Guard`; a sync port has none.
 Source: RFC 6750; ADR 0002.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager

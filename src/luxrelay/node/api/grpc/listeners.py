@@ -3,8 +3,6 @@
 Source: ADR 0002.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

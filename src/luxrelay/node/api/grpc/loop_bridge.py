@@ -1,7 +1,5 @@
 """Calls from gRPC's threads into the event loop, where `Relay` runs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import Any

@@ -3,8 +3,6 @@
 Source: verdict codes of LP-6400; decisions P37, J8.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The relay's side of `luxrelay.sync.rpc.readiness`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A sync port that also answers searches from its own store, as an archive's does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

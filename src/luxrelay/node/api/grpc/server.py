@@ -6,8 +6,6 @@ whose text says what was wrong, and the server keeps running.
 Source: LP-6421 §2.2, §8; 21-18 to 21-24, 21-56, 21-57; decisions P18, P22, P23, P34, P35, P37, J6.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Passes the events of a subscription from the loop to the gRPC thread that sends them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence

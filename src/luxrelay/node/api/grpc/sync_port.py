@@ -1,7 +1,5 @@
 """`SyncPortPublisher`: publishing on the sync port, which has no tokens and so no `Relay`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

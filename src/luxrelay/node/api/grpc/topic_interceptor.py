@@ -5,8 +5,6 @@ requests are therefore checked here, and those that list or search get a `TopicS
 that neither table names is refused to a limited token, so a new one cannot forget the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final

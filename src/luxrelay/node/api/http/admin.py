@@ -3,8 +3,6 @@
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from luxrelay.base.parsing.wire import to_hex

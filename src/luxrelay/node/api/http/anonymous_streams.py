@@ -13,8 +13,6 @@ evicted before any of them.
 Source: docs/development/attacks.md.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ checked for every request, with or without a token.
 Source: docs/reference/http.md; RFC 6455 §10.2; RFC 6750.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode, urlsafe_b64decode
 from collections.abc import Callable, Iterator, Sequence

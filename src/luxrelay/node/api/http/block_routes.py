@@ -1,7 +1,5 @@
 """The HTTP routes for block announcements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ operator's publishers. One end user may have half of that quarter, and its last 
 users who send little, so a few large uploads do not stop everybody's short messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

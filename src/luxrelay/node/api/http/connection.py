@@ -7,8 +7,6 @@ that the client reads; `deadlines` extends the last two for a caller with a toke
 gets 400 and closes the connection; a bug gets 500.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ valid for the whole upload of one message.
 Source: docs/reference/failover.md.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

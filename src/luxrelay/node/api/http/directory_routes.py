@@ -1,7 +1,5 @@
 """The HTTP routes that list topics by name, and the lanes that have changed."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Final

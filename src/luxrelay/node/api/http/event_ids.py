@@ -15,8 +15,6 @@ After a resume other lanes may come first, so it names up to `PACKS_MAX`.
 Source: WHATWG HTML §9.2.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping

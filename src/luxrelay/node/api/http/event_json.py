@@ -1,7 +1,5 @@
 """The events of a subscription as the JSON of WebSockets and event streams."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from itertools import islice

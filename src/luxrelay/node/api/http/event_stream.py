@@ -8,8 +8,6 @@ curl exits with an error.
 Source: WHATWG HTML §9.2.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A `Route` says once what a path takes and returns. Requests are checked against 
 document is generated from it, so the two cannot differ.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence

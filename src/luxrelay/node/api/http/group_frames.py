@@ -3,8 +3,6 @@
 Each report of finished jobs takes 1.2 ms or more of an end user's CPU budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final

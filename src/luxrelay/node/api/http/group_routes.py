@@ -3,8 +3,6 @@
 A topic may be longer than a request's head allows, so the admin calls name it in a body.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from luxrelay.base.parsing.wire import to_hex

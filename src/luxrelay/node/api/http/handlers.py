@@ -3,8 +3,6 @@
 Source: docs/reference/http.md; RFC 9110 §13, §14.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence

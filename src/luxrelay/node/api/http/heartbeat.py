@@ -1,7 +1,5 @@
 """`Heartbeat`: one timer that pings all long-lived streams and checks their tokens."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Iterator

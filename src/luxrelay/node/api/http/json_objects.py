@@ -12,8 +12,6 @@ repeated members, deep nesting and lone surrogates.
 Source: docs/development/decisions/0011-json-without-msgspec.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, fields

@@ -1,7 +1,5 @@
 """The types that the members of a `JsonObject` may have."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable, Mapping

@@ -12,8 +12,6 @@ The binary layouts are big-endian:
 Source: docs/reference/http.md; LP-6411 §4.2; decisions H34, P22, P35, P40.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64encode
 from collections.abc import Collection, Sequence

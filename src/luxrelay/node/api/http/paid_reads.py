@@ -1,7 +1,5 @@
 """A socket that charges each read to the CPU budget of its client."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

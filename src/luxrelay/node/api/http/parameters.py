@@ -1,7 +1,5 @@
 """The parameters of a route, with their schemas and parsers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The HTTP routes that say whether a period is complete, and sign what it has."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Final

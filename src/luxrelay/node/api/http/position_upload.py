@@ -1,7 +1,5 @@
 """`PositionUpload`: the positions of a subscription that do not fit into its request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Source: decision J10.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

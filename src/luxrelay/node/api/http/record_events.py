@@ -1,7 +1,5 @@
 """The events of a pack in an event stream: one for each record, as if it were sent alone. Pure."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Requests for replicas and their answers, over HTTP and WebSocket."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

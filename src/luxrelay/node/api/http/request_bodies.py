@@ -3,8 +3,6 @@
 A member is `unchecked` where the relay checks it, so that gRPC returns the same error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final, Self

@@ -1,7 +1,5 @@
 """Strict parsing of a request line and its headers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

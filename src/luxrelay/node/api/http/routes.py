@@ -5,8 +5,6 @@ The OpenAPI document and the checks of requests are both made from it.
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -5,8 +5,6 @@ Those of requests come from their declarations in `request_bodies.py`.
 Source: LP-6411 §4.2; docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

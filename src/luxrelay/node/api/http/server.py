@@ -5,8 +5,6 @@ An unexpected exception is counted by kind and logged once a minute.
 Source: LP-6490; ADR 0004; docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

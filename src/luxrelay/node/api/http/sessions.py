@@ -3,8 +3,6 @@
 Source: docs/reference/http.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Sends the events of a subscription over a WebSocket or an event stream."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count

@@ -22,8 +22,6 @@ address: they would shut out its publishers, and everybody behind the same NAT. 
 Source: decisions G21, G23.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The counters of WebSockets and event streams."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.base.metrics import counter, gauge

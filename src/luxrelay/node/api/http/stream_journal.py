@@ -7,8 +7,6 @@ after a restart, is ignored: the lanes that the id does not name are then repeat
 dropped when the horizon has passed it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import OrderedDict, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Admits WebSockets and event streams, and closes each with the reason that it ended for."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

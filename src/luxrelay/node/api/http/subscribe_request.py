@@ -1,7 +1,5 @@
 """Decodes a subscription from a ``subscribe`` message or from the query of a URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final

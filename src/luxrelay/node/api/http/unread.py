@@ -5,8 +5,6 @@ the budget is exceeded, the oldest response of the client that has most bytes pe
 other readers lose nothing. One response always fits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -8,8 +8,6 @@ answers no ping for two ``ping_ms``, is let go. With a token, progress extends a
 Source: RFC 6455; ADR 0004.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 wsproto, against which the tests compare this, copies a payload five times and unmasks it in Python.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ limits of all apply. No branch can thus undo a restriction, or drop what it has 
 The result depends only on the set of versions, so relays that exchange theirs agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """`RosterDraft`: the next version of a roster, which follows all the given branches. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -9,8 +9,6 @@ extension. It lists the stamps of the versions that it follows.
 Source: docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ While a roster has several branches, a second file beside it has them all.
 ``node.keys_dir`` outlasts the data folder, so it gets a copy of the newest if it can be written.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ them only after it has confirmed the limit, and it confirms only what its whole 
 A relay of the cluster gets every topic, so it is sent no message until it has the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The warnings about a roster: against the configuration, and against what the peers have. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final

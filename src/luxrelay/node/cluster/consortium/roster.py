@@ -5,8 +5,6 @@ The signature covers a canonical form of the content, so the file may be indente
 Source: docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

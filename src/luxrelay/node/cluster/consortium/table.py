@@ -1,7 +1,5 @@
 """`MemberTable`: the members' relays as this one sees them, for status, metrics and health."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -7,8 +7,6 @@ when the stream opens and whenever it has a newer one. So each also learns what 
 Source: docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -4,8 +4,6 @@ A header may arrive without its blob, or with an excerpt before the order that j
 can then send the blob, so the relay asks for the excerpt along with the orders.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from typing import Final

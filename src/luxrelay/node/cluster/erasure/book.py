@@ -9,8 +9,6 @@ keeps the mark of what it has erased, so a start neither verifies nor applies th
 while a new or restored store gets all that it lacks.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence

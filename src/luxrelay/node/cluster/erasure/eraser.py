@@ -3,8 +3,6 @@
 Deleting and rewriting files are two tasks, so that a long compaction delays no later order.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice

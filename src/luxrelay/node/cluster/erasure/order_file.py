@@ -4,8 +4,6 @@ It lies beside the store, so that it outlasts a repair and an import. The relay 
 erase` both append, under a lock. Operators copy it and delete bad lines, with any editor.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

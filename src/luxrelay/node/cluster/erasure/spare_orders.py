@@ -3,8 +3,6 @@
 A firm's only relay has no peer that could send them again, while its partners send the messages.
 """
 
-from __future__ import annotations
-
 import logging
 
 from luxrelay.errors import NodeError

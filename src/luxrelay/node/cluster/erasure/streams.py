@@ -16,8 +16,6 @@ It also asks for the excerpts that its stored headers lack (`bare_packs`).
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import random

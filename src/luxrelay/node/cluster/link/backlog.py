@@ -8,8 +8,6 @@ Each bound trades memory for work and loses nothing: payloads for which the `Pus
 are read from the store again, and messages beyond `QUEUED_MAX` are found by a comparison.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

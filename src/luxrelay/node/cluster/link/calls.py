@@ -5,8 +5,6 @@ Together they are no larger than the peer answers promptly, so a commit never wa
 them.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

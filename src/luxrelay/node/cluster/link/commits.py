@@ -1,7 +1,5 @@
 """`CommitSender`: sends each commit as one frame, and hands the answers to its claims."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """`Comparison`: finds and sends, in the order of time, the stored messages that a peer lacks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The firms then differ in a shared topic, so both operators must know. These are 
 because a partner must not be able to make a relay unhealthy.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """`FrameStream`: the frames of one link on its stream, for several writing tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 

@@ -4,8 +4,6 @@ Commits are stored by the task that reads, so those that arrive meanwhile share 
 other frames have a task and a thread of their own, and never delay a commit.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

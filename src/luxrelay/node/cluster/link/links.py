@@ -7,8 +7,6 @@ While a link is open, gossip and catch-up leave its peer out.
 Source: docs/development/link.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Both ends of a link's marks; `core/resolved/book.py` has the rule."""
 
-from __future__ import annotations
-
 import math
 import time
 import zlib

@@ -1,7 +1,5 @@
 """`OnwardGossip`: announces to peers without a link what the links have brought."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final

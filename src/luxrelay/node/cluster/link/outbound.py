@@ -1,7 +1,5 @@
 """`LinkServer`: serves the subscriptions of configured peers, and keeps their backlogs."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

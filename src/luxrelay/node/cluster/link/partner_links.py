@@ -4,8 +4,6 @@ Nothing else in the relay waits for these links, except its start. A liar can in
 for ever, so no progress extends that wait; the relay's history is marked while they arrive.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ of any other topic, so a partner cannot probe for one.
 Source: docs/development/link.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """What both ends of a link work with, and what they count."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

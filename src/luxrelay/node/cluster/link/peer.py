@@ -1,7 +1,5 @@
 """`LinkPeer`: the other end of a link, and what a partner pays for its use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

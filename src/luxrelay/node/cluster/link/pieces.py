@@ -8,8 +8,6 @@ frame, and the peer's fetcher continues where the pieces have ended. That is bet
 the header does not wait, and the fetcher resumes after a break and asks other relays too.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ those of its own lanes stay behind it.
 Only a commit whose receipts a request is waiting for overtakes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from operator import attrgetter

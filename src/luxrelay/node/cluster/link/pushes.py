@@ -1,7 +1,5 @@
 """`Push`: the messages of one commit as one peer gets them; no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

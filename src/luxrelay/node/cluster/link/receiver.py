@@ -4,8 +4,6 @@ Messages enter as history, as those of a catch-up do. The relay takes only what 
 configuration carries, whatever the peer sends, and signs only for what its own store has synced.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A refusal may last, as with a full store, so only a few messages of each topic a
 Topics take turns, and one whose messages get through is sent at full speed.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """`StatedRoutes`: by which firms a peer says that it has its lanes; see `node/store/routes.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 

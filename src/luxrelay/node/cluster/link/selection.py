@@ -1,7 +1,5 @@
 """`Selection`: the topics that a relay wants of its peer; no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

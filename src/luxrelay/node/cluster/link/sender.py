@@ -6,8 +6,6 @@ delayed offers, and what the peer has refused for the moment. The stream is reli
 to be compared periodically: without new messages, only one mark a second is sent.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -3,8 +3,6 @@
 The links need ingest and gossip, and those ask about the links. So it is built before them all.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Iterable

@@ -7,8 +7,6 @@ and those that the partner has given. A pattern is looked up as if it were a nam
 Source: docs/development/peer-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 What a partner says only causes warnings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final

@@ -7,8 +7,6 @@ A busy peer answers some frames late whatever their size, and smaller frames wou
 more. So a late answer leaves the window at nearly as much as the peer has lately answered in time.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

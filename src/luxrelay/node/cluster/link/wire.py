@@ -7,8 +7,6 @@ answered in its order: commits, many of which may be under way, and all others, 
 Source: docs/development/link.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from hashlib import sha256

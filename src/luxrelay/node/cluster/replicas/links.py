@@ -5,8 +5,6 @@ writes, so a caller may be cancelled at any time; what it has queued is dropped 
 bounds the queue by the number of callers.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

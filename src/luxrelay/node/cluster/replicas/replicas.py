@@ -13,8 +13,6 @@ client verifies the receipts itself; they are verified here too, so that a lying
 wait. Nothing is remembered between requests.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -9,8 +9,6 @@ Any connected peer may ask. One that is not named pays with its CPU budget, and 
 together have half of the table and of the threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace

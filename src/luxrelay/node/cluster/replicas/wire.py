@@ -9,8 +9,6 @@ The asking relay opens one stream and keeps it. Numbers are big-endian.
 Answers come in any order. A COPY brings what an answer wanted, and has no answer of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

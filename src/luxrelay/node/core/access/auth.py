@@ -4,8 +4,6 @@ An idle gRPC subscription ends within 10 s of its token's expiry. An HTTP upload
 finish after its token expires, but not after it is revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum

@@ -16,8 +16,6 @@ If a second user writes to a topic that one has filled, the first can still send
 KiB that evict only its own. In a topic that does not evict, the only writer has the usual budget.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable

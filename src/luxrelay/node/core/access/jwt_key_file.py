@@ -7,8 +7,6 @@ In a key file for ``HS256``, a secret may contain spaces only if it is the file'
 that a stray sentence cannot become a secret.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -6,8 +6,6 @@ hold secrets; an entry is named by its line, its place in a set or its key id.
 Source: RFC 7517 (JWK), RFC 7468 (PEM), RFC 9864 (the algorithm name ``Ed25519``).
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ here, against the relay's injected clock.
 Source: RFC 7519; RFC 8725; the claim ``scope`` is that of RFC 8693 §4.2.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The file ``user-lanes`` keeps the budgets over a restart; a relay that has lost 
 again when its user next writes to it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ some, or lost its file, so it admits no end user before it has asked its peers. 
 or restored store may lack any of them, and waits for as long as its *pending file* exists.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

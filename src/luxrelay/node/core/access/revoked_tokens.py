@@ -4,8 +4,6 @@ Each relay has its own token file, and an old copy of that file may return. So t
 tokens travel between peers as revoked users do, and count whatever the token file says.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

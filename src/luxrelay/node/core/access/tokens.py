@@ -11,8 +11,6 @@ read-only topics. A reader refuses a higher version whole, and so never gives a 
 Source: docs/reference/http.md; decisions J10.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -5,8 +5,6 @@ a topic whose name the relay knows: one in its directory, or one that the reques
 that names its topics gets the same answer at every relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ Whatever is not known to be the caller's counts as another topic's. The answer i
 whether or not it exists, so a token cannot probe for the topics, senders or payloads of others.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

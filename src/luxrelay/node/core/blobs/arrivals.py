@@ -1,7 +1,5 @@
 """Updates the list of missing blobs and sidecars after each commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from luxrelay.bus import Code, MsgHeader, Verdict

@@ -14,8 +14,6 @@ listed again when there is room (`take_overflow`, `offer`).
 Source: LP-6421 §2.2; decisions J7, P28.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

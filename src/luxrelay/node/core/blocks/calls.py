@@ -6,8 +6,6 @@ one delays nobody.
 Source: LP-6420 §1.1, §2.2, §3.3; decision G12.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The hashes that this relay has announced as finalized, kept across restarts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

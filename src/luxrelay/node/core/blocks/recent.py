@@ -6,8 +6,6 @@ proposer and was recent, no more.
 Source: LP-6420 §2.2, §3.3; decision G12.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from itertools import islice

@@ -1,7 +1,5 @@
 """What the commit path knows of the peers that get a client's messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

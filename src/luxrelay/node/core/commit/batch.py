@@ -4,8 +4,6 @@ A header is decoded once, when its batch is built. Validation, the store, gossip
 subscribers then work on the same columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -5,8 +5,6 @@ request gets its path. A client that cannot verify a path gets a signature of it
 the commit and each peer build the trees themselves, from the messages that they have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

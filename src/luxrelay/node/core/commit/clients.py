@@ -6,8 +6,6 @@ Callers allow no cancellation between them, so what a cancelled request has comm
 gossiped.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace

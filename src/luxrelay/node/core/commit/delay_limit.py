@@ -4,8 +4,6 @@ The other half is for the workers. Peers' messages are not judged: the time to l
 relays and over time, and a refusal would leave a hole in what a client was told is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -14,8 +14,6 @@ enough, and no two charges can take the same last unit.
 Source: LP-6411 §2.9, LP-6422 §4; decisions S6, S7.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ covers the proofs, so anybody can attach wrong ones to another sender's header.
 Source: LP-6411 §2.4; decision H2.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Executor

@@ -7,8 +7,6 @@ Above 60 % of ``store.lanes_max``, queues delete the lanes that all their groups
 the archive has read. Above 75 %, end users can open no further lane in the topics of patterns.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.bus import Code, NamespaceId

@@ -12,8 +12,6 @@ provider or a fee account could change. The time to live and the quota account a
 which changes them when it learns a topic's name; each is one look-up there.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The relay that a client publishes to is the only source of the payload, so a rec
 alone would hide its loss.
 """
 
-from __future__ import annotations
-
 from luxrelay.bus import Code, Verdict
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.verdict import ignore

@@ -7,8 +7,6 @@ one write and notifies the observers of `Ingest.commits`. The calls are synchron
 Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

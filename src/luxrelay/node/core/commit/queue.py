@@ -10,8 +10,6 @@ own: large ones, those with KZG proofs or a question to the provider, and any wh
 catches up. `CommitScheduler` forms the groups, and refuses what has waited too long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

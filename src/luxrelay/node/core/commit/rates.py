@@ -11,8 +11,6 @@ operator chose them, so the default rates, which are meant for anybody else, do 
 Source: LP-6422.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter

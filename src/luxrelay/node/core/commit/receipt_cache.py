@@ -1,7 +1,5 @@
 """The newest receipts, and the peers that have echoed their messages since."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A message may go after its receipt, so a later request reads its fate from the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache

@@ -5,8 +5,6 @@ key signed the same bytes, and publishes its payload again. So a publisher may g
 with its requests, and what its own request has stored is reported to it as accepted, every time.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager

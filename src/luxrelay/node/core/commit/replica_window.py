@@ -11,8 +11,6 @@ A commit costs each relay as much as a dozen small messages. So requests that ar
 work on one commit wait for its receipts, and then share the next. A lone request never waits.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final

@@ -7,8 +7,6 @@ one that fails is answered from any state. A worker thread has it while it is st
 other times it belongs to the loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -6,8 +6,6 @@ at once. More threads would store no more, and would take the interpreter from t
 answers pings and serves subscriptions, and from the messages of peers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field

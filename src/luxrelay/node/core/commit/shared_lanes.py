@@ -15,8 +15,6 @@ there only once the peers have their earlier messages, which the next ones would
 Only signed messages that have passed validation can start a turn or a contest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Callable, Sequence

@@ -14,8 +14,6 @@ not wait for each other.
 *Bounds*: ``sync.start_held_max`` callers, each for ``sync.start_hold_ms``.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -7,8 +7,6 @@ exports spans by OTLP over HTTP, from a bounded queue in its own thread.
 Source: docs/how-to/monitor.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`CommitsUnderWay`: the batches between the start of their validation and their observers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -14,8 +14,6 @@ are checked by the sum of a lane's run; if that does not fit, each message is ch
 Source: LP-6411 §3.2; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace

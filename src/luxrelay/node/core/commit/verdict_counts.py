@@ -1,7 +1,5 @@
 """Counters of verdicts, for the metrics and the status page."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence

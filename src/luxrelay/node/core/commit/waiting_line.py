@@ -21,8 +21,6 @@ often, and refusals stay a small part of the relay's work.
 *Bounds*: `LineLimits` and `SHARES_MAX`. A full line refuses the requests that would be served last.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field

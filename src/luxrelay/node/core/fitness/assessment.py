@@ -17,8 +17,6 @@ its quiet period refuses nothing that no peer offers.
 For the trouble ``unfilled``, empty peers do not count at an empty relay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

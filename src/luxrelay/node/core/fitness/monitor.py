@@ -1,7 +1,5 @@
 """`FitnessMonitor`: holds the relay's current `Fitness`, and enforces it."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

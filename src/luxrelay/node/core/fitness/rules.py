@@ -3,8 +3,6 @@
 Source: docs/how-to/sick-relay.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -5,8 +5,6 @@ right to read a topic is not enough for either. A member chooses a dead letter's
 the relay signs one only while the group has a valid token that could publish there itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any, Final

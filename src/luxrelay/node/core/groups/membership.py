@@ -4,8 +4,6 @@ After a restart of the only relay, a worker keeps its jobs if it is back within 
 first worker that reconnects. A kill may lose the attempts and delays of the last 50 ms.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Final, Protocol

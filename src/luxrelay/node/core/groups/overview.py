@@ -1,7 +1,5 @@
 """`GroupOverview`: one group as operators and the other relays see it."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from dataclasses import asdict
 from typing import Final

@@ -1,7 +1,5 @@
 """What a group needs of the parts that talk to other relays."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

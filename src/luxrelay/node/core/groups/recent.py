@@ -1,7 +1,5 @@
 """`RecentStatuses`: the statuses of groups for callers that may ask at any rate."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """`Groups`: the consumer groups of one relay."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """`GroupRunner`: drives a `GroupMachine` between the feed, the store, its file and its members."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -13,8 +13,6 @@ has left the store.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final

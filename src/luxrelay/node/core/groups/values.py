@@ -1,7 +1,5 @@
 """The values that the parts of a consumer group exchange."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

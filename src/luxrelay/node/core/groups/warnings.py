@@ -1,7 +1,5 @@
 """`GroupWarnings`: logs what goes wrong in one group, each kind once a minute."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

@@ -12,8 +12,6 @@ how many do. A call reads one page at a time, no larger than the query's own and
 Source: LP-6440; decisions P20, P23, P38, J2, J8, P18.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

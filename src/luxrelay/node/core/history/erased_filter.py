@@ -1,7 +1,5 @@
 """`ErasedFilter`: keeps a gateway from serving erased messages that its archive still has."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from dataclasses import replace

@@ -14,8 +14,6 @@ unless they begin within the relay's window.
 Source: LP-6440; decisions P20, P23, P38, J2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -5,8 +5,6 @@ whether it touches one, and has the displaced messages only on request. Its limi
 and it ends with the whole message that reaches the limit.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable

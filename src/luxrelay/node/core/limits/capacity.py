@@ -1,7 +1,5 @@
 """How many connections and subscribers a gateway takes, from its settings and its descriptors."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from luxrelay.base.limits.descriptors import descriptors_max

@@ -5,8 +5,6 @@ count as requests, and a request that is refused before its caller is known coun
 A token of the operator takes from its buckets in advance, for many requests at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

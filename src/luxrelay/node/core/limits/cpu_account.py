@@ -1,7 +1,5 @@
 """One caller's view of the CPU meter."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """`PublishLoad`: whether a relay's own clients keep it busy."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ CPU time for one copy of new messages, so a client that polls keeps up. A /16 (I
 times the budget of an address, and all addresses together ten times.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

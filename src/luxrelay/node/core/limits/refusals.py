@@ -1,7 +1,5 @@
 """Refusals for a limit, a token or a web origin, named to the client and in the relay's log."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import defaultdict

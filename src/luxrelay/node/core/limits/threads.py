@@ -3,8 +3,6 @@
 `trio.to_thread.run_sync` takes two more turns, renames the thread twice, and needs a waiting task.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

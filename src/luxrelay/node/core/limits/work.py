@@ -3,8 +3,6 @@
 The CPU time of a thread is charged to the caller that the task works for (`PAYER`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable
 
 import trio

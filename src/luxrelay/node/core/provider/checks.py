@@ -11,8 +11,6 @@ otherwise date a message back to when it had the right. Configured peers' messag
 Source: LP-6411 §2.9, §3.2; decisions S7, S22.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

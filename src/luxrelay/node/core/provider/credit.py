@@ -4,8 +4,6 @@ None is ever forgotten: unlike a quota's end, theirs is not signed, so a provide
 name none. They are therefore read from the store on demand, and memory holds only those in use.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, MutableMapping
 from struct import Struct

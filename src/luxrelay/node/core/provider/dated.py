@@ -1,8 +1,7 @@
 """Calls a provider's method with the message's time if the method takes it."""
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 
 
@@ -12,7 +11,8 @@ class Dated:
     def __init__(self, method: Callable[..., object]) -> None:
         self._method = method
         try:
-            parameters = inspect.signature(method).parameters
+            # As text, because a provider may annotate with names that only its type checker has.
+            parameters = inspect.signature(method, annotation_format=Format.STRING).parameters
         except TypeError, ValueError:  # native code need not have a signature
             self._declared = self._takes = False
         else:

@@ -8,8 +8,6 @@ Keys cost nothing, so anybody can cause questions. These cannot evict a positive
 of its refresh, and so do not affect senders that are publishing already.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """The checks of fee kinds 2 to 4 that need no provider: signatures, paths and the price."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from dataclasses import replace

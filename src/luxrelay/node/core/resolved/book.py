@@ -23,8 +23,6 @@ Source: docs/development/link.md.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final

@@ -1,7 +1,5 @@
 """Since when a relay has carried each topic, however its configuration spells that; no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from luxrelay.node.core.resolved.values import ANY, TopicCover, parsed

@@ -6,8 +6,6 @@ only `ValueError`.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

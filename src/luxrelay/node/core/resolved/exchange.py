@@ -1,7 +1,5 @@
 """`MarkExchange`: the marks that one relay sends and takes, as its roster has it; no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final

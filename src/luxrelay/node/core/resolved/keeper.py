@@ -1,7 +1,5 @@
 """`ResolvedKeeper`: takes, saves and publishes a relay's table once a second."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The mark that follows from a relay's table and from what its peer is owed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The table says what the store has, which a change of the key does not alter. Wit
 earlier period would be unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from luxrelay.node.core.resolved.values import MarkSource, ResolvedTable

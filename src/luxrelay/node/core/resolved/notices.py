@@ -5,8 +5,6 @@ member's are passed on only once in `PAUSE_MS`. Within a cluster `Absence` repor
 possible loss follows every wipe there, even if each message had a second copy.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import sha3_256

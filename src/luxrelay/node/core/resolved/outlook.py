@@ -4,8 +4,6 @@ A member's marks concern only the topics that cross with it. They can keep a que
 a page of history as incomplete, and make an ordered group wait within that group's own bound.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.bus import NamespaceId

@@ -8,8 +8,6 @@ A comparison cannot find what was deleted before it ran. It ends with the store'
 deletions: what had arrived since the peer's last answer, and is gone, is a possible loss.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ its messages, its marks to that peer carry an open `Pause`. The peer then report
 relay is removed, or returns with an empty store. Any later mark without the pause closes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

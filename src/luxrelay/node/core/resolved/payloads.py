@@ -4,8 +4,6 @@ A peer of the cluster sends a large payload apart from its header, and its mark 
 header. The fetcher's own list cannot serve here: it forgets entries when it is full.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

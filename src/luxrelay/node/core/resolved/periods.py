@@ -1,7 +1,5 @@
 """Lists of periods; no I/O. A period includes its start and excludes its end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 Period = tuple[int, int]

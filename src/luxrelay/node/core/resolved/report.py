@@ -1,7 +1,5 @@
 """`ResolvedReport`: the resolved time in a relay's status, metrics and log."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

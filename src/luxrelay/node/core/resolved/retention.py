@@ -1,7 +1,5 @@
 """`TopicRetention`: how much of the past a relay still has of some topics; it reads no disk."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from luxrelay.bus import NamespaceId, topic_namespace

@@ -4,8 +4,6 @@ The order is an empty file in the store's folder. So it needs no token, outlasts
 with the store when the disk is replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`ResolvedTime`: a relay's resolved time, for its readers and its links."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

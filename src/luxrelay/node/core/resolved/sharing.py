@@ -4,8 +4,6 @@ A period is judged by what was shared then. Otherwise a new limit or a narrower 
 open or a lost period complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import pairwise, product

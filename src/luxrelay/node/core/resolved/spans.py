@@ -3,8 +3,6 @@
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter

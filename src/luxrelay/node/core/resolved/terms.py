@@ -13,8 +13,6 @@ A relay that the roster leaves out has no link on which a member could confirm a
 only for the messages that its listed peers had not stored while the topic still crossed there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@ Times are Unix milliseconds. A period includes its start and excludes its end.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """`SealService`: answers a client with this relay's seal, or with one that it fetches."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

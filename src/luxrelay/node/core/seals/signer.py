@@ -1,7 +1,5 @@
 """`SealSigner`: signs what this relay has stored of a topic in a period."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

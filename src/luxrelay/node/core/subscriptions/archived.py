@@ -4,8 +4,6 @@ An archive is slow and answers for one lane, so its messages are not merged: the
 lane, when a lane is first looked at.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -5,8 +5,6 @@ the first ones together. Topics take turns. A timestamp only orders the reading:
 a lane stays here until it is taken.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from heapq import heappop, heappush

@@ -6,8 +6,6 @@ No limit here makes a subscription leave out a lane: one that finds no room wait
 part, and where untrusted callers compete, the one that has the most is ended first.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager

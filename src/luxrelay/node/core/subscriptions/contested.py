@@ -12,8 +12,6 @@ start. A WebSocket or an event stream that resumes gets both contents of the con
 as new as its last message of the lane, or newer: a repeat, and no loss.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Finds the displaced messages that concern one subscription."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Messages that arrive in such a gap are not listed one by one. Only their lowest 
 are kept, and the gaps between the two are read again, so any number of them takes constant memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
 from operator import itemgetter

@@ -8,8 +8,6 @@ If a relay was cut off from a peer and messages expired there meanwhile, its sub
 reconnection and ``Missed``, within about a third of the time to live after the link returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import product, starmap
 from typing import Final, NamedTuple

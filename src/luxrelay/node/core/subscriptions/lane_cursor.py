@@ -1,7 +1,5 @@
 """`LaneCursor`: a subscriber's position in one namespace or lane."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 

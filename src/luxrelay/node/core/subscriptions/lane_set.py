@@ -6,8 +6,6 @@ message. A cursor is dropped as soon as it equals the shared position. A pattern
 its cursors stay until the horizon passes them.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

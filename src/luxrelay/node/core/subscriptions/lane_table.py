@@ -8,8 +8,6 @@ A row goes when the horizon has passed its newest message. Beyond the limit, the
 the store no longer lists go too. A lane without a row is read from its oldest stored message.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice

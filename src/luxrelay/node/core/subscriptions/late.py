@@ -4,8 +4,6 @@ These are further candidates of slots that were already sent and, with ``blobs="
 whose blob arrived after they were sent.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import Final
 

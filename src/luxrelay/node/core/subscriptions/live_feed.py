@@ -11,8 +11,6 @@ waits for a subscriber, so a slow one delays nobody.
 When notices were dropped, the table is compared with the store once, for all subscribers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -11,8 +11,6 @@ quiet for ``hot_ttl_ms``, because the time of its predecessor is no longer in me
 *Bounds*: runs that are kept hold ``SHARED_BYTES_MAX`` of messages, beside their encodings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

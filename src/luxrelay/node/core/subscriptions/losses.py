@@ -1,7 +1,5 @@
 """`Losses`: counts what a subscription drops at its limits, so that the subscriber learns of it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from luxrelay.bus.model.events import Dropped

@@ -4,8 +4,6 @@ The index does not say how many records a message has, so the newest ones are re
 is not read counts as one record: a subscriber then gets more than it has asked for, and never less.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ for expired messages, which are reported as a gap. A hole is reported once, afte
 Each invalid message is reported once too, with its code.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.bus import Code

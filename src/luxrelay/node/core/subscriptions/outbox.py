@@ -1,7 +1,5 @@
 """`SubscriberOutbox`: applies a subscriber's filter to messages and collects the events to send."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Mapping
 from dataclasses import replace

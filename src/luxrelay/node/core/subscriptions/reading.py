@@ -1,7 +1,5 @@
 """The blocking reads of the store that a subscriber makes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

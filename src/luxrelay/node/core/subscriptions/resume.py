@@ -6,8 +6,6 @@ Up to the lane's first descent that is newer too, such messages come last, and a
 them. From there on it takes a scan.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from luxrelay.bus import NamespaceId

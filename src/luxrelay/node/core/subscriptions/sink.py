@@ -1,7 +1,5 @@
 """`Sink`: a transport's end of one subscription."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Puts the contents of contested slots among a subscriber's events, by their sequences. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -12,8 +12,6 @@ A client without `Progress` cannot name every lane when it resumes. It then send
 `StartResolver.since_ms`, which is early enough for every message that is published after the start.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Final

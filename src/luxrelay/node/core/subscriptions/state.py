@@ -43,8 +43,6 @@ Source: LP-6411 §2.2, §2.3, §3.2; LP-6420 §8.1; LP-6421 §2.3; 20-38 to 20-4
 P24, P25, J6, J11.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from heapq import merge

@@ -8,8 +8,6 @@ before was sent, so a slow subscriber costs no memory beyond its positions.
 Source: LP-6421 §2.3; decision P23.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence

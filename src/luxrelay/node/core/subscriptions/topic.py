@@ -10,8 +10,6 @@ Messages reach it in one of three ways, cheapest first:
 It starts from the feeds' tables, and keeps a position only for a lane in which it differs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """The values that a `SubscriptionMachine` takes and returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

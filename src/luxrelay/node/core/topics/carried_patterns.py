@@ -1,7 +1,5 @@
 """Refuse a subscription by a pattern that nothing at this relay can match."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.base.parsing.text import clean

@@ -4,8 +4,6 @@ A reader compares them with what its own relay has delivered. The store's log of
 from its end, in memory, so idle lanes cost nothing and a backlog does not hide the newest change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import cache
 from typing import Final

@@ -10,8 +10,6 @@ always taken, and dropped at once if none of them is stored. Only the names that
 of their messages are limited.
 """
 
-from __future__ import annotations
-
 import heapq
 import secrets
 import threading

@@ -7,8 +7,6 @@ come from the commits' notices, so a watch of idle topics costs nothing and read
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache

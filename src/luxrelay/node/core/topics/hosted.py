@@ -19,8 +19,6 @@ requested of the applications', never an operator's. Untrusted applications may 
 Source: LP-6420 §2.2, §8.2; decisions J6, G28, G34, G35.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import OrderedDict

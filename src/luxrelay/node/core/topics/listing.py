@@ -1,7 +1,5 @@
 """`TopicListing`: the calls of `Relay` that list topics by name, within a caller's token."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from typing import Final, NamedTuple

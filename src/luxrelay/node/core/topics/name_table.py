@@ -4,8 +4,6 @@ It is an object of its own because `HostedNamespaces` matches patterns against t
 directory asks that class which topics are configured.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final

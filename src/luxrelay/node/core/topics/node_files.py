@@ -1,7 +1,5 @@
 """`NodeFiles`: the lists of retired keys' messages on a relay's disk, a file for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache

@@ -4,8 +4,6 @@ A version is on disk before it is in force or passed on. The files lie beside th
 that neither retention nor the loss of that store lets a removed writer in again.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """`TopicSelection`: the names that match a caller's patterns and that its token allows. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ no batches for `REST_S`. One that only fails keeps them: single requests would a
 *Bounds*: `QUEUED_MAX` blobs for each peer, each for `QUEUED_S`; `PEERS_MAX` requests at once.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, OrderedDict, deque

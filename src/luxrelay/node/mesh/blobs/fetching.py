@@ -11,8 +11,6 @@ A reader's request fetches a blob as long as its header lives, also one that the
 Source: LP-6421 §5.2; 21-37, 21-38; decisions J7, P28.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ covers blobs that came by catch-up or before a restart.
 Source: LP-6420 §1.1, §3.2; decision G3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 

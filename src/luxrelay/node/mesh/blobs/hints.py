@@ -3,8 +3,6 @@
 Source: LP-6420 §3.2; decisions G3, G10; 20-11.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final

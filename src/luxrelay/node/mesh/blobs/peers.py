@@ -5,8 +5,6 @@ Only connected peers are asked; `luxrelay.node.mesh.blobs.providers` connects to
 Source: LP-6420 §3.2, §4.2; decisions G10, P28.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress

@@ -12,8 +12,6 @@ hints are few, and a node that has one message of a burst has the others too.
 Source: LP-6420 §3.2; decisions G10, P28.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager

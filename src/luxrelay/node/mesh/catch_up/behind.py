@@ -8,8 +8,6 @@ Once a link's first comparison has ended, a message is not missed if it is a par
 peer passes it on within 10 s of getting it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection
 from typing import Final

@@ -1,7 +1,5 @@
 """`BlobCatchUp`: fetches from peers the blobs that stored headers lack."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

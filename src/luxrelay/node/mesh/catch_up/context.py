@@ -1,7 +1,5 @@
 """What catching up, comparing and fetching blobs all work with."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ So a relay polls the list of each configured peer that has no link, and what it 
 history: the store decides by its own slot which content is displaced.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable, Sequence

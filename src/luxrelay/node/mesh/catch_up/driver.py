@@ -7,8 +7,6 @@ the sequences come the blobs that stored headers still lack. Peers with a link a
 Source: LP-6421 §2.2, §2.3; decisions J7, P24, P25, P26, P39.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -8,8 +8,6 @@ it may have expired in between. Nor does a refusal, or an answer above one of ou
 Source: LP-6420 §5.1; 21-28; decisions P26, P39.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

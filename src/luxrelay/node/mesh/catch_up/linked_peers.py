@@ -5,8 +5,6 @@ the ends of lanes that it has deleted meanwhile, of which readers must learn. Wh
 shows holes, it is repeated slowly, so that the reported lag stays true.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Which peers the operator has listed, whose messages are judged by validity alone."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from luxrelay.node.net.addresses import parse_peer_address, peer_id_from_text

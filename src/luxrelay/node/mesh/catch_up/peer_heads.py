@@ -4,8 +4,6 @@ A signed message proves a head, which a peer's word does not. It is stored only 
 for the head of its lane: stored at once, it would put a hole before every reader of every lane.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing

@@ -6,8 +6,6 @@ messages that no other peer has, and what it sends is verified anyway.
 Source: 21-27, 21-28; decision P26.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final

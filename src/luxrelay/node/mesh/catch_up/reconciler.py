@@ -3,8 +3,6 @@
 Source: LP-6421 §2.2, §2.3; decisions J7, P25.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """`CatchUpSide`: the three kinds of round that fetch from peers, and what they report together."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`StoreSink`: what catch-up and reconciliation ask of a relay's store, and how it takes a page."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The validator, the feed and gossip ask about it, and catching up needs all three
 object of its own, which is built before them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

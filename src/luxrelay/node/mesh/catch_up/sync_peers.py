@@ -1,7 +1,5 @@
 """`SyncPeers`: the connections to the relays in ``sync.peers``, and how they have behaved."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Container, Sequence

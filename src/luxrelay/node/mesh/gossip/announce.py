@@ -8,8 +8,6 @@ left to the backlog (`pacing.py`).
 Source: LP-6420 §3.1, §4.2; G8, G34, G43, J7.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """`AnnouncementBacklog`: holds back what `AnnouncementPacer` delays, and announces it later."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

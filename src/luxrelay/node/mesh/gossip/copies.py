@@ -11,8 +11,6 @@ would not be forwarded, and would count against the peer that sent it.
 Source: LP-6420 §2.2, §4.3; decisions G2, G20; 20-23.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

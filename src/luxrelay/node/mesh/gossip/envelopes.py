@@ -7,8 +7,6 @@ its one signature and its time are checked here, and its rows have no announceme
 Source: LP-6420 §3.1, §4.2, §7.1; G6, G8, G20, G31, G43, J6, J7; docs/reference/verdicts.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ cached. Messages that clients publish here are also announced on the global topi
 Source: LP-6420 §2.2, §3; 20-08, 20-11, 20-12; decisions G10, G12, G28, J6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import Final
 

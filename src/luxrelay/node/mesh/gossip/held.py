@@ -5,8 +5,6 @@ envelope is validated again, and what is accepted is forwarded. What does not fi
 long, is left to catch-up.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

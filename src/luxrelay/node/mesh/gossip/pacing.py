@@ -16,8 +16,6 @@ also faster than waiting for a long queue.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ A peer that has used up its CPU budget gets no response.
 A confirmation is the peer's word. No proof could keep a peer from deleting a message afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -14,8 +14,6 @@ A topic that no chosen relay follows is taken for a local one, and is slowed onl
 *Health warns* of only copies that are overdue, and of those that the store has deleted.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

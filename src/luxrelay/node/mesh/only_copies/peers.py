@@ -1,7 +1,5 @@
 """`Confirmers`: which peers are asked about a topic's only copies, and when."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import OrderedDict

@@ -4,8 +4,6 @@ The store has the messages, so the file only says in which periods they are unco
 that is a moment old is safe: it makes the node ask about more messages, not fewer.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import Counter

@@ -8,8 +8,6 @@ cut. A lost entry is reported for `SHOWN_MS`.
 a held one is unknown from then on, and is reported as such.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ topic is not marked again for ten times as long, unless its policies change.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ little. Two messages in one slot are left to the periodic comparison of contents
 of a cut that has just ended.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container

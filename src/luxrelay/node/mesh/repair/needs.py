@@ -19,8 +19,6 @@ comparison has left them unfinished, or any comparison has brought messages of t
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ for the stream's end. A notice is only a claim: its receiver compares with the s
 own limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

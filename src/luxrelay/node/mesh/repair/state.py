@@ -4,8 +4,6 @@ Pages of history, subscriptions and health ask about it, and repair needs what t
 an object of its own, which is built before them.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -7,8 +7,6 @@ A batch has whole blobs with SHA3 commitments only. Ranges, KZG proofs, sidecars
 left to the requests of `wire.py`. The requester ends the stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import Final, NamedTuple

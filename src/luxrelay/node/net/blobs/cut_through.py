@@ -6,8 +6,6 @@ The last byte is withheld until the blob is stored and the bytes sent are known 
 complete response therefore vouches for the blob, and one that ends early does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

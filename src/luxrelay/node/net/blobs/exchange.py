@@ -7,8 +7,6 @@ peer to ask and what to do with a response. `_blobs/server.py` answers the reque
 Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28; 20-58, 21-37, 21-38.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

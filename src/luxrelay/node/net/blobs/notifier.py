@@ -4,8 +4,6 @@ A peer that asked for a blob that we are fetching ourselves is notified when it 
 (`BlobRequest.here`), so that along a chain of relays each asks once.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads the response to a blob request, piece by piece."""
 
-from __future__ import annotations
-
 from luxrelay.base.observers import Observers
 from luxrelay.errors import FrameError
 from luxrelay.node.net.blobs.wire import BLOB_CUT_THROUGH, TOTAL, BlobRequest, BlobStatus

@@ -14,8 +14,6 @@ reset. When all slots are in use, a new request evicts the slowest response olde
 that requester continues with a range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace

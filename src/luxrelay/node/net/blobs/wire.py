@@ -11,8 +11,6 @@ of kind HERE announces a blob and has no response. The requester ends the stream
 Source: LP-6420 §4.2, LP-6421 §5.2.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct

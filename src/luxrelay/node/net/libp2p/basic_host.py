@@ -1,7 +1,5 @@
 """The library's host, with a limit on the length of protocol negotiation lines."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

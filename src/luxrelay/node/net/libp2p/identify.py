@@ -6,8 +6,6 @@ them, and any peer could fill the peer store with them.
 Source: LP-6420 §1.3.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from ipaddress import ip_address

@@ -14,8 +14,6 @@ Three stages, each with its own slots and deadline:
 Source: LP-6420 §1.3, LP-6422 §6; decisions G21, G23.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ which installs a handler on the root logger. Peers cause most of these lines, so
 fill a log with them; the relay counts the events instead.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

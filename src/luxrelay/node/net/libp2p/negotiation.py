@@ -6,8 +6,6 @@ on the raw port before any authentication. Here a line has at most `LINE_MAX` by
 choice of each.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ libp2p imports both at its start, so it would not load without coincurve and min
 for those libraries themselves would mislead other packages, which use coincurve if they find it.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

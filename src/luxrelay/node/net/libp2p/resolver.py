@@ -5,8 +5,6 @@ In the node's shared pool, a few dozen such names would leave no thread for the 
 also resolve to hundreds of addresses, each of which would be dialled.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextvars import ContextVar

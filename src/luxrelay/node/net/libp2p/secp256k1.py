@@ -3,8 +3,6 @@
 Source: libp2p's specification of peer ids: a compressed key, and ECDSA in DER over SHA-256.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NoReturn, Self
 

@@ -12,8 +12,6 @@ It works around these faults of the library:
 Source: decision G21.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Awaitable, Callable, Sequence

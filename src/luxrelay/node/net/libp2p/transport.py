@@ -5,8 +5,6 @@ without an error and steals half of the connections. Ours does not; and it remem
 could not be had, which `Swarm.listen` throws away.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

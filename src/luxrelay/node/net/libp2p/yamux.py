@@ -30,8 +30,6 @@ This relies on the library's `streams`, `stream_buffers`, `stream_events`, `_cle
 version is pinned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import time

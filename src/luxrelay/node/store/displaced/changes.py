@@ -1,7 +1,5 @@
 """`DisplacedChanges`: what one write batch does to the displaced messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 

@@ -5,8 +5,6 @@ that they have seen, so the index is their queue and a slow one costs no memory.
 stored: after a restart readers begin again, and tell messages apart by content id.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

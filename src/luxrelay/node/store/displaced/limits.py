@@ -10,8 +10,6 @@ each other's lists come to rest.
 A displaced message is dropped only if validators have finalized the winner, or for lack of space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`DisplacedMessages`: reads the displaced messages of an open store, from any thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from luxrelay.bus import ContentId, NamespaceId

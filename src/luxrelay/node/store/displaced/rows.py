@@ -12,8 +12,6 @@ key                                  value
 ===================================  ===========================================================
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from struct import Struct
 from typing import Final, NamedTuple

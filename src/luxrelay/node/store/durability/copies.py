@@ -8,8 +8,6 @@ numbers the inodes anew at each start, so a file that has not changed since it w
 the original too.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ A restart must not hide it, and it does not heal: what the damaged block held is
 and the disk may spoil more. Only a repair, which makes a new store, ends it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

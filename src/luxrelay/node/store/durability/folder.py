@@ -7,8 +7,6 @@ RocksDB is opened, which changes files even when it fails. The marker also carri
 Source: decisions P43; store rows of the error catalogue.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

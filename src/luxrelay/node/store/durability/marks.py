@@ -14,8 +14,6 @@ Changes here also concern docs/explanation/store.md and tests/chaos.
 Source: ADR 0006 §4; decision P43.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import threading

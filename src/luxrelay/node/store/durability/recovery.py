@@ -12,8 +12,6 @@ and one that was not synced may not have. Neither was acknowledged.
 Source: ADR 0006 §7.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

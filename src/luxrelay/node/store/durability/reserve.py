@@ -5,8 +5,6 @@ deletes the log, and dropping a slice takes a few rows. Nothing else may use the
 be gone long before the first slice expires.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -15,8 +15,6 @@ recovers what is there. Changes here also concern `writer`, the docs on durabili
 Source: ADR 0006 §3, §7; architecture, rules 5 and 6.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

@@ -13,8 +13,6 @@ here also concern `merkle`, `slices` and docs/explanation/store.md.
 Source: decisions P3, J4.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ the deleted bytes out of the files. Each may be repeated. The store keeps no ord
 enforces all of them each time that it opens the store.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain

@@ -7,8 +7,6 @@ a message that had expired or was evicted before its order came. An excerpt over
 row and leaves no such marker, so the tables that have excerpts are compacted too.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable, Collection

@@ -11,8 +11,6 @@ new store gets the table on demand. A full disk can delay the building, so whate
 index or changes it calls `LetterIndex.complete` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final

@@ -4,8 +4,6 @@ It takes no lock and reads a page at a time, so it delays no write. An order for
 names its pack. One that was given where the pack is unknown does not, and costs a search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator
 from functools import cached_property
 from itertools import chain, islice

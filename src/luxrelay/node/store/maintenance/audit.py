@@ -6,8 +6,6 @@ Merkle tree is built again and compared.
 Source: decisions J4, P9, P44; 21-09, 21-45.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress

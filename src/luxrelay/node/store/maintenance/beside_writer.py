@@ -6,8 +6,6 @@ falls back to the last version whose files are all there. So a failure counts on
 not change during the attempt.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ It also finds the limits that a longer time to live would reach at the present r
 It reads heads and names, not messages, so it is quick on a large store and beside a running relay.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

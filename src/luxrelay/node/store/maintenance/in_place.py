@@ -4,8 +4,6 @@ The new store is built under another name and takes the old one's place by two r
 at any point leaves one of the two whole; `finish_swap` completes the renames.
 """
 
-from __future__ import annotations
-
 import fcntl
 import shutil
 from collections.abc import Iterator

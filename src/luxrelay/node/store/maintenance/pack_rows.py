@@ -5,8 +5,6 @@ does not know the table drops it, and the counting then begins again. Each step 
 has come, so a large store is served meanwhile and a restart loses no work.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from typing import Final

@@ -20,8 +20,6 @@ times if the new folder is on another file system.
 Source: docs/explanation/store.md; ADR 0006; decisions P9, J11.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

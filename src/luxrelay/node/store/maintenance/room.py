@@ -5,8 +5,6 @@ shrink only by being rewritten. A write that meets a full disk stops all further
 too. So each step here is taken only if its output fits, and the log is flushed while it still does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`Scrub`: reads every row of a store a few at a time, so that RocksDB checks each block."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.errors import StoreError

@@ -6,8 +6,6 @@ Without that table the index is made again from the ``times`` rows. The table is
 rows are synced, so after a crash the work starts over, and no message is changed by it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

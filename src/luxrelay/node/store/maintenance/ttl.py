@@ -9,8 +9,6 @@ rest were given a longer life on purpose (``archive restore``, ``store import``)
 recorded TTL, and must not be deleted on a guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import groupby
 from struct import Struct

@@ -15,8 +15,6 @@ instead of one table per kind of row, and their rows are charged differently. A 
 Source: retention document, "Backward-compatibility"; ADR 0006 §1, §6; decisions J4, J8, P43.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from pathlib import Path
 from typing import Final

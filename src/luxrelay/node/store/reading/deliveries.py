@@ -1,7 +1,5 @@
 """`DeliveryRecords`: what the store knows for the resolved time, and where that is saved."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice

@@ -8,8 +8,6 @@ it cannot know whether any live message lies below.
 Source: LP-6421 §4.1; decision P14.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from luxrelay.bus import constants as c

@@ -1,7 +1,5 @@
 """`FollowerReads`: reads for a client that follows topics and accounts for each message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from luxrelay.bus import NamespaceId

@@ -12,8 +12,6 @@ Source: LP-6421 §4.2; 21-34, 21-35; retention document, "Sync Soft-Filter"; dec
 P14, P18, P19, P38, J4, J5, J7, J11.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ is opened when that bound is the lowest, so a page costs one seek for each lane 
 nothing for lanes that are read to their end or whose next message is newer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush

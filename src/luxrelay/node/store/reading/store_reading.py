@@ -6,8 +6,6 @@ snapshot, and the ledger's states as of the last committed group.
 Source: LP-6421 §2.2, §4, §5.2; decisions as cited in the modules below this one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ signed, so all relays agree on it. A read seeks once in each slice, and then cos
 for each message, whatever the numbers of lanes and of stored messages.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from dataclasses import dataclass

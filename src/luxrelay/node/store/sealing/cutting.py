@@ -7,8 +7,6 @@ The timestamps of a run never decrease. So its part in a period is known if the 
 message between the last that is known to be earlier and the first that is known to be later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import reduce
 from typing import NamedTuple

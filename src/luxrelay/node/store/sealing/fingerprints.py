@@ -18,8 +18,6 @@ s                                                         `Fingerprints.since_ms
 The rows are in the table `layout.RUNS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from struct import Struct

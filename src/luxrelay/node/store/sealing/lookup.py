@@ -1,7 +1,5 @@
 """`RangeIndex`: finds the rows that have a sequence or a time. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from struct import Struct

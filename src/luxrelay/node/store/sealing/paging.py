@@ -1,7 +1,5 @@
 """`RunPager`: reads the runs of one part of a seal, as its reader may see them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

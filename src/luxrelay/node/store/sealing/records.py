@@ -1,7 +1,5 @@
 """`SealRecords`: the interface of the store's runs to the relay that signs seals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

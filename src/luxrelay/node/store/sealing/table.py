@@ -20,8 +20,6 @@ The rows are in the table `layout.RUNS`. What a store had before it got that tab
 floor.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterator

@@ -10,8 +10,6 @@ most senders that pause just go on, and cannot each have a row for every message
 with a `RunPause`, and is split there if the lane begins another run at about that time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice, product

@@ -8,8 +8,6 @@ all that its rows need. `PendingWrite.place` decides every other message.
 and tests/oracle/store.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

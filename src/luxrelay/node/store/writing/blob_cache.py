@@ -10,8 +10,6 @@ Partners' blobs are outside the cache, or they would push out the firm's own; `_
 Source: LP-6421 §5.1; 21-36; decisions P11, P29.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice, takewhile

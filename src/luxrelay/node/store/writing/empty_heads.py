@@ -17,8 +17,6 @@ hashes, and deletes the oldest of each chunk; this approximates oldest first wit
 Source: retention document, "Edge Cases"; LP-6411, "Replay Protection".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import chain, filterfalse, islice

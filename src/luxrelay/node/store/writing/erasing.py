@@ -6,8 +6,6 @@ it and the lane keeps its head. `NamespaceState.erased` tells readers why it is 
 A pack of which only some records are erased keeps its rows, with an excerpt in place of its blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId

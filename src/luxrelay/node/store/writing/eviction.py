@@ -27,8 +27,6 @@ quota. At a relay that keeps no payloads, a receipt says only that the payload w
 Source: LP-6421 §1.3; ADR 0006 §1; decisions P1, P2, P12, P13, P14, J8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

@@ -9,8 +9,6 @@ The losers of a slot are deleted even if no archive has read them: they were nev
 Source: 21-58; decisions P40, J9, H17.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from luxrelay.bus import MsgHeader, NamespaceId

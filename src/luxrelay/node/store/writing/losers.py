@@ -1,7 +1,5 @@
 """`LoserGroup`: a batch that keeps messages which arrive after their slot is decided."""
 
-from __future__ import annotations
-
 from luxrelay.node.store import layout
 from luxrelay.node.store.displaced.rows import DisplacedRow
 from luxrelay.node.store.messages import IncomingMessage, StoredMessage

@@ -12,8 +12,6 @@ A relay that was away may lack messages that all its peers have finished and del
 gets the same record, or catch-up would ask for it until the lane's next message expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby, islice
 from typing import Final, NamedTuple

@@ -15,8 +15,6 @@ the firm's own, and gives up as many bytes as partners have brought before anoth
 The rule acts only on arriving messages, so no change of the configuration deletes any through it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ enter the batch as the messages are decided, so later ones win; sums come last. 
 concerns `layout.index_rows`, `append`, `slices` and `audit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

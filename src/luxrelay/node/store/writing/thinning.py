@@ -17,8 +17,6 @@ docs/explanation/store.md.
 Source: LP-6421 §7.1; 21-43, 21-44; decisions J3, P16, P17.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Final

@@ -13,8 +13,6 @@ evict does so one chunk at a time. `FairLock` ensures that the waiter goes next.
 Source: ADR 0006 §3, §7; architecture, rules 5 and 6; decisions P3, P9, P13, P14, J8.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Spark keeps an offset as a JSON object, and a source cannot rewrite it. So `upgr
 offset that is read, and the next micro-batch saves the current version.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -41,8 +41,6 @@ other keys are there only when needed:
 `status.py` has the keys that only describe the stream, and `start.py` those of a first offset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace

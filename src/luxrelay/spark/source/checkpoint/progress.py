@@ -1,7 +1,5 @@
 """`stream_status`: the lag and the faults of a stream, from the offsets in its progress."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping

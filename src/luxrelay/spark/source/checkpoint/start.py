@@ -9,8 +9,6 @@ has these further keys:
     start                       0 if the batch is empty; else see `SavedStart.size`
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple

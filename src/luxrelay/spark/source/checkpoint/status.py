@@ -11,8 +11,6 @@ A source written in Python cannot report metrics, but Spark shows its offsets in
     token:<relay> <name>      0; the relay has listed the topic to a token (`token_topics`)
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

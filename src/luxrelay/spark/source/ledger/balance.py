@@ -4,8 +4,6 @@ It shares no code with `steps` and `forgetting` beyond the arithmetic of ranges,
 Spark saves the end of a batch. So a fault in those stops the query instead of losing rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from luxrelay.errors import ArchiveError

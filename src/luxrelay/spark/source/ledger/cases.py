@@ -1,7 +1,5 @@
 """Cuts ranges where their facts change, and collects the relays' votes on each part. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """What the relays have said, in the form in which the ledger judges it. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

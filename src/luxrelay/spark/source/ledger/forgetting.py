@@ -9,8 +9,6 @@ that, a relay only says when the last message of any such lane had arrived, and 
 complete only before that time may have missed messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace

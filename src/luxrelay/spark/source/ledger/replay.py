@@ -3,8 +3,6 @@
 The batch's end is in the checkpoint by then and cannot change. So the next batch records them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

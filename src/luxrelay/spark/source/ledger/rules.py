@@ -17,8 +17,6 @@ only show in the status.
 *Does not know* how votes are collected (`cases`), or what a position looks like (`steps`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto

@@ -10,8 +10,6 @@ lane goes, and says what pages have shown (`settle`). `balance` checks the resul
 *Bounds*: ``OWED_MAX`` owed ranges for each lane; the oldest beyond that are given up.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ far as its messages have arrived with their payloads (`arrivals`), and the share
 does not use goes to the others. The ledger decides what becomes of a range that is passed unread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field

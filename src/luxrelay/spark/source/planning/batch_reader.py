@@ -7,8 +7,6 @@ Spark plans a DataFrame once, and runs the same tasks for each action on it. So 
 give an end, the last task plans again, and reads what has come since.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

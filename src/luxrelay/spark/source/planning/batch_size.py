@@ -4,8 +4,6 @@ Heads give only a lane's average size, and earlier plannings its records in a me
 many headers are worth reading. The lengths in those headers and the counts of packs then decide.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from math import ceil

@@ -1,7 +1,5 @@
 """Turns the options that say what to read, from where and up to where, into offsets."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ written before the batch runs and named by the hash of the offset that Spark has
 has the relays' clock, so no other query of the same relays has an equal one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

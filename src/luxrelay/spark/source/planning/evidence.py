@@ -1,7 +1,5 @@
 """Collects what the ledger judges: `Facts` from a survey, and `PageFindings` from pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The option ``endingTimestamp``: a batch read waits until its period is closed, and checks it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

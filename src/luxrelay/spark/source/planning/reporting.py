@@ -1,7 +1,5 @@
 """Keeps the status in a stream's offsets current (`status`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final

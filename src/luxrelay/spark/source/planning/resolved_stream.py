@@ -4,8 +4,6 @@ Spark derives a watermark from the rows that it has seen, so holding newer rows 
 in which a source can hold the watermark back.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """`StreamRun`: the state of one run of a streaming query, from its start until it stops. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

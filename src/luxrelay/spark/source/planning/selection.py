@@ -1,7 +1,5 @@
 """What has changed since a checkpoint: which topics and relays a query reads. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What batch reads and streams plan alike: where they begin, and what they say of doubted heads."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

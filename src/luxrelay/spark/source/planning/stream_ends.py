@@ -6,8 +6,6 @@ rows and ``maxBytesPerTrigger`` bytes per micro-batch, the oldest first, unless 
 payload, for ``holePatienceMs``, while the others go on (`batch_end`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 `stream_ends` plans where each micro-batch ends, and `stream_tasks` its tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ The tasks read what the ledger has entered as read. If an earlier run has planne
 ledger judges the batch again, and the plan has a corrected end for what is gone by then.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

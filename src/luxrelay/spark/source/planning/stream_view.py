@@ -1,7 +1,5 @@
 """What a read knows of its relays, for planning both the ends of its batches and their tasks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress

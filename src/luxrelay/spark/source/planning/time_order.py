@@ -6,8 +6,6 @@ batch takes the oldest unread messages, whichever lanes they are in: by ``receiv
 over a few headers of each lane.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 

@@ -12,8 +12,6 @@ that some relay lacks. With the relays goes the date of the topic's newest messa
 still while one of them is behind it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from types import MappingProxyType

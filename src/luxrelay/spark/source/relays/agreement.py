@@ -10,8 +10,6 @@ counts. The ledger decides what becomes of a message that relays call deleted.
 *Bounds*: one pass over the heads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low

@@ -11,8 +11,6 @@ valid signature. The first of those are fetched whole, checked, and kept for the
 relay that has shown them may not serve them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low

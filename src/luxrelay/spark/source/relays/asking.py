@@ -1,7 +1,5 @@
 """Asks several relays at once, so that none of them can hold up a planning for long."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack

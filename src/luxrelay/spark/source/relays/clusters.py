@@ -1,7 +1,5 @@
 """Which of the listed relays exchange their messages, by their own word."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from luxrelay.bus.model.resolution import OPEN_NETWORK, Resolution

@@ -6,8 +6,6 @@ A server of the base protocol has no list. With several relays, a listed message
 only with a valid signature, and its payload is taken from whichever relay has the right one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

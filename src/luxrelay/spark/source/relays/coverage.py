@@ -1,7 +1,5 @@
 """Refuses to begin a read at relays that say themselves that they may lack messages."""
 
-from __future__ import annotations
-
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.absence import not_served

@@ -10,8 +10,6 @@ Until then the clusters share a position, and a message that both have is read o
 import. Within a cluster or a consortium, two messages for one sequence are a contest (`contests`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """The planner's requests for single headers, batched over many lanes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """`KeptConnection`: the connection to a relay that is polled."""
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Callable

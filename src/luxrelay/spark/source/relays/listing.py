@@ -1,7 +1,5 @@
 """One relay's listing of heads and topic names."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 from typing import Final

@@ -5,8 +5,6 @@ served them, so no signed message shows that such a lane exists. A position whos
 lane meanwhile would take its later deletion for that of messages which it had read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

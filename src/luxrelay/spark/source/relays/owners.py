@@ -8,8 +8,6 @@ A relay that has not answered may have the version that admits a sender, and a r
 comes again. So a task waits for that relay before its first refusal, and no longer than a client.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ before the question, because `processAllAvailable()` takes "nothing new" to be t
 stored before its call.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 INTERVAL_MAX_S: Final = 0.5

@@ -1,7 +1,5 @@
 """Has relays back their heads with signed messages, in the lanes on which they differ."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

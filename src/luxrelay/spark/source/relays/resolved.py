@@ -4,8 +4,6 @@ A time is a relay's word about its own store, so it is taken before that relay's
 `_model.verdict` has the rule by which the answers count together.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ what was read. Relays learn of a restart at different times, so a head from befo
 A restart counts if a relay shows such a message with a valid signature, or all of them report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Once such a lane has grown past its offset, the heads show nothing. But the mess
 was then signed and received after the batch that is supposed to have read it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ Relays name their peers as their ``sync.peers`` does, such as ``10.0.0.2:9641``.
 same relay as ``relay-2.example:9641``, or by its gateway's port as ``10.0.0.2:9645``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress

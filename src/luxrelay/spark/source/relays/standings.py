@@ -1,7 +1,5 @@
 """How far each relay is ahead of a checkpoint, or behind it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

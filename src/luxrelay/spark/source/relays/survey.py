@@ -1,7 +1,5 @@
 """`Surveyor`: collects the heads of all relays for a plan, as far as `agreement` believes them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -5,8 +5,6 @@ name tells the two apart. So the offsets keep the name of each topic that is lis
 with one relay that has listed it. No other relay learns that name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace

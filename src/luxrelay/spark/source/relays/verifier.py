@@ -1,7 +1,5 @@
 """The planner's check of messages that not every relay has; tasks use `rows.decode`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress

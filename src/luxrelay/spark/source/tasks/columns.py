@@ -1,7 +1,5 @@
 """The columns that the source offers, and those that a read's schema chooses."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pyarrow as pa

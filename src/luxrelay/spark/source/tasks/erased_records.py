@@ -4,8 +4,6 @@ An excerpt proves the records that it has, but not that the others were erased. 
 that sequence at the other relays too, and delivers each record that any of them has.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

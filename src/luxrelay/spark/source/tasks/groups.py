@@ -1,7 +1,5 @@
 """Cuts a task's ranges into groups, which are asked of each relay in turn."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final

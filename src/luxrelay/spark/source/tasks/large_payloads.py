@@ -6,8 +6,6 @@ is then asked again for those that are still needed: a relay that serves a bad p
 a message costs time, and loses nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -8,8 +8,6 @@ task knew which one it read, and Spark gives a task no way to report to the plan
 them are delivered, because a duplicate is better than a loss.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace

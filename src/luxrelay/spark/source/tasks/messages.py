@@ -4,8 +4,6 @@ A sequence is read by one task of one micro-batch, so copies are removed inside 
 shuffle or state in Spark. A sequence that has only invalid copies is read again from other relays.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Verified rows have each message once, so a task takes the payloads from one rela
 count: one of them may have a message that the first withholds, or a second one for a sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple

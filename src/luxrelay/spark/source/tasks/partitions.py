@@ -1,7 +1,5 @@
 """The partitions of a read, and the rows that each yields."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Served messages as Arrow batches of ``schema.RAW``."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate

@@ -16,8 +16,6 @@ past its time at a relay and waits for the archive is asked for as well.
 Source: LP-6421 §2.2.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ is accounted for: at the start of a lane that the read begins, for an accepted e
 and the ledger judges the range when Spark repeats the batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Bodies and answers of the gateway as bytes and as JSON, a sidecar beside the blob."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

@@ -1,7 +1,5 @@
 """Batches at ingest: how a client's messages are framed, and the verdict on each that arrives."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Messages that are dated in the future, and what announcements say of the peers' clocks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The accounts of on-chain payments and payment channels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fees at the doors: charged once, given back, kept over a restart, forgotten on time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

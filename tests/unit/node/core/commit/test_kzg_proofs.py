@@ -1,7 +1,5 @@
 """What KZG proofs can cost a relay, counted in calls of the library."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextvars import copy_context
 from functools import cache

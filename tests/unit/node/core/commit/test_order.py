@@ -1,7 +1,5 @@
 """Timestamps of a namespace never go back: refused live, marked in history (LP-6411 §2.3, H13)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Lifetimes and limits around a provider, on an injected clock."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The four layers at the doors: who is refused, what it costs, what is counted (20-46)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

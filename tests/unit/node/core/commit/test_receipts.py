@@ -1,7 +1,5 @@
 """Receipts of published messages, remembered for a while."""
 
-from __future__ import annotations
-
 from luxrelay.bus import MessageId, VerdictKind
 from luxrelay.node.core.commit.receipt_cache import ReceiptCache
 from luxrelay.sync.messages import PublishReceipt

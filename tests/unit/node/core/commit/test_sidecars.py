@@ -1,7 +1,5 @@
 """TFHE sidecars at the three doors: what is taken, in which order whatever comes, and why not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import permutations

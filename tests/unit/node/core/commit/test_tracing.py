@@ -1,7 +1,5 @@
 """Traces: a span for each batch, with what an operator looks for; nothing when they are off."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The state machine of a consumer group, against a store in memory."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import cache

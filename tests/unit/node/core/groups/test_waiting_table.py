@@ -1,7 +1,5 @@
 """The table of a group's waiting jobs, beside a file that may be older or newer."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

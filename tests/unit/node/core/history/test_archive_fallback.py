@@ -1,7 +1,5 @@
 """An archive that is asked for what a node no longer has: honest, lying, away."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Pages of searches that stand in two stores."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The store and the archive behind it read as one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

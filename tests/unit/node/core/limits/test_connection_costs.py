@@ -1,7 +1,5 @@
 """What a connection to the gateway costs its address before anybody has said a word."""
 
-from __future__ import annotations
-
 from luxrelay.base.limits.cost import CostConfig, Price
 from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.node.core.config import GatewayConfig

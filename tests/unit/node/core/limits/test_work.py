@@ -1,7 +1,5 @@
 """What a worker thread spends is charged to the caller that its task works for."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -9,8 +9,6 @@ again once it had been. In other histories the work meets outages and skips step
 and progress must hold.
 """
 
-from __future__ import annotations
-
 from luxrelay.node.core.resolved.answer import PeriodQuery, crosses_elsewhere
 from luxrelay.node.core.resolved.values import ANY, TopicCover
 from luxrelay.node.store.routes import AcceptedBy

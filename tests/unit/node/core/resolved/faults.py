@@ -8,8 +8,6 @@ down, it or its firm is the holder, until its silence outlasts the time to live.
 Isolation: beside a liar, all this holds for private topics and for the honest members.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from luxrelay.node.core.resolved.values import (

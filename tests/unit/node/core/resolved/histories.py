@@ -1,7 +1,5 @@
 """Runs the histories of `faults.py` and `changes.py`; each seed makes one of each."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 from concurrent.futures import ProcessPoolExecutor

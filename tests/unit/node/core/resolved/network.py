@@ -3,8 +3,6 @@
 A store is a dictionary. A link delivers its queue in any order, and may lose any answer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """`World`: some firms in virtual time, the faults that can hit them, and the check of safety."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 

@@ -8,8 +8,6 @@ messages that are deleted before another with their sequence arrives. The first 
 random periods, and signs changed ones with all its keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections import Counter

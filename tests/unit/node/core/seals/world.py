@@ -1,7 +1,5 @@
 """Relays with real stores and signers, in virtual time; the resolved time is told the truth."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace

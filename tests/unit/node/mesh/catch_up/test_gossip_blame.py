@@ -1,7 +1,5 @@
 """What peers did over their streams, as their application score in gossip."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 

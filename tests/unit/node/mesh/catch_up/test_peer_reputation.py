@@ -1,7 +1,5 @@
 """Penalties of sync peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from luxrelay.base.conduct import Cause

@@ -1,7 +1,5 @@
 """Questions for blobs: what goes in comes out, and nothing else is let in; bounds make sense."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A store notices at its opening that it holds less than it did."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable

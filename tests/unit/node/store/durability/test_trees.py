@@ -1,7 +1,5 @@
 """Kept trees: read back when nothing has changed since, and never otherwise."""
 
-from __future__ import annotations
-
 import random
 import resource
 import shutil

@@ -1,7 +1,5 @@
 """What can be read and proves itself is carried from a damaged store into a new one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Timestamps and content ids out of the time index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ through the public API, so the same tokens and limits apply to it as to any clie
 Source: docs/how-to/monitor.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ differences. *State*: read in a worker thread, once a sample, however many watch
 Source: docs/how-to/monitor.md; LP-6491.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The relay's health checks come first. The dashboard adds what it sees in the cou
 out whatever is only another sign of a trouble that is already listed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ What the two subprotocols share is declared with the first one: a subscription i
 `subscribe_request.py`, a join and a report in `group_frames.py`, messages in `request_bodies.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

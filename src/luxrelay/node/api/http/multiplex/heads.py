@@ -3,8 +3,6 @@
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 

@@ -4,8 +4,6 @@ The slot of a connection covers one stream, so a client is never worse off than 
 subscription on a socket. Only its further streams are counted here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, NamedTuple
 

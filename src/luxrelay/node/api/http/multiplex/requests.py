@@ -4,8 +4,6 @@ A publish is answered by the commit that stores it, or by the last of its storag
 request that waits for the state of its lanes gets a task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context

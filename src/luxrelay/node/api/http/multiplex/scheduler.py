@@ -14,8 +14,6 @@ for *parts* gets it as several short ones.
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

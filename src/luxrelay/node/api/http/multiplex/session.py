@@ -6,8 +6,6 @@ a publish waits for its replicas.
 Source: docs/reference/multiplexing.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`StreamSocket`: one stream of a multiplexed WebSocket, as a sink sees it, with its credit."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """`StreamTable`: the streams of one multiplexed WebSocket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ No stream writes to the socket itself, so cancelling one cannot cut a frame in t
 short, because the `Scheduler` holds the streams' backlogs; an answer therefore waits behind little.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`Downstream`: the members that one peer passes on to this relay."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@ members are ended as by a lost connection: clients then name what they still wor
 acknowledgements that were not confirmed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterator, Mapping

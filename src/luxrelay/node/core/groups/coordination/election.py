@@ -26,8 +26,6 @@ A member is at most six links from the coordinator.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

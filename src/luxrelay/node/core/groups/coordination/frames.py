@@ -5,8 +5,6 @@ The names of the fields, also those of the records in them, are the wire format.
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final, NamedTuple, get_args
 

@@ -1,7 +1,5 @@
 """`FramePipe`: carries frames in both directions of a stream, and notices a silent peer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NoReturn
 

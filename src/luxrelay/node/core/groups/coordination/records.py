@@ -4,8 +4,6 @@ A record is an object with all its fields, bytes are base64, and a collection is
 is an array of pairs. An unknown member is an error, because it could be a limit on a token.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass

@@ -5,8 +5,6 @@ It vouches for it until it says otherwise, or its stream ends. The coordinator n
 letters, also shortly after the member has left: a job that kills its worker fails only then.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ is read again when one of its jobs becomes due, expires, is erased or is finishe
 changes no job; it only tells the group the sizes of the packs, in case they are lost.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

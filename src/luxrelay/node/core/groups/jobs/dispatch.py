@@ -28,8 +28,6 @@ group over. Each absent member has a job, so the limit on jobs bounds their numb
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 Any thread may call these functions, while the loop changes the jobs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from luxrelay.node.core.groups.jobs.records import GroupJob

@@ -11,8 +11,6 @@ between its two processes, so an ordered lane goes by their timestamps: it keeps
 the later process, and *reads ahead* until those of the earlier one end.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence

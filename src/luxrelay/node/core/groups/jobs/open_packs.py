@@ -11,8 +11,6 @@ is blocked. So is a begun pack, whose finished records would run again, until no
 records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other records would expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice

@@ -1,7 +1,5 @@
 """`PayloadFetcher`: gets the payloads that the jobs of one group lack."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """What a group's dispatcher keeps of each job and each member."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, insort
 from collections import OrderedDict

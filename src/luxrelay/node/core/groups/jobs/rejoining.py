@@ -15,8 +15,6 @@ begins again only when that peer is live, or has not shown itself for `ABSENT_S`
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

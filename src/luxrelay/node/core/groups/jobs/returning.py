@@ -7,8 +7,6 @@ store has the ids of expired messages until it deletes them. For the time after 
 running jobs are saved, and sent to the peers that ask about their slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final

@@ -6,8 +6,6 @@ the position reopens its slot, unless it is known. Where notices may have been m
 newer than all of its lane, the driver compares the checkpoints with the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from luxrelay.bus import NamespaceId

@@ -5,8 +5,6 @@ Time does not run backwards in a lane, so a message that is newer than all the g
 sequence that it knows of, was signed a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

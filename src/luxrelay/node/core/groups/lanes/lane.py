@@ -1,7 +1,5 @@
 """`GroupLaneState`: all that a group knows of one lane, and its durable form."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -8,8 +8,6 @@ The driver passes no notice between `next_reads` and `read`, since a page that w
 before the commit would close the slot again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 

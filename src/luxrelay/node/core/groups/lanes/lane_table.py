@@ -13,8 +13,6 @@ Neither makes this relay skip a stored message.
 Does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from heapq import nsmallest

@@ -1,7 +1,5 @@
 """`QueueRelease`: how much of each lane one group lets its queue delete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The blocking reads of the store that a group makes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace

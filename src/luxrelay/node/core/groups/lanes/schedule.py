@@ -7,8 +7,6 @@ waits for a missing message. Only those that are due delay the newer messages of
 Does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Sequence

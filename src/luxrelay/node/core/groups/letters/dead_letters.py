@@ -1,7 +1,5 @@
 """`DeadLetters`: publishes what groups have given up on, in the relay's own lane of a topic."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import suppress

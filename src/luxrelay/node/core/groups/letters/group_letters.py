@@ -1,7 +1,5 @@
 """`GroupLetters`: makes the dead letters of one group, and notices when they are evicted."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

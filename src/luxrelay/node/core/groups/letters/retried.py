@@ -11,8 +11,6 @@ retried; a kill repeats up to 64 retries and loses none. With a JWT, the command
 own machine.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ also if no worker lists it. The job is lost only when no connected peer has it. 
 its sender's later jobs wait; after a minute they follow a ``Gap``, and the job comes ``late``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

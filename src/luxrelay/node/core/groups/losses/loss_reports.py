@@ -4,8 +4,6 @@
 run them. `told` leaves out what a member has confirmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -8,8 +8,6 @@ coordinator. It has to keep them over two checks, since relays with equal quotas
 a moment apart. An ordered group gives out none of a lane's later jobs meanwhile.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Beyond `SIZES_MAX` packs, only the sum of each range of sequences is kept. That 
 that is lost whole; a part of it counts in proportion.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Each relay of a cluster learns of such a loss by itself. The periods that a work
 travel between the relays, and one that takes a group over reports only what they do not cover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from operator import attrgetter

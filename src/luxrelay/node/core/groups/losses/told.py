@@ -9,8 +9,6 @@ little later: a loss has the date of its lane's newest deleted message, and rela
 different moments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from operator import attrgetter

@@ -6,8 +6,6 @@ was missed. It raises warnings, and deletes nothing. The store keeps since when 
 because a relay that is cut off and still takes messages could not tell after a restart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

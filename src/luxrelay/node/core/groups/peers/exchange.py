@@ -3,8 +3,6 @@
 Source: docs/reference/wire-formats.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """`FailureOutbox`: the failed attempts that one peer has yet to get."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 

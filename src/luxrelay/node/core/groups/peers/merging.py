@@ -4,8 +4,6 @@ What a peer has finished is finished here too, but only for the contents that th
 same sequence may have another content here. A peer's failed attempts count in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from luxrelay.bus import ContentId, NamespaceId

@@ -6,8 +6,6 @@ Attempts only grow, so the record with the most of them is the latest, in whatev
 A peer's record is kept as after a restart: with a slot that is still to be read.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager

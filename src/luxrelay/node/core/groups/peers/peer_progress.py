@@ -1,7 +1,5 @@
 """`PeerProgress`: builds one group's offers to its peers, and merges theirs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager

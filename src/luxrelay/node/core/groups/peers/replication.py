@@ -14,8 +14,6 @@ Otherwise the peer may repeat messages, and skips none. What a queue has deleted
 jobs is named by runs, each with its newest timestamp.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

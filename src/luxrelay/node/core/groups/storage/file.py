@@ -7,8 +7,6 @@ removes a lane; one that comes back after a restart is dropped again. A key with
 default value may be absent.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The durable form of unfinished jobs: of a lane's by sequence, and of a pack's by index."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`Saver`: makes the changes of one group durable, many of them with one sync."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

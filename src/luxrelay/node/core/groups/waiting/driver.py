@@ -1,7 +1,5 @@
 """`WaitingDriver`: moves a group's waiting jobs between its state machine and its table."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ to drop some, a message in an unknown slot within their span counts as another j
 again, and no job is lost. The span is of sequences, because the other job may have any date.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

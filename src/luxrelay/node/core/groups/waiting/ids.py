@@ -9,8 +9,6 @@ lost instead, one of them takes its place. So no id ends without a run, even if 
 different firsts and exchange their progress.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container, Iterable
 from hashlib import blake2b

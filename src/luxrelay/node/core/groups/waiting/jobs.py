@@ -13,8 +13,6 @@ A pack is one row, so it leaves memory only when all its unfinished records wait
 An ordered group needs no rows: a waiting job is its lane's next one, so the whole lane sleeps.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

@@ -9,8 +9,6 @@ span of each lane's rows, and the group then reads those spans again: that repea
 none. A group creates its table only when it has something to put there.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -4,8 +4,6 @@ It is one listener of the relay's feed. A commit costs a look-up of its topic's 
 the trie of patterns, whatever else is stored or subscribed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Protocol

@@ -5,8 +5,6 @@ Its lanes are found by a search of the directory at the start, then by the notic
 there when a subscription to the latest or the last messages began.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import islice
