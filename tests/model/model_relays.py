@@ -333,7 +333,7 @@ class Relay:
     def crash(self) -> None:
         """Leave what a power cut leaves: the write-ahead log ends where it was last synced."""
         store, left = self.parts.store, self.data.with_name("left")
-        store._marker.close()
+        store._high_water_writer.close()
         store._database._root.cancel_all_background(True)
         shutil.copytree(self.data, left)
         for log in store._database.path.glob("*.log"):

@@ -78,7 +78,7 @@ class Setting:
             forgotten_max=self.forgotten_max,
             # Each slice is a set of RocksDB tables, whose creation would cost most of the time.
             slice_ms=10**11,
-            mark_interval_ms=10**9,
+            high_water_interval_ms=10**9,
         )
 
 

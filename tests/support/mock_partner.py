@@ -221,13 +221,13 @@ class MockPartner:
                 await trio.sleep(_PAUSE_S)
             kind, fields = wire.decode(frame)
             if kind is Kind.DEFLATED_MARK:
-                position = self._take_mark(inflater.decompress(fields[0]))
+                position = self._take_high_water(inflater.decompress(fields[0]))
                 answer = deflater.compress(position) + deflater.flush(zlib.Z_SYNC_FLUSH)
                 await tap.send(wire.encode(Kind.ANSWER, [answer]))
             else:
                 await tap.send(self._answer_link(tap.stream, kind, fields))
 
-    def _take_mark(self, mark: bytes) -> bytes:
+    def _take_high_water(self, mark: bytes) -> bytes:
         """Record a mark as plain text, in which traces can be found; return its answer."""
         self._records[wire.LINK].append(bytearray(mark))
         if self.marks is None:
@@ -246,13 +246,13 @@ class MockPartner:
             answer = b"" if self.keeps else bytes([wire.Disposition.AGAIN]) * len(found)
             if kind is Kind.COMMIT:
                 ids = [each.header.content_id for each in found]
-                claims = wire.claims_of(fields[0], ids)[1] if fields[0] else []
+                claims = wire.receipt_requests_of(fields[0], ids)[1] if fields[0] else []
                 held = bytes([self.forges_receipts]) * len(claims)
                 return wire.encode(Kind.STORED, [answer, held, b"s" * 64 * any(held)])
         elif kind is Kind.CURSOR:
             answer = bytes([Kind.PROMPT_OFFER, Kind.ROUTES, Kind.MARK, Kind.DEFLATED_MARK])
         elif kind is Kind.MARK:
-            answer = self._take_mark(b"".join(fields))
+            answer = self._take_high_water(b"".join(fields))
         elif kind in {Kind.OFFER, Kind.PROMPT_OFFER}:
             answer = b"\x01" * len(fields)
         elif kind is Kind.COMPARE:

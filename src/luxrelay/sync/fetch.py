@@ -273,8 +273,8 @@ class _ChunkRequest:
     transfer: Transfer
     asked_at: float
     hedge_at: float
-    mark_at: float
-    mark: int = 0
+    check_at: float
+    checked_position: int = 0
     arriving: bool = False
     """The peer is still receiving the blob."""
     heard: bool = False
@@ -445,7 +445,7 @@ class BlobFetch:
         link.window.ended(asked.count - count, now)
         asked.count = count
         asked.transfer.begun, asked.transfer.due = True, now + self._config.silence_s
-        asked.mark_at = now + self._config.silence_s
+        asked.check_at = now + self._config.silence_s
         asked.arriving, asked.hedge_at = arriving, now + self._config.hedge_s
         blob.running = True
         blob.parts.begin(asked.peer, asked.offset)
@@ -459,7 +459,10 @@ class BlobFetch:
         blob, link = self._blobs[asked.commitment], self._links[asked.line]
         skipped = min(asked.skip, len(data))
         if skipped:  # they still count as progress of the link
-            asked.skip, asked.mark = asked.skip - skipped, asked.mark - skipped
+            asked.skip, asked.checked_position = (
+                asked.skip - skipped,
+                asked.checked_position - skipped,
+            )
             data = data[skipped:]
             asked.transfer.due = now + self._config.silence_s
         if len(data) > asked.left:
@@ -534,11 +537,14 @@ class BlobFetch:
             if each.transfer.late(now):
                 self.totals.silent += 1
                 self._drop(number, now, late=True)
-            elif each.transfer.begun and each.mark_at <= now:
-                brought = each.transfer.position - each.mark
+            elif each.transfer.begun and each.check_at <= now:
+                brought = each.transfer.position - each.checked_position
                 if brought < self._config.crawl_bytes_per_s * self._config.silence_s and blob.peers:
                     self._drop(number, now)
-                each.mark, each.mark_at = each.transfer.position, now + self._config.silence_s
+                each.checked_position, each.check_at = (
+                    each.transfer.position,
+                    now + self._config.silence_s,
+                )
             elif each.transfer.begun and each.hedge_at <= now:
                 self._hedge_if_slow(each, blob, now)
         self._ask(now)
@@ -553,7 +559,7 @@ class BlobFetch:
     def wake_at(self) -> float | None:
         """Return when `wake` has something to do, monotonic seconds; None for never."""
         times = [
-            min(each.transfer.due, each.mark_at) if each.transfer.begun else each.transfer.due
+            min(each.transfer.due, each.check_at) if each.transfer.begun else each.transfer.due
             for each in self._requests.values()
         ]
         times += (each.hedge_at for each in self._requests.values() if each.transfer.begun)
@@ -658,7 +664,7 @@ class BlobFetch:
             Transfer(silence_s, now),
             asked_at=now,
             hedge_at=now + min(wait_s, silence_s),
-            mark_at=now + silence_s,
+            check_at=now + silence_s,
         )
         # No cut-through if doubted (each peer answers for its parts) or of unknown length.
         plain = blob.plain or blob.running or blob.parts.doubted or not blob.parts.exact

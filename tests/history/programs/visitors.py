@@ -11,7 +11,7 @@ from pathlib import Path
 
 from luxrelay import Client
 from luxrelay.bus import SignatureScheme, SigningKey
-from luxrelay.client.state import lane_mark
+from luxrelay.client.state import saved_sequence
 from luxrelay.errors import PublishError
 
 from .common import SETTINGS, asked_to_stop, described, relays, tell
@@ -59,7 +59,7 @@ def senders_of(number):
 
 
 def main():
-    lane_mark._SHARD_LANES_MAX = 1  # the limit on remembered sequences has no setting
+    saved_sequence._SHARD_LANES_MAX = 1  # the limit on remembered sequences has no setting
     due, done = Path(SETTINGS["round"]), HOME / "done"
     tell("opened")
     while not asked_to_stop():

@@ -138,10 +138,10 @@ def test_a_message_of_another_process_during_the_start_is_no_loss(run, relay, to
 
 def test_a_relay_that_lacks_an_acknowledged_sequence_is_warned_of(run):
     errors = run("""
-        from luxrelay.client.state.lane_mark import LaneMark
+        from luxrelay.client.state.saved_sequence import SavedSequence
         with Client(relay, key="key.pem") as publisher:
             publisher.publish(topic, "stored")
-        LaneMark(publisher.lane(topic), "").note(7)
+        SavedSequence(publisher.lane(topic), "").note(7)
         with Client(relay, key="key.pem") as publisher:
             assert publisher.publish(topic, "next").seq == 8
     """)

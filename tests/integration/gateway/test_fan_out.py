@@ -15,7 +15,7 @@ from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.client import NO_RETRY, Event, LaneSigner, Live, Message, Waiting
 from luxrelay.node.api.http.paid_reads import PaidReads
 from luxrelay.node.core.limits.cpu_account import CpuAccount
-from luxrelay.node.core.subscriptions import live_runs
+from luxrelay.node.core.subscriptions import live_chunks
 from luxrelay.sync import PublishItem
 from luxrelay.sync.report import ClaimedTail
 
@@ -117,7 +117,7 @@ def test_a_newcomer_is_given_no_run_of_before_it_came(
     stand: RunningGateway, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
 ) -> None:
     """While nobody follows, nothing is noted, and no turn passes."""
-    monkeypatch.setattr(live_runs, "SHARED_MS", 3_600_000)
+    monkeypatch.setattr(live_chunks, "SHARED_MS", 3_600_000)
     signer = stand.store_line(1)
     wanted = Subscribe(namespaces=[signer.namespace_id])  # its parent has nothing in memory
     for count in (1, 2):

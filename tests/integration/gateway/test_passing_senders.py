@@ -530,13 +530,13 @@ def test_a_lane_beyond_the_horizon_gives_its_gap_although_a_message_comes_at_the
 ):
     room.publish(*senders(1))
     room.wait(2 * TTL_MS)
-    reserve = budget.PositionClaim.reserve
+    reserve = budget.PositionReservation.reserve
 
     async def publish_and_reserve(claim, count):
         await trio.to_thread.run_sync(room.publish, *senders(1))
         await reserve(claim, count)
 
-    monkeypatch.setattr(budget.PositionClaim, "reserve", publish_and_reserve)
+    monkeypatch.setattr(budget.PositionReservation, "reserve", publish_and_reserve)
 
     assert set(story(room.follow(topics=[TOPIC], progress=True))) == {("expired", 1, 1), 1}
 

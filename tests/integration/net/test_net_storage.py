@@ -188,7 +188,7 @@ def test_a_message_is_not_whole_without_its_sidecar(tmp_path: Path) -> None:
 
 async def test_a_relay_syncs_before_it_signs(world: Any, tmp_path: Path) -> None:
     """Also one whose durability leaves that to the operating system, and only once."""
-    config = RelayStoreConfig(durability=Durability.OS, mark_interval_ms=3_600_000)
+    config = RelayStoreConfig(durability=Durability.OS, high_water_interval_ms=3_600_000)
     async with pair(world, tmp_path, config=config) as (asker, peer, _):
         for each in MESSAGES:
             peer.put(each.header, each.blob)

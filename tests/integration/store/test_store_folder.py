@@ -11,7 +11,7 @@ import pytest
 from luxrelay.errors import StoreError
 from luxrelay.node.store import RelayStore, RelayStoreConfig, layout
 from luxrelay.node.store.durability.folder import MARKER
-from luxrelay.node.store.durability.marks import MARK
+from luxrelay.node.store.durability.high_water import MARK
 from luxrelay.node.store.rocks import Database
 
 SMALL = RelayStoreConfig.small()

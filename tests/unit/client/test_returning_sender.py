@@ -11,8 +11,8 @@ from luxrelay.channel.runtime import lanes as channel_lanes
 from luxrelay.client.core.lanes import table
 from luxrelay.client.core.network import NetworkIdentity
 from luxrelay.client.core.relay_choice import RelayChoice
-from luxrelay.client.state import lane_mark, outbox
-from luxrelay.client.state.lane_mark import LaneMark
+from luxrelay.client.state import outbox, saved_sequence
+from luxrelay.client.state.saved_sequence import SavedSequence
 
 from .test_core import TOPIC, virtual
 from .virtual import EPOCH_MS, MemoryRelay, opened
@@ -42,7 +42,7 @@ async def test_only_an_unexpired_sequence_shows_a_loss(
     core, lanes = await opened(relay := ExpiringRelay())
     if begun_again:
         await lanes.lane(TOPIC).publish(b"from another machine")
-    LaneMark(lanes.lane(TOPIC).id, "").note(7)
+    SavedSequence(lanes.lane(TOPIC).id, "").note(7)
     (folder,) = state.glob("lanes/*/*")
     os.utime(folder, (0, (EPOCH_MS - age_ms) / 1000))
     config = replace(lanes.sender.config, remember=True)
@@ -78,9 +78,9 @@ async def test_a_channels_transport_takes_any_number_of_topics(monkeypatch):
 
 def test_remembered_sequences_return_to_their_limit(state, monkeypatch):
     for n in range(10):
-        LaneMark(n.to_bytes(20), "").note(1)
-    monkeypatch.setattr(lane_mark, "_SHARD_LANES_MAX", 4)
-    LaneMark((10).to_bytes(20), "").note(1)
+        SavedSequence(n.to_bytes(20), "").note(1)
+    monkeypatch.setattr(saved_sequence, "_SHARD_LANES_MAX", 4)
+    SavedSequence((10).to_bytes(20), "").note(1)
     assert len(list(state.glob("lanes/*/*"))) == 4
 
 

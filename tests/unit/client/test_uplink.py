@@ -14,10 +14,10 @@ def batches(window, bytes_per_s, round_trip_s, count, now=0.0):
     sizes = []
     for _ in range(count):
         if window.wants_round_trip(now):
-            window.answered(window.mark(now), now + round_trip_s)
+            window.answered(window.ping(now), now + round_trip_s)
         sizes.append(size := min(window.size_bytes, MIB))
         window.sent(size, now)
-        window.answered(window.mark(now), now := now + round_trip_s + size / bytes_per_s)
+        window.answered(window.ping(now), now := now + round_trip_s + size / bytes_per_s)
     return sizes
 
 

@@ -16,7 +16,7 @@ from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus import constants as c
 from luxrelay.bus.erasure.erase_keys import orders_in_force
-from luxrelay.bus.erasure.orders import COPY_MARKS, LETTER_BYTES_READ, Erasures, Order, OrderScope
+from luxrelay.bus.erasure.orders import COPY_MARKERS, LETTER_BYTES_READ, Erasures, Order, OrderScope
 from luxrelay.errors import ArchiveArgumentError, BusArgumentError
 from luxrelay.spark.rows.decode import is_erased
 from luxrelay.spark.rows.schema import Table
@@ -31,7 +31,9 @@ _COLUMNS: Final = {
     OrderScope.TOPIC: ("namespace_id", "parent_id"),
     OrderScope.SENDER: ("sender_address",),
 }
-_IS_LETTER: Final = " OR ".join(f"substring(blob, 1, {len(x)}) = X'{x.hex()}'" for x in COPY_MARKS)
+_IS_LETTER: Final = " OR ".join(
+    f"substring(blob, 1, {len(x)}) = X'{x.hex()}'" for x in COPY_MARKERS
+)
 _LETTER: Final = f"IF({_IS_LETTER}, substring(blob, 1, {LETTER_BYTES_READ}), NULL)"
 _SIGNED: Final = f"substring(header, 1, {c.OFFSET_KEY_LEN}) AS signed"
 _NOTHING: Final = "false"

@@ -24,7 +24,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey
 from luxrelay.bus.namespace import topic_namespace
-from luxrelay.bus.records.envelope import ENVELOPE_BYTES_MAX, RETRY_MARKS, envelope_of
+from luxrelay.bus.records.envelope import ENVELOPE_BYTES_MAX, RETRY_MARKERS, envelope_of
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, record_index, rows_of
 from luxrelay.bus.records.retry import Original, original_of, originals_of
@@ -35,9 +35,9 @@ ORDERS_MAX: Final = 250_000
 LINE_BYTES_MAX: Final = 32 * 1024
 """Of an encoded order; one with the largest key and signature has less than half."""
 UNTIL_MAX_MS: Final = 2**53 - 1
-LETTER_MARK: Final = b'{"deadLetter": '
+LETTER_MARKER: Final = b'{"deadLetter": '
 """How the payload of every dead letter begins."""
-COPY_MARKS: Final = LETTER_MARK, *RETRY_MARKS
+COPY_MARKERS: Final = LETTER_MARKER, *RETRY_MARKERS
 """How every payload begins that names an original."""
 LETTER_BYTES_READ: Final = 256 * 1024
 """The beginning of a payload in which the lines of dead letters are looked for."""
@@ -193,7 +193,7 @@ class Erasures:
         """Return header and topic for which a message is erased: its own, or an original's."""
         if self._is_named(header, parent):
             return header, parent
-        if blob and blob.startswith(COPY_MARKS):
+        if blob and blob.startswith(COPY_MARKERS):
             copied = list(originals(blob, parent))
             for original, topic in copied:
                 if self._is_named(original, topic) or self._holds_record(original, copied):
@@ -311,8 +311,8 @@ def originals(blob: bytes, parent: bytes) -> Iterator[tuple[Subject, bytes]]:
     """
     start = 0
     with suppress(ValueError, TypeError, KeyError, AttributeError, HeaderError, BusArgumentError):
-        while start < LETTER_BYTES_READ and blob.startswith(COPY_MARKS, start):
-            if blob.startswith(LETTER_MARK, start):
+        while start < LETTER_BYTES_READ and blob.startswith(COPY_MARKERS, start):
+            if blob.startswith(LETTER_MARKER, start):
                 end = blob.index(b"\n", start, LETTER_BYTES_READ)
                 line = parse_json(blob[start:end])
                 start, parent = end + 1, topic_namespace(line["topic"])

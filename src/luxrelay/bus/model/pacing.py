@@ -5,7 +5,7 @@ Theory of operation
 Kernels and proxies accept megabytes that a slow link needs minutes for, and whatever is sent next
 waits behind them. So a relay and a client each hold their backlogs back, and let out only what the
 link carries in a round trip and a short while more.
-*Only the far end can say what has arrived.* The sender puts a *mark*, a WebSocket ping, behind its
+*Only the far end can say what has arrived.* The sender puts a WebSocket ping behind its
 bytes, and the answer confirms them. The shortest round trip is the link's own; the rest of a longer
 one was spent in a queue. The window grows while that queue is short, and shrinks when it is not.
 *Does not know* sockets or clocks. `clients/js/src/uplink.ts` follows the same rules.
@@ -34,7 +34,7 @@ SAMPLE_PART: Final = 16
 """The time for this part of a message predicts that of the whole."""
 
 
-class _Mark(NamedTuple):
+class _Ping(NamedTuple):
     number: int
     offset: int
     at: float
@@ -54,26 +54,26 @@ class SendWindow:
         """The last measurement was slow, which may also mean that the route has changed."""
         self._sample = 0, 0.0
         """Its bytes, and their time beyond the round trip."""
-        self._sent = self._marked = self._confirmed = 0
+        self._sent = self._pinged = self._confirmed = 0
         self._since = 0.0
-        self._marks: deque[_Mark] = deque()
-        self.last_mark = self.last_answered = 0
+        self._pings: deque[_Ping] = deque()
+        self.last_ping = self.last_answered = 0
 
     @property
     def unconfirmed_bytes(self) -> int:
-        """The bytes sent after the last mark that was answered."""
+        """The bytes sent after the last ping that was answered."""
         return self._sent - self._confirmed
 
     @property
-    def wants_mark(self) -> bool:
+    def wants_ping(self) -> bool:
         """Whether one is due behind what was sent."""
         # A trickle needs few. A backlog needs them often, or the link idles between two answers.
-        step = self.size_bytes // (8 if self._marks else 2)
-        return self._sent - self._marked >= max(step, LEAST_BYTES)
+        step = self.size_bytes // (8 if self._pings else 2)
+        return self._sent - self._pinged >= max(step, LEAST_BYTES)
 
     def wants_round_trip(self, now: float) -> bool:
         """Return whether one is due ahead of the next bytes, while nothing can delay it."""
-        idle = not self._marks and self.unconfirmed_bytes < LEAST_BYTES
+        idle = not self._pings and self.unconfirmed_bytes < LEAST_BYTES
         return idle and self._doubts_round_trip(now)
 
     def sent(self, size_bytes: int, now: float) -> None:
@@ -82,22 +82,22 @@ class SendWindow:
             self._since = now
         self._sent += size_bytes
 
-    def mark(self, now: float) -> int:
-        """Return the number of a mark that is sent now."""
-        self.last_mark += 1
-        self._marked = self._sent
+    def ping(self, now: float) -> int:
+        """Return the number of a ping that is sent now."""
+        self.last_ping += 1
+        self._pinged = self._sent
         ahead = self.unconfirmed_bytes
-        self._marks.append(_Mark(self.last_mark, self._sent, now, ahead, self._since))
-        return self.last_mark
+        self._pings.append(_Ping(self.last_ping, self._sent, now, ahead, self._since))
+        return self.last_ping
 
     def answered(self, number: int, now: float) -> None:
-        """Handle the answer to a mark, which covers the earlier ones too (RFC 6455 §5.5.3)."""
-        while self._marks and self._marks[0].number <= number:
-            mark = self._marks.popleft()
-            if mark.offset > self._confirmed:
-                self._confirmed, self._since = mark.offset, now
-            self.last_answered = mark.number
-            self.measured(mark.ahead_bytes, now - mark.at, now, span_s=now - mark.since)
+        """Handle the answer to a ping, which covers the earlier ones too (RFC 6455 §5.5.3)."""
+        while self._pings and self._pings[0].number <= number:
+            ping = self._pings.popleft()
+            if ping.offset > self._confirmed:
+                self._confirmed, self._since = ping.offset, now
+            self.last_answered = ping.number
+            self.measured(ping.ahead_bytes, now - ping.at, now, span_s=now - ping.since)
 
     def measured(self, size_bytes: int, took_s: float, now: float, span_s: float = 0.0) -> None:
         """Learn that an answer took so long behind bytes, which were sent within ``span_s``."""
@@ -133,8 +133,8 @@ class SendWindow:
 
     def restart(self) -> None:
         """Begin a new connection, which may take another route."""
-        self._marks.clear()
-        self._sent = self._marked = self._confirmed = 0
+        self._pings.clear()
+        self._sent = self._pinged = self._confirmed = 0
         self._queued, self._round_trip_at = True, -math.inf
         self.size_bytes = min(self.size_bytes, FIRST_BYTES)
 

@@ -38,7 +38,7 @@ ENVELOPE_BYTES_MAX: Final = 16 * 1024
 
 _RETRY: Final = 0x01
 PACK_FLAG: Final = 0x02
-RETRY_MARKS: Final = MARKER + bytes([_RETRY]), MARKER + bytes([_RETRY | PACK_FLAG])
+RETRY_MARKERS: Final = MARKER + bytes([_RETRY]), MARKER + bytes([_RETRY | PACK_FLAG])
 """How a retry begins."""
 _GROUPS: Final = "luxrelay.groups"
 """With the flag of a retry, this attribute lists its groups, cluster and originals. Earlier readers

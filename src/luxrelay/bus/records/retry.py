@@ -7,7 +7,7 @@ import re
 from typing import Final, NamedTuple
 
 from luxrelay.bus.header import MsgHeader
-from luxrelay.bus.records.envelope import RETRY_MARKS, MessageEnvelope, read_envelope
+from luxrelay.bus.records.envelope import RETRY_MARKERS, MessageEnvelope, read_envelope
 from luxrelay.bus.records.pack import record_id, record_index
 
 ORIGINALS_MAX: Final = 16
@@ -54,12 +54,12 @@ def is_marked_retry(blob: object) -> bool:
     Unlike `is_private_retry`, it does not parse the envelope. A payload that is left out shows
     nothing, and a retry has no excerpt.
     """
-    return isinstance(blob, bytes) and blob.startswith(RETRY_MARKS)
+    return isinstance(blob, bytes) and blob.startswith(RETRY_MARKERS)
 
 
 def is_private_retry(blob: bytes | None) -> bool:
     """Return whether a blob is a retry, which stays within its firm whenever it was made."""
-    return bool(blob and blob.startswith(RETRY_MARKS) and read_envelope(blob))
+    return bool(blob and blob.startswith(RETRY_MARKERS) and read_envelope(blob))
 
 
 def originals_of(blob: bytes) -> list[Original]:

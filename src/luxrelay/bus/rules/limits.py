@@ -196,7 +196,7 @@ class _Buckets:
         return messages.refill(now) >= messages.burst and size.refill(now) >= size.burst
 
 
-class _Claim:
+class _Demand:
     """The sum of what several messages ask of one bucket."""
 
     __slots__ = ("count", "rate", "scale", "size")
@@ -231,30 +231,30 @@ class _Table:
             return sizes[0] >= count and sizes[1] >= size
         return row.holds(rate, scale, count, size, now)
 
-    def holds_all(self, claims: dict[bytes, _Claim], now: float) -> bool:
-        """Whether each claim fits its key's own bucket, existing or new."""
+    def holds_all(self, demands: dict[bytes, _Demand], now: float) -> bool:
+        """Whether each demand fits its key's own bucket, existing or new."""
         rows = self._rows
         free = self._config.keys_max - len(rows)
-        for key, claim in claims.items():
+        for key, demand in demands.items():
             row = rows.get(key)
             if row is None:
                 free -= 1
-                sizes = claim.rate.sizes(self._config.burst_factor, claim.scale)
-                if free < 0 or sizes[0] < claim.count or sizes[1] < claim.size:
+                sizes = demand.rate.sizes(self._config.burst_factor, demand.scale)
+                if free < 0 or sizes[0] < demand.count or sizes[1] < demand.size:
                     return False
-            elif not row.holds(claim.rate, claim.scale, claim.count, claim.size, now):
+            elif not row.holds(demand.rate, demand.scale, demand.count, demand.size, now):
                 return False
         return True
 
-    def take_all(self, claims: dict[bytes, _Claim], now: float) -> None:
+    def take_all(self, demands: dict[bytes, _Demand], now: float) -> None:
         """Take what `holds_all` has allowed."""
         rows, factor = self._rows, self._config.burst_factor
-        for key, claim in claims.items():
+        for key, demand in demands.items():
             row = rows.pop(key, None)
             if row is None:
-                row = _Buckets(claim.rate, claim.scale, factor, now)
+                row = _Buckets(demand.rate, demand.scale, factor, now)
             rows[key] = row
-            row.take(claim.count, claim.size)
+            row.take(demand.count, demand.size)
 
     def lack(
         self, key: bytes, rate: Rate, scale: float, size: int, now: float
@@ -382,10 +382,10 @@ class RateLimiter:
 
     def admit_all(self, peer: bytes, count: int, size: int, now: float) -> bool:
         """Take ``count`` messages of ``size`` bytes in all from a peer's bucket, or none."""
-        claims = {peer: _Claim(self._config.peer, count, size)}
-        if not self._peers.holds_all(claims, now):
+        demands = {peer: _Demand(self._config.peer, count, size)}
+        if not self._peers.holds_all(demands, now):
             return False
-        self._peers.take_all(claims, now)
+        self._peers.take_all(demands, now)
         return True
 
     def give_back_peer(self, peer: bytes, size: int) -> None:
@@ -432,39 +432,39 @@ class RateLimiter:
 
     def fits(self, messages: Iterable[Weighed], now: float, *, trusted: bool = False) -> bool:
         """Return True when `charge_all` would take the messages; nothing is taken."""
-        return self._claims(messages, now, trusted=trusted) is not None
+        return self._demands(messages, now, trusted=trusted) is not None
 
     def charge_all(self, messages: Iterable[Weighed], now: float, *, trusted: bool = False) -> bool:
         """Take the messages from every layer and count them as accepted; or take none."""
-        found = self._claims(messages, now, trusted=trusted)
+        found = self._demands(messages, now, trusted=trusted)
         if found is None:
             return False
         by_layer, senders = found
-        for table, claims in by_layer.items():
-            table.take_all(claims, now)
-        for sender, claim in senders.items():
-            self.reputation.record(sender, IMPACT_ACCEPTED, now, claim.count)
+        for table, demands in by_layer.items():
+            table.take_all(demands, now)
+        for sender, demand in senders.items():
+            self.reputation.record(sender, IMPACT_ACCEPTED, now, demand.count)
         return True
 
-    def _claims(
+    def _demands(
         self, messages: Iterable[Weighed], now: float, *, trusted: bool
-    ) -> tuple[dict[_Table, dict[bytes, _Claim]], dict[bytes, _Claim]] | None:
+    ) -> tuple[dict[_Table, dict[bytes, _Demand]], dict[bytes, _Demand]] | None:
         """Return what the messages ask of each layer, and each sender's; None unless all fits."""
         config = self._config
-        whole = _Claim(config.everything)
-        namespaces: dict[bytes, _Claim] = {}
-        senders: dict[bytes, _Claim] = {}
+        whole = _Demand(config.everything)
+        namespaces: dict[bytes, _Demand] = {}
+        senders: dict[bytes, _Demand] = {}
         for namespace_id, sender, size, given in messages:
             whole.count += 1
             whole.size += size
-            own = senders.get(sender) or senders.setdefault(sender, _Claim(config.sender))
+            own = senders.get(sender) or senders.setdefault(sender, _Demand(config.sender))
             own.count += 1
             own.size += size
             if given is None and trusted and self._trusted_skip_namespaces:
                 continue
             rate = given or config.namespace
             shared = namespaces.get(namespace_id) or namespaces.setdefault(
-                namespace_id, _Claim(rate)
+                namespace_id, _Demand(rate)
             )
             if shared.rate is not rate:  # two policies are in force
                 return None
@@ -475,10 +475,10 @@ class RateLimiter:
             found[self._namespaces] = namespaces
         if not (trusted and self._trusted_skip_senders):
             found[self._senders] = senders
-            for sender, claim in senders.items():
-                claim.scale = self.reputation.scale(sender, now)
-        for table, claims in found.items():
-            if not table.holds_all(claims, now):
+            for sender, demand in senders.items():
+                demand.scale = self.reputation.scale(sender, now)
+        for table, demands in found.items():
+            if not table.holds_all(demands, now):
                 return None
         return found, senders
 

@@ -11,7 +11,7 @@ from luxrelay.base.times import time_text
 from luxrelay.bus import MsgHeader, sha3_commitment
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.erasure.orders import (
-    LETTER_MARK,
+    LETTER_MARKER,
     UNTIL_MAX_MS,
     Erasures,
     Order,
@@ -163,7 +163,7 @@ class _Search:
     def take(self, found: ErasedMessage, blob: bytes, records: int) -> None:
         """Count a message, and cover it."""
         preview, header = self.preview, found.header
-        is_letter = found.named is not header and blob.startswith(LETTER_MARK)
+        is_letter = found.named is not header and blob.startswith(LETTER_MARKER)
         topic = next(originals(blob, found.parent))[1] if is_letter else found.parent
         preview.dead_letters += is_letter
         preview.messages += not is_letter

@@ -19,7 +19,7 @@ from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.cli.common.output import printable
 from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
 from luxrelay.client.connection import Connection, file_errors
-from luxrelay.client.state.lane_mark import state_folder
+from luxrelay.client.state.saved_sequence import state_folder
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 _PATH: Final = "/v1/retries"

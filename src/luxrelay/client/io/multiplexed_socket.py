@@ -58,7 +58,7 @@ class MultiplexedSocket:
     ) -> None:
         self._uplink, self._window = uplink, uplink.window
         self._heard_at, self._heard_bytes = runtime.now(), 0
-        self._marked_at = -math.inf
+        self._pinged_at = -math.inf
         self._ponged = Signal(runtime)
         self._line, self._client, self._runtime = socket.line, client, runtime
         self._where = client.endpoint.place
@@ -127,7 +127,7 @@ class MultiplexedSocket:
             self._mux.watch()
             self._flush()
         self._reader = self._runtime.spawn(self._run)
-        self._mark()  # measures the round trip while nothing is ahead
+        self._ping()  # measures the round trip while nothing is ahead
         self._flush()
 
     def watch(self, on_impaired: Callable[[], None]) -> None:
@@ -282,17 +282,17 @@ class MultiplexedSocket:
         """Have a frame queued, between the pings that measure the link."""
         window, now = self._window, self._runtime.now()
         if size_bytes >= LEAST_BYTES and window.wants_round_trip(now):
-            self._mark()
+            self._ping()
         queue()
         window.sent(size_bytes, now)
-        self._marked_at = -math.inf
-        if window.wants_mark:
-            self._mark()
+        self._pinged_at = -math.inf
+        if window.wants_ping:
+            self._ping()
         self._flush()
 
-    def _mark(self) -> None:
-        self._marked_at = now = self._runtime.now()
-        self._mux.frames.ping(self._window.mark(now).to_bytes(8))
+    def _ping(self) -> None:
+        self._pinged_at = now = self._runtime.now()
+        self._mux.frames.ping(self._window.ping(now).to_bytes(8))
 
     async def _await_answer(
         self, answered: Flag, patience: Patience, size_bytes: int = 0, *, is_request: bool = False
@@ -318,10 +318,10 @@ class MultiplexedSocket:
         """Return True at the pong to a new ping; False if the line fails or the answer comes."""
         runtime, window = self._runtime, self._window
         began, heard_bytes = runtime.now(), self._heard_bytes
-        if began - self._marked_at > _PROMPT_S / 10:  # many requests are late together
-            self._mark()
+        if began - self._pinged_at > _PROMPT_S / 10:  # many requests are late together
+            self._ping()
             self._flush()
-        number, ahead_bytes = window.last_mark, window.unconfirmed_bytes
+        number, ahead_bytes = window.last_ping, window.unconfirmed_bytes
         late_s = 0.0
         while window.last_answered < number:
             moved_s = (ahead_bytes + self._heard_bytes - heard_bytes) / MIN_BYTES_PER_S
@@ -362,7 +362,7 @@ class _Stream:
         self._await_answer, self._answered = socket._await_answer, self._runtime.flag()  # noqa: SLF001
         self._changes = Signal(self._runtime)
         self._inbox = self._mux.open(request, self._wake)
-        socket._marked_at = -math.inf  # noqa: SLF001
+        socket._pinged_at = -math.inf  # noqa: SLF001
         self._flush()
 
     @property

@@ -25,9 +25,9 @@ from luxrelay.client.logs.records import as_repeated
 from luxrelay.client.logs.reports import report
 from luxrelay.client.logs.segment import SEGMENT_NAME, SegmentPosition, SpoolSegment, encode_frame
 from luxrelay.client.logs.spool import LogSpool, Positions, write_private
-from luxrelay.client.state.lane_mark import LaneMark
 from luxrelay.client.state.outbox import PublisherOutbox
 from luxrelay.client.state.recorder import Recorder
+from luxrelay.client.state.saved_sequence import SavedSequence
 from luxrelay.client.state.state_file import STATE_BYTES_MAX
 
 _FILE: Final = "batch.json"
@@ -157,10 +157,10 @@ class BatchRecorder(Recorder):
                 if self.batch is not None and not self.batch.is_private:
                     await outbox.save(None)
 
-    def mark(self, network: NetworkIdentity) -> LaneMark:
+    def saved_sequence(self, network: NetworkIdentity) -> SavedSequence:
         """Return the lane's last sequence, kept beside the spools so that it needs no home."""
         home, lane = spools_folder(self._key_file).parent, self._backlog.signer.namespace_id
-        return LaneMark(lane, str(network), home if home.is_absolute() else None)
+        return SavedSequence(lane, str(network), home if home.is_absolute() else None)
 
     async def admit(self) -> None:
         """Wait until no other spool has a batch in this lane.
@@ -176,10 +176,10 @@ class BatchRecorder(Recorder):
 
     def remembered(self) -> int:
         """Return the last sequence, which may be that of a spool in another state folder."""
-        # Our own state folder's sequence comes from its `LaneMark`, not from the lock file,
-        # because only the mark is reset when a lane begins again.
-        lock, has_mark = self._lane_lock, self._mark is not None
-        return max(super().remembered(), lock.last_seq(with_own=not has_mark) if lock else 0)
+        # Our own state folder's sequence comes from its `SavedSequence`, not from the lock file,
+        # because only the saved sequence is reset when a lane begins again.
+        lock, has_saved_seq = self._lane_lock, self._saved_sequence is not None
+        return max(super().remembered(), lock.last_seq(with_own=not has_saved_seq) if lock else 0)
 
     def settled(self, spent_seq: int) -> None:
         """Record the last used sequence, also in the lane's lock for spools that share the key."""

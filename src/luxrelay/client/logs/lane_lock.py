@@ -50,7 +50,7 @@ class LaneLock:
         self._spools, self._key_file = spools, key_file
         self._writer = "none"
         with suppress(OSError):  # by inode: each container of an image has the same path
-            # The two differ when an operator, who has another `LaneMark`, ships a named spool.
+            # The two differ when an operator, who has another `SavedSequence`, ships a named spool.
             found = (each.stat() for each in dict.fromkeys((spools, spools_folder(key_file))))
             self._writer = "+".join(f"{each.st_dev}:{each.st_ino}" for each in found)
         self._held: tuple[FileLock, Path] | None = None

@@ -8,7 +8,7 @@ from typing import Final
 
 from luxrelay.base.os import fs
 from luxrelay.client.logs.reports import report
-from luxrelay.client.state.lane_mark import state_folder, state_home
+from luxrelay.client.state.saved_sequence import state_folder, state_home
 
 _TEMPORARY: Final = ("/var/tmp", "/tmp")  # noqa: S108  the owner is checked
 

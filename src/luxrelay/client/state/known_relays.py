@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from luxrelay.base.os.files import write_whole
-from luxrelay.client.state.lane_mark import state_folder
+from luxrelay.client.state.saved_sequence import state_folder
 
 FILES_MAX: Final = 1_024
 """Beyond this number the oldest are deleted."""

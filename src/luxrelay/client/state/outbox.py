@@ -31,7 +31,7 @@ from luxrelay.base.os.system import FileLock, open_file, sync
 from luxrelay.base.parsing.text import parse_json
 from luxrelay.bus import NamespaceId
 from luxrelay.client.core.network import NetworkIdentity
-from luxrelay.client.state.lane_mark import state_folder
+from luxrelay.client.state.saved_sequence import state_folder
 from luxrelay.client.state.state_file import STATE_BYTES_MAX, StateFile, in_thread
 from luxrelay.errors import ClientFileError
 

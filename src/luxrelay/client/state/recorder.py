@@ -24,8 +24,8 @@ from luxrelay.client.core.lanes.backlog import PublishBacklog
 from luxrelay.client.core.lanes.queued import QueuedMessage
 from luxrelay.client.core.network import NetworkIdentity
 from luxrelay.client.core.ports import Runtime
-from luxrelay.client.state.lane_mark import LaneMark
 from luxrelay.client.state.outbox import PublisherOutbox
+from luxrelay.client.state.saved_sequence import SavedSequence
 from luxrelay.client.state.state_file import StateFile
 from luxrelay.errors import ClientFileError
 
@@ -60,13 +60,13 @@ class Recorder:
     ) -> None:
         self._slots, self._has_slot = slots, False
         self._stack: ExitStack | None = None
-        self._mark: LaneMark | None = None
+        self._saved_sequence: SavedSequence | None = None
         self._backlog = backlog
         self._file = StateFile(state, "publisher state", backlog.signer.namespace_id)
         self._network = NetworkIdentity()
         self.outbox: PublisherOutbox | None = None
         self.has_files = state is not None
-        """False while there is neither a record nor a mark, and so nothing to do for a batch."""
+        """False while there is neither a record nor a saved sequence to update for a batch."""
         self._restored = False
         """An earlier run has left a record."""
         self._saved: object = None
@@ -89,16 +89,16 @@ class Recorder:
 
     async def remember(self, network: NetworkIdentity, *, record: bool) -> None:
         """Keep the last sequence in the user's state folder, and with ``record`` the messages."""
-        lane, self._mark = self._backlog.signer.namespace_id, self.mark(network)
+        lane, self._saved_sequence = self._backlog.signer.namespace_id, self.saved_sequence(network)
         self.has_files = True
         if record and self._file.path is None:
             self.outbox = PublisherOutbox(lane, network, keeps_lock=self._slots is None)
             await self.outbox.open()
             await self.take_over()
 
-    def mark(self, network: NetworkIdentity) -> LaneMark:
+    def saved_sequence(self, network: NetworkIdentity) -> SavedSequence:
         """Return what `remembered` reads; it needs no `remember`."""
-        return LaneMark(self._backlog.signer.namespace_id, str(network))
+        return SavedSequence(self._backlog.signer.namespace_id, str(network))
 
     def knows_last_run(self) -> bool:
         """Return whether the files show how far the lane has got."""
@@ -108,7 +108,7 @@ class Recorder:
 
     def remembered(self) -> int:
         """Return the highest sequence that any process of this user has had acknowledged."""
-        return 0 if self._mark is None else self._mark.read()
+        return 0 if self._saved_sequence is None else self._saved_sequence.read()
 
     async def admit(self) -> None:
         """Wait until a batch may be recorded; call it before signing, so that none grows old."""
@@ -162,8 +162,8 @@ class Recorder:
         A record whose messages are all stored is dropped before their callers can end the process:
         a run that found it after they had expired would report them as unknown.
         """
-        if spent_seq and self._mark is not None:
-            self._mark.note(spent_seq)
+        if spent_seq and self._saved_sequence is not None:
+            self._saved_sequence.note(spent_seq)
         if self.outbox is not None and spent_seq and not self._backlog.recorded():
             self.outbox.clear()
         if self._slots is not None and self._has_slot and not self._backlog.signed:

@@ -66,7 +66,7 @@ def links_of(
         declined=Declined(base.policies.store),
         resolved=base.resolved,
         clock_ms=base.clock.now_ms,
-        sign=signer.sign_claims,
+        sign=signer.sign_receipts,
         arrived=arrived,
         shown=receipts.cache.shown,
         take_losses=take_losses,

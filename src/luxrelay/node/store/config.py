@@ -28,7 +28,7 @@ OFFSET_MAX: Final = 10_000
 """The most matches that a query may skip."""
 
 BATCH_FLOOR_BYTES: Final = c.MAX_BLOB_BYTES + c.MAX_HEADER_BYTES
-"""The largest single message; no byte limit of a group or a page may be lower."""
+"""The largest single message; no byte limit of a batch or a page may be lower."""
 
 
 DEFAULT_QUOTA_PERCENT: Final = 10
@@ -94,7 +94,7 @@ class RelayStoreConfig:
     fsync that all waiting writers share. `os`: once the operating system has it."""
     group_interval_ms: int = 50
     """The interval between syncs with durability ``group`` while no caller waits for one."""
-    mark_interval_ms: int = 1_000
+    high_water_interval_ms: int = 1_000
     """The interval between high-water marks. With durability ``os``, a power cut loses at most one
     interval, and lost rows that a mark had recorded are reported at the next start."""
     namespaces_max: int = setting(
@@ -106,9 +106,9 @@ class RelayStoreConfig:
     forgotten_max: int = 1_000_000
     """The most heads of empty lanes that are cached on disk (about 200 bytes each) when their
     messages have expired everywhere; never more than ten times namespaces_max."""
-    group_messages_max: int = 1_024
+    batch_messages_max: int = 1_024
     """Messages in one atomic batch; `put_many` splits longer lists."""
-    group_bytes_max: int = 8 * MIB
+    batch_bytes_max: int = 8 * MIB
     """Header and blob bytes in one atomic batch; at least one message of any size."""
     inline_blob_bytes_max: int = 4 * KIB
     """A blob up to this size is stored in its header's row; a larger one has its own row."""
@@ -228,7 +228,7 @@ class RelayStoreConfig:
             if value not in tuple(choices):
                 raise _out_of_range(name, value, " or ".join(repr(str(each)) for each in choices))
             object.__setattr__(self, name, choices(value))
-        for name in ("group_bytes_max", "page_bytes_max"):
+        for name in ("batch_bytes_max", "page_bytes_max"):
             if getattr(self, name) < BATCH_FLOOR_BYTES:
                 raise _out_of_range(
                     name, getattr(self, name), f"{BATCH_FLOOR_BYTES} or more: one largest message"

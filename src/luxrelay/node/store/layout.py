@@ -41,7 +41,7 @@ Beside the slices:
 ====================  =====================================  =================================
 table                 key                                    value
 ====================  =====================================  =================================
-namespaces            namespace (20)                         `NamespaceState` without its runs
+namespaces            namespace (20)                         `NamespaceState` without its ranges
 lanes                 parent (20) ‖ namespace (20)           empty; a parent is its own first lane
 forgotten             namespace (20)                         `NamespaceState` of one without
                                                              messages that is no longer listed
@@ -512,7 +512,7 @@ def decode_content(value: bytes) -> tuple[bytes, int, int]:
 
 
 def encode_state(state: NamespaceState) -> bytes:
-    """Return the value of a ``namespaces`` row; the runs are rebuilt from the message rows."""
+    """Return the value of a ``namespaces`` row; held ranges are rebuilt from the message rows."""
     return _STATE.pack(
         state.parent,
         state.floor,
@@ -543,7 +543,7 @@ def encode_past(state: NamespaceState) -> bytes:
 
 
 def decode_state(key: bytes, value: bytes, past: bytes | None = None) -> NamespaceState:
-    """Return the state that a ``namespaces`` row and its ``lane/`` row encode, without runs.
+    """Return the state that a ``namespaces`` row and its ``lane/`` row encode, without ranges.
 
     Raises:
         StoreError: ``store.corrupt``, the only error for any input.

@@ -25,7 +25,7 @@ from luxrelay.node.store.horizons import Horizons
 from luxrelay.node.store.hot_cache import HotCache
 from luxrelay.node.store.namespaces import NamespaceHead, NamespaceState
 from luxrelay.node.store.quotas import BroughtBytes, QuotaAccounts
-from luxrelay.node.store.released import ReleasedRuns
+from luxrelay.node.store.released import ReleasedRanges
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.room import crowds_bytes
 from luxrelay.node.store.routes import decode_route
@@ -70,7 +70,7 @@ class Ledger:
         """The messages."""
         self.displaced = DisplacedIndex()
         """The messages that lost their slot."""
-        self.released = ReleasedRuns(slices.database)
+        self.released = ReleasedRanges(slices.database)
         """What queues have deleted above the floors."""
         self.states: dict[NamespaceId, NamespaceState] = {}
         """The listed namespaces."""
@@ -137,16 +137,16 @@ class Ledger:
         *,
         trees: Mapping[int, MerkleTree] | None = None,
         read_only: bool = False,
-        displaced_mark: int = 0,
+        displaced_revision: int = 0,
     ) -> Ledger:
-        """Load the ledger: counters as stored, and runs rebuilt from the message rows.
+        """Load the ledger: counters as stored, and held ranges rebuilt from the message rows.
 
         Args:
             database: The store's database.
             config: Bounds.
             trees: Saved Merkle trees, by slice number.
             read_only: Change nothing.
-            displaced_mark: The last mark of the displaced messages in a ledger that this replaces.
+            displaced_revision: That of the displaced messages in a ledger that this replaces.
 
         Raises:
             StoreError: ``store.corrupt`` or ``store.io``.
@@ -161,14 +161,14 @@ class Ledger:
         # Eviction and unlisting take the lanes in the order of their last change.
         for state in sorted(states, key=lambda each: each.newest_ms):
             if state.latest > state.contiguous:
-                _find_runs(ledger, state)
+                _find_ranges(ledger, state)
             ledger.publish([state], state.messages, state.size_bytes)
         ledger.runs.load()
         ledger.holds.load(database)
         ledger.horizons.load(database)
         ledger.deletions.load(database)
         ledger.horizons.survey(ledger.states.values())
-        ledger.displaced.mark = displaced_mark
+        ledger.displaced.revision = displaced_revision
         ledger.displaced.load(database)
         ledger.forgotten = sum(1 for _ in database.keys(layout.FORGOTTEN, b"", b""))
         for each in ledger.slices.live:
@@ -222,8 +222,8 @@ class Ledger:
             return False
         if seq <= min(state.evicted, state.floor) and timestamp <= state.floor_ms:
             return True
-        runs = self.released.within(state.namespace_id, seq, seq)
-        return any(timestamp <= run.newest_ms for run in runs)
+        spans = self.released.within(state.namespace_id, seq, seq)
+        return any(timestamp <= span.newest_ms for span in spans)
 
     def tree_nodes(self) -> list[bytes]:
         """Return a snapshot of the level-1 hashes; writers wait only for a copy, not the hashing.
@@ -421,9 +421,9 @@ def _why_no_bytes(what: str, held: int, limit: int, size_bytes: int, *, evicts: 
     return f"the {what} is full: it holds {held:,} of {limit:,} bytes, {cause}; {remedy}"
 
 
-def _find_runs(ledger: Ledger, state: NamespaceState) -> None:
+def _find_ranges(ledger: Ledger, state: NamespaceState) -> None:
     start = layout.slot_key(state.namespace_id, state.contiguous + 1)
     for key in ledger.slices.keys(layout.HEADERS, start, layout.after(state.namespace_id)):
-        state.runs.add(layout.split_slot(key)[1])
-    for run in ledger.released.within(state.namespace_id, state.contiguous + 1, state.latest):
-        state.stop_expecting(run.first, run.last)
+        state.ranges.add(layout.split_slot(key)[1])
+    for span in ledger.released.within(state.namespace_id, state.contiguous + 1, state.latest):
+        state.stop_expecting(span.first, span.last)

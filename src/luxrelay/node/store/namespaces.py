@@ -29,7 +29,7 @@ from luxrelay.bus.answers import Gap, Head
 from luxrelay.bus.seq_ranges import inside, minus, union, within, without
 from luxrelay.errors import StoreArgumentError
 from luxrelay.node.store.dates import entries, first_after, with_date, with_descent
-from luxrelay.node.store.runs import HeldRuns
+from luxrelay.node.store.ranges import HeldRanges
 
 ERASED_RANGES_MAX: Final = 1024
 """Of one lane. Lower ones stay erased, but readers learn only that they were deleted."""
@@ -79,14 +79,16 @@ class NamespaceHead:
     descents: bytes = field(default=b"", compare=False)
     """Those that were stored below an older message, in the same form."""
 
-    def deleted(self, after: int, last: int, run_ms: int | None = None) -> list[Gap]:
+    def deleted(self, after: int, last: int, released_ms: int | None = None) -> list[Gap]:
         """Return the gaps from above ``after`` to ``last``, which were all deleted.
 
-        ``run_ms`` is the newest timestamp of a released run, if they are one.
+        ``released_ms`` is the newest timestamp of a released range, if they are one.
         """
         erased = within(self.erased, after + 1, last)
         others = minus([(after + 1, last)], erased) if after < last else []
-        evicted, newest_ms = (self.evicted_seq, self.floor_ms) if run_ms is None else (last, run_ms)
+        evicted, newest_ms = (
+            (self.evicted_seq, self.floor_ms) if released_ms is None else (last, released_ms)
+        )
         parts = [(*x, "evicted", True) for x in erased]
         parts += [(*x, "evicted", False) for x in within(others, 1, evicted)]
         parts += [(*x, "expired", False) for x in within(others, evicted + 1, last)]
@@ -137,7 +139,7 @@ class NamespaceState:
     size_bytes: int = 0
     watermark: int | None = None
     """The sequence up to which the archive has read; None if no archive reads the namespace."""
-    runs: HeldRuns = field(default_factory=HeldRuns)
+    ranges: HeldRanges = field(default_factory=HeldRanges)
     """The stored or released sequences above ``contiguous``; rebuilt from the rows at start."""
     gone: tuple[int, list[tuple[int, int]]] | None = field(default=None, compare=False)
     """A cache of the gaps below the contiguous head: the limit of the last search, and its result.
@@ -159,21 +161,21 @@ class NamespaceState:
     def copy(self) -> NamespaceState:
         """Return an independent copy."""
         twin = NamespaceState(*_FIELDS(self))
-        twin.runs = self.runs.copy()
+        twin.ranges = self.ranges.copy()
         return twin
 
     def holds(self, seq: int) -> bool:
         """Return False if ``seq`` is certainly not stored; below the head, True is no guarantee."""
-        return seq <= self.contiguous or seq in self.runs
+        return seq <= self.contiguous or seq in self.ranges
 
     def hold(self, seq: int) -> None:
         """Record ``seq`` as stored, and advance the contiguous head as far as possible."""
         self.latest = max(self.latest, seq)
         self.earliest = min(self.earliest, seq) if self.earliest else seq
         if seq == self.contiguous + 1:
-            self.contiguous = self.runs.take_from(seq) if self.runs else seq
+            self.contiguous = self.ranges.take_from(seq) if self.ranges else seq
         elif seq > self.contiguous:
-            self.runs.add(seq)
+            self.ranges.add(seq)
         else:
             self.gone = None
         if self.erased and inside(self.erased, seq):
@@ -201,8 +203,8 @@ class NamespaceState:
         if not inside(self.erased, last):
             self.evicted = max(self.evicted, last)
         if last > self.contiguous:
-            self.runs.add_run(first, last)
-            self.contiguous = self.runs.take_from(self.contiguous)
+            self.ranges.add_range(first, last)
+            self.contiguous = self.ranges.take_from(self.contiguous)
 
     def saw(self, seq: int, timestamp: int, received_at: int) -> None:
         """Record the times of a new message."""
@@ -228,7 +230,7 @@ class NamespaceState:
         self.gone = None
         if seq > self.floor:
             self.floor = seq
-            self.contiguous = self.runs.take_from(max(self.contiguous, seq))
+            self.contiguous = self.ranges.take_from(max(self.contiguous, seq))
 
     def delete_to(self, seq: int, timestamp: int, *, evicted: bool = False) -> None:
         """Raise the floor, because the message at ``seq`` is deleted; count that first."""
@@ -248,9 +250,9 @@ class NamespaceState:
         if self.latest <= self.floor:  # a deleted end would be a hole that nothing fills
             self.latest = max(stored, default=seq - 1)
         if self.contiguous > self.floor:
-            self.runs.prepend(self.floor + 1, self.contiguous)
+            self.ranges.prepend(self.floor + 1, self.contiguous)
         for each in stored:
-            self.runs.add(each)
+            self.ranges.add(each)
         # An empty lane expects the lower sequences too: they may be in transit, and a reader that
         # saw them reported as expired would not accept them.
         self.floor = self.contiguous = seq - 1 if self.messages else 0
@@ -260,11 +262,11 @@ class NamespaceState:
         if self.watermark is not None:
             self.watermark = min(self.watermark, self.floor)
         if not self.messages:
-            self.latest, self.floor_ms, self.runs = 0, 0, HeldRuns()
+            self.latest, self.floor_ms, self.ranges = 0, 0, HeldRanges()
 
     def gaps(self, first: int, last: int, limit: int) -> list[tuple[int, int]]:
         """Return the lowest ``limit`` expected gaps in ``[first, last]``, none above ``latest``."""
-        return self.runs.gaps(max(first, self.contiguous + 1), min(last, self.latest), limit)
+        return self.ranges.gaps(max(first, self.contiguous + 1), min(last, self.latest), limit)
 
     def head(self) -> NamespaceHead:
         """Return the public part of the state."""

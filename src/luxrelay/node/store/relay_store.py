@@ -30,10 +30,10 @@ from luxrelay.node.store.config import Durability, RelayStoreConfig, with_names
 from luxrelay.node.store.displaced.reading import DisplacedMessages
 from luxrelay.node.store.displaced.rows import Displacement
 from luxrelay.node.store.documents import Documents
-from luxrelay.node.store.durability import copies, marks, trees
+from luxrelay.node.store.durability import copies, high_water, trees
 from luxrelay.node.store.durability.damage import DamageRecord
 from luxrelay.node.store.durability.folder import DATABASE, Folder
-from luxrelay.node.store.durability.marks import HighWaterMark, Loss, MarkWriter
+from luxrelay.node.store.durability.high_water import HighWaterMark, HighWaterWriter, Loss
 from luxrelay.node.store.durability.recovery import Recovery
 from luxrelay.node.store.durability.reserve import Reserve
 from luxrelay.node.store.durability.sync import Durable, PutReceipt
@@ -76,7 +76,7 @@ class RelayStore(StoreReading):
         config: RelayStoreConfig,
         *,
         now_ms: int,
-        mark: HighWaterMark | Loss | None = None,
+        high_water_mark: HighWaterMark | Loss | None = None,
         read_only: bool = False,
         apply_ttl: ttl.TtlReport | None = None,
     ) -> None:
@@ -104,7 +104,7 @@ class RelayStore(StoreReading):
             trees.forget(folder.path)
         self.queues = QueueReleases()
         self._attach(found)
-        self.loss = marks.compare(mark, sequence, self._ledger)
+        self.loss = high_water.compare(high_water_mark, sequence, self._ledger)
         """The data loss that was detected when the store was opened; None if there was none."""
         self._has_gone_back = self.loss is not None or copies.is_copy(folder.path)
         self._has_written = not database.failed
@@ -140,7 +140,7 @@ class RelayStore(StoreReading):
             database, self._gate, self._recovery, lambda: self._durable, note_names
         )
         self._following = FollowerReads(database, self._gate, lambda: self._ledger)
-        self._marker = None if read_only else self._start_marker()
+        self._high_water_writer = None if read_only else self._start_high_water_writer()
         self._rate = HitRate()
         self._rate_lock = threading.Lock()
         self._deleting = threading.Lock()
@@ -182,23 +182,25 @@ class RelayStore(StoreReading):
         with self._gate.passage(), self._writer.lock:
             return count_some(self._ledger.slices)
 
-    def _start_marker(self) -> MarkWriter:
-        interval_s = self.config.mark_interval_ms / 1000
-        return MarkWriter(self._folder.path, interval_s, self._take_mark, self._sync_marked)
+    def _start_high_water_writer(self) -> HighWaterWriter:
+        interval_s = self.config.high_water_interval_ms / 1000
+        return HighWaterWriter(
+            self._folder.path, interval_s, self._take_high_water, self._sync_high_water
+        )
 
-    def _take_mark(self) -> HighWaterMark:
+    def _take_high_water(self) -> HighWaterMark:
         with self._gate.passage(), self._writer.lock:
-            return self._writer.recent.mark(self._database.sequence(), self._ledger)
+            return self._writer.recent.high_water_mark(self._database.sequence(), self._ledger)
 
-    def _sync_marked(self) -> None:
+    def _sync_high_water(self) -> None:
         """Sync what a mark records, where nothing else does; or it would report a loss."""
         if self.config.durability is Durability.OS or self.topic_rows.unsynced:
             with self._gate.passage():
                 self._durable.sync()
 
     def _touch(self) -> None:
-        if self._marker is not None:
-            self._marker.touch()
+        if self._high_water_writer is not None:
+            self._high_water_writer.touch()
 
     def _release(self) -> None:
         """Stop all background work on the database."""
@@ -212,9 +214,14 @@ class RelayStore(StoreReading):
         """Rebuild the in-memory state from the database, keeping the counters."""
         before: StoreWriter | None = getattr(self, "_writer", None)
         read_only = self._read_only or self._database.failed
-        mark = 0 if before is None else self._ledger.displaced.mark  # its readers go on from there
+        # Its readers go on from there.
+        revision = 0 if before is None else self._ledger.displaced.revision
         ledger = Ledger.load(
-            self._database, self.config, trees=found, read_only=read_only, displaced_mark=mark
+            self._database,
+            self.config,
+            trees=found,
+            read_only=read_only,
+            displaced_revision=revision,
         )
         former: Ledger | None = getattr(self, "_ledger", None)
         self._ledger = ledger
@@ -267,9 +274,11 @@ class RelayStore(StoreReading):
         """
         require_ms("now_ms", now_ms)
         config = config or RelayStoreConfig()
-        mark = marks.read(Path(path))
+        high_water_mark = high_water.read(Path(path))
         folder, database = open_for_writing(Path(path), config)
-        return cls._serve(folder, database, config, now_ms, mark, now=now, apply_ttl=apply_ttl)
+        return cls._serve(
+            folder, database, config, now_ms, high_water_mark, now=now, apply_ttl=apply_ttl
+        )
 
     @classmethod
     def open_read_only(
@@ -291,9 +300,9 @@ class RelayStore(StoreReading):
         config = replace(config or RelayStoreConfig(), durability=Durability.OS)
 
         def attempt() -> RelayStore:
-            mark = marks.read(Path(path))
+            high_water_mark = high_water.read(Path(path))
             folder, database = open_for_reading(Path(path), config)
-            return cls._serve(folder, database, config, now_ms, mark, read_only=True)
+            return cls._serve(folder, database, config, now_ms, high_water_mark, read_only=True)
 
         return open_beside_writer(Path(path) / DATABASE, attempt)
 
@@ -304,13 +313,15 @@ class RelayStore(StoreReading):
         database: Database,
         config: RelayStoreConfig,
         now_ms: int,
-        mark: HighWaterMark | Loss | None,
+        high_water_mark: HighWaterMark | Loss | None,
         *,
         now: float | None = None,
         **how: Any,
     ) -> Self:
         try:
-            store = cls(folder, database, config, now_ms=now_ms, mark=mark, **how)
+            store = cls(
+                folder, database, config, now_ms=now_ms, high_water_mark=high_water_mark, **how
+            )
             if now is not None:
                 store._collector.compare_from(now_ms, now)
         except BaseException:
@@ -333,7 +344,7 @@ class RelayStore(StoreReading):
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Store messages; on return, every STORED or DUPLICATE one is durable.
 
-        Messages are written in atomic batches of at most group_messages_max and group_bytes_max, so
+        Messages are written in atomic batches of at most batch_messages_max and batch_bytes_max, so
         a message has all its rows or none. With durability ``os`` a batch has only reached the
         operating system. With ``group``, as with ``fsync``, the call syncs all writes made so far.
 
@@ -759,14 +770,14 @@ class RelayStore(StoreReading):
         return sum(counters.evicted), counters.last_evicted
 
     @property
-    def displacement_mark(self) -> int:
+    def displacement_revision(self) -> int:
         """A number that grows with each message that is added to `displacements`."""
-        return self.losers.mark
+        return self.losers.revision
 
-    def displacements_since(self, mark: int) -> tuple[int, list[Displacement]]:
-        """Return the current `displacement_mark`, and those added after ``mark``; reads no disk."""
-        mark, records = self.losers.since(mark, 0)
-        return mark, [each for each in records if isinstance(each, Displacement)]
+    def displacements_since(self, revision: int) -> tuple[int, list[Displacement]]:
+        """Return `displacement_revision`, and those added after ``revision``; reads no disk."""
+        revision, records = self.losers.since(revision, 0)
+        return revision, [each for each in records if isinstance(each, Displacement)]
 
     def displacements(self, now_ms: int) -> list[Displacement]:
         """Return the kept messages that lost their slot, oldest first; reads no disk."""
@@ -831,8 +842,8 @@ class RelayStore(StoreReading):
 
         A second call does nothing.
         """
-        if self._marker is not None:
-            self._marker.close()
+        if self._high_water_writer is not None:
+            self._high_water_writer.close()
         if not self._gate.shut():
             return
         try:
@@ -849,8 +860,8 @@ class RelayStore(StoreReading):
             if not self._writer.read_only:
                 self._durable.close()
                 sequence = self._database.sequence()
-                last = self._writer.recent.mark(sequence, self._ledger, clean=True)
-                marks.write(self._folder.path, last)
+                last = self._writer.recent.high_water_mark(sequence, self._ledger, clean=True)
+                high_water.write(self._folder.path, last)
                 live = self._ledger.slices.live
                 trees.keep(
                     self._folder.path, self._database, ((each.number, each.tree) for each in live)

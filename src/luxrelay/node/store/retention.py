@@ -45,7 +45,7 @@ from typing import Final
 from luxrelay.bus import NamespaceId
 from luxrelay.node.store.config import RelayStoreConfig
 from luxrelay.node.store.stats import GcStats
-from luxrelay.node.store.writing.writer import StoreWriter, WriterRun
+from luxrelay.node.store.writing.writer import CycleStep, StoreWriter
 
 
 class ClockGuard:
@@ -175,9 +175,9 @@ class Collector:
         with self._turn:
             is_done = now is not None and not self._guard.trusts(now_ms, now)
             while not is_done:
-                run = self._writer.drop_past(now_ms, self._config.cutoff_ms(now_ms))
-                self._deleted += run.removed
-                is_done = run.done
+                result = self._writer.drop_past(now_ms, self._config.cutoff_ms(now_ms))
+                self._deleted += result.removed
+                is_done = result.done
 
     def stats(self) -> GcStats:
         """Return the counters."""
@@ -204,7 +204,7 @@ def run_cycle(writer: StoreWriter, config: RelayStoreConfig, now_ms: int) -> Cyc
     """
     removed = worked = 0
     namespaces: set[NamespaceId] = set()
-    steps: list[Callable[[int], WriterRun]] = [
+    steps: list[Callable[[int], CycleStep]] = [
         lambda limit: writer.trim_blobs(None, limit),
         writer.relieve,
         writer.release_lanes,
@@ -228,11 +228,11 @@ def run_cycle(writer: StoreWriter, config: RelayStoreConfig, now_ms: int) -> Cyc
         chunk = min(config.gc_chunk_size, config.gc_batch_limit - worked)
         if chunk <= 0:
             break
-        run = steps[0](chunk)
-        worked += run.looked_at
-        removed += run.removed
-        namespaces.update(run.namespaces)
-        if run.done:
+        result = steps[0](chunk)
+        worked += result.looked_at
+        removed += result.removed
+        namespaces.update(result.namespaces)
+        if result.done:
             steps.pop(0)
     writer.survey_lanes()
     hit_limit = bool(steps) and writer.has_due(now_ms)

@@ -22,8 +22,8 @@ _FAMILY_LANES_PER_FREE: Final = 19
 """The family's topics that have messages can take new senders up to 95 %."""
 
 
-class RoomClaim(Enum):
-    """The claim of a message to room."""
+class RoomPriority(Enum):
+    """A message's priority when room is short."""
 
     CLIENT = auto()
     """It leaves a part to smaller senders."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _PAGE_BYTES: Final = 128 * 1024
 """A page ends with the message that exceeds this; a slow link brings it within a call's time."""
 _CURSOR: Final = Struct(">QQ")
-"""When the store was opened, and a mark."""
+"""When the store was opened, and a revision."""
 
 
 def list_displaced(
@@ -29,13 +29,13 @@ def list_displaced(
     """Return the page that a request asks for."""
     if request.parent_id:
         check_length("ListDisplacedRequest.parent_id", request.parent_id)
-    scope, mark = NamespaceId(request.parent_id) if request.parent_id else None, 0
+    scope, revision = NamespaceId(request.parent_id) if request.parent_id else None, 0
     if len(request.cursor) == _CURSOR.size:
-        opened_ms, mark = _CURSOR.unpack(request.cursor)
-        mark = mark if opened_ms == losers.opened_ms else 0
+        opened_ms, revision = _CURSOR.unpack(request.cursor)
+        revision = revision if opened_ms == losers.opened_ms else 0
     page, size_bytes = pb.ListDisplacedResponse(), 0
     for _ in range(PAGE_RECORDS_MAX):
-        mark, records = losers.since(mark, now_ms, scope, limit=1)
+        revision, records = losers.since(revision, now_ms, scope, limit=1)
         for record in records:
             if isinstance(record, DisplacedLoss):
                 lane, parent, first, last, expires_at = record
@@ -50,10 +50,10 @@ def list_displaced(
             elif (row := losers.read(record)) is not None and is_visible(row.parent):
                 page.messages.append(_from_row(row, request.max_blob_bytes))
                 size_bytes += page.messages[-1].ByteSize()
-        page.has_more = losers.has_changed(scope, mark)
+        page.has_more = losers.has_changed(scope, revision)
         if not page.has_more or size_bytes >= _PAGE_BYTES:
             break
-    page.next_cursor = _CURSOR.pack(losers.opened_ms, mark)
+    page.next_cursor = _CURSOR.pack(losers.opened_ms, revision)
     return page
 
 

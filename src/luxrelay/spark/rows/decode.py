@@ -40,7 +40,7 @@ from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_
 from luxrelay.bus import constants as c
 from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.crypto.signatures import verify_signatures
-from luxrelay.bus.erasure.orders import COPY_MARKS, Erasures, OrderScope
+from luxrelay.bus.erasure.orders import COPY_MARKERS, Erasures, OrderScope
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.rules.structure import structure_verdict
 from luxrelay.bus.rules.structure_batch import HASHES, decode_columns
@@ -142,7 +142,7 @@ def _erased(
     gone = [claimed_sender(header) in rules.erased for header in _values(heads.headers)]
     erased: np.ndarray = np.array([*gone, False])[heads.places]
     erasures, blobs = rules._erasures, batch.column("blob")  # noqa: SLF001
-    marked = (pc.starts_with(blobs, each).fill_null(fill_value=False) for each in COPY_MARKS)
+    marked = (pc.starts_with(blobs, each).fill_null(fill_value=False) for each in COPY_MARKERS)
     letters = np.logical_or.reduce([_bools(each) for each in marked])
     # Decoding each header would be slow, so only possible matches are looked at.
     times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)

@@ -26,7 +26,7 @@ from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.missing_reasons import PassedRow
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.proofs.storage_receipt import peer_text
-from luxrelay.bus.records.envelope import RETRY_MARKS
+from luxrelay.bus.records.envelope import RETRY_MARKERS
 from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.pack import pack
 from luxrelay.bus.seals import seal as seals
@@ -281,7 +281,7 @@ def test_late_messages_get_new_seals_and_no_alarm(world):
 
 
 def test_the_audit_names_what_was_dropped_altered_or_added(world):
-    world.publish(ANN, 0.1, blob=RETRY_MARKS[0], only=world.own)
+    world.publish(ANN, 0.1, blob=RETRY_MARKERS[0], only=world.own)
     world.publish(BOB, 0.2, PRIVATE)
     _, last, altered = (world.publish(key, 0.3) for key in (ANN, ANN, BOB))
     world.ingest(1.1)

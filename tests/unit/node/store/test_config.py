@@ -53,7 +53,7 @@ def test_refuse_a_bound_that_is_no_positive_integer(field: str, value: object) -
     assert caught.value.where == f"RelayStoreConfig.{field}"
 
 
-@pytest.mark.parametrize("field", ["group_bytes_max", "page_bytes_max"])
+@pytest.mark.parametrize("field", ["batch_bytes_max", "page_bytes_max"])
 def test_refuse_a_byte_bound_below_one_message(field: str) -> None:
     """A group or a page always has room for the largest message."""
     with pytest.raises(StoreArgumentError):

@@ -257,7 +257,7 @@ def test_a_store_without_its_index_opens_on_a_full_disk_and_erases_later(
             store.eraser.sweep([order_for(job)])
         with pytest.raises(StoreError, match="No space"):
             store.eraser.purge(b"mark")
-        assert store.eraser.mark() == b""
+        assert store.eraser.checkpoint() == b""
 
     # Neither a mark nor a new letter may make the index look complete.
     if first == "purge":
@@ -322,7 +322,7 @@ def test_a_compaction_that_meets_a_full_disk_fails_the_purge_until_there_is_room
             store.eraser.purge(b"mark")
     for each in filter(Path.is_symlink, links):
         each.unlink()
-    assert (store.eraser.mark(), bool(files_with(tmp_path))) == (b"", True)
+    assert (store.eraser.checkpoint(), bool(files_with(tmp_path))) == (b"", True)
 
     with suppress(StoreError):
         store.close()
@@ -390,11 +390,11 @@ def test_letters_that_an_earlier_release_has_stored_are_found_and_the_mark_is_vo
         store.put_many([letter_of(message(2)), letter_of(job, 2)], now)
         store.eraser.purge(b"mark")
     with open_store() as store:
-        assert store.eraser.mark() == b"mark"
+        assert store.eraser.checkpoint() == b"mark"
         store._database.drop(layout.LETTERS)
     store = open_store()
 
-    assert store.eraser.mark() == b""
+    assert store.eraser.checkpoint() == b""
     assert erase(store, order_for(job)) == 1
     assert files_with(tmp_path) == []
 

@@ -213,7 +213,7 @@ def test_the_charge_is_the_bytes_of_all_rows(
 
 @given(st.lists(U64, min_size=8, max_size=8), st.binary(min_size=32, max_size=32))
 def test_a_state_comes_back(numbers: list[int], digest: bytes) -> None:
-    """decode(encode(state)) is the state; the runs are not part of it."""
+    """decode(encode(state)) is the state; the ranges are not part of it."""
     state = NamespaceState(
         namespace_id=NamespaceId(b"n" * 20),
         parent=NamespaceId(b"p" * 20),
@@ -230,7 +230,7 @@ def test_a_state_comes_back(numbers: list[int], digest: bytes) -> None:
     found = layout.decode_state(state.namespace_id, layout.encode_state(state))
 
     assert found.head() == state.head()
-    assert not found.runs
+    assert not found.ranges
 
 
 def test_the_version_comes_back() -> None:

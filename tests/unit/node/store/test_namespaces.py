@@ -23,7 +23,7 @@ def test_the_head_stops_at_a_hole() -> None:
 
 
 def test_filling_a_hole_moves_the_head_over_what_was_held() -> None:
-    """The head jumps to the end of the run the filler reaches (P25)."""
+    """The head jumps to the end of the range the filler reaches (P25)."""
     state = holding(1, 3, 4, 6, 2)
 
     assert state.contiguous == 4
@@ -49,7 +49,7 @@ def test_a_lower_floor_changes_nothing() -> None:
 
 
 def test_nothing_can_stand_where_nothing_was_held() -> None:
-    """`holds` is False beyond the head and outside the runs, so no row need be read."""
+    """`holds` is False beyond the head and outside the ranges, so no row need be read."""
     state = holding(1, 3)
 
     assert [state.holds(seq) for seq in (1, 2, 3, 4)] == [True, False, True, False]
@@ -64,7 +64,7 @@ def test_a_copy_is_independent() -> None:
 
     assert state.latest == 3
     assert state.messages == 0
-    assert 5 not in state.runs
+    assert 5 not in state.ranges
 
 
 def test_the_head_repeats_the_state() -> None:

@@ -117,7 +117,7 @@ def test_a_put_waits_for_one_chunk_at_most(
     monkeypatch.setattr(writer, "PIECE_MAX", piece)
     store = open_store(gc_chunk_size=chunk)
     store.put_many([forge.message(seq) for seq in range(1, 41)], now)
-    marker = store._marker
+    marker = store._high_water_writer
     assert marker is not None
     marker.close()  # nobody else wants the lock
     inside, go_on = threading.Event(), threading.Event()

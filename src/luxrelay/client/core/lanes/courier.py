@@ -163,7 +163,7 @@ class Courier:
             signer = LaneSigner(sender.key, parent, bound_network=bound, fee=sender.fee)
             self.backlog.sign_with(signer)
             self.recorder.open(self._core.network)
-            self.end.read_mark()
+            self.end.read_saved_seq()
             self._start = StartStep.JOINED
 
     async def learn_network(self) -> None:
@@ -189,7 +189,7 @@ class Courier:
             is_signed = sender.signers_where(self._core.announced_replicas())
             if not limits.conditional or self.relays.several or is_signed:
                 return False
-            if self.end.first_mark or self._core.address.expected > 1:
+            if self.end.first_saved_seq or self._core.address.expected > 1:
                 return False
         self._follow_limits(limits, None)
         self.state.assume(self._relay, conditional=not sender.key_is_new)

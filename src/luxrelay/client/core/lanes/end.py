@@ -1,9 +1,10 @@
 """`LaneEnd`: finds the last sequence of a lane, after which a new run continues.
 
-There are three sources: the heads of the relays (`HeadPoll`), the *mark* in which this machine
-remembers the last acknowledged sequence, and the record of an earlier run. The highest counts,
-because a sequence must never be signed twice. A head beyond the other two needs a signed header;
-without one it is only a *claim*, which `believed_end` weighs against those of the other relays.
+There are three sources: the heads of the relays (`HeadPoll`), the *saved sequence* in which this
+machine remembers the last acknowledged sequence, and the record of an earlier run. The highest
+counts, because a sequence must never be signed twice. A head beyond the other two needs a signed
+header; without one it is only a *claim*, which `believed_end` weighs against those of the other
+relays.
 """
 
 import logging
@@ -52,8 +53,8 @@ class LaneEnd:
         self._backlog, self._recorder = backlog, recorder
         self.last_seq = 0
         """The highest sequence that is known to be stored."""
-        self.first_mark = 0
-        """The mark before any relay was asked for the head."""
+        self.first_saved_seq = 0
+        """The saved sequence before any relay was asked for the head."""
         self._newest_ms = 0
         """The newest timestamp in the heads that relays have given."""
         self.claims: dict[int, int] = {}
@@ -63,10 +64,10 @@ class LaneEnd:
     def _replicas(self) -> int:
         return self._sender.replicas_where(self._core.announced_replicas())
 
-    def read_mark(self) -> None:
-        """Read `first_mark`, once the network is known."""
+    def read_saved_seq(self) -> None:
+        """Read `first_saved_seq`, once the network is known."""
         if self._sender.config.remember:
-            self.first_mark = self._recorder.mark(self._core.network).read()
+            self.first_saved_seq = self._recorder.saved_sequence(self._core.network).read()
 
     def note_stored(self, seq: int) -> None:
         """Note that a relay has acknowledged a sequence."""
@@ -142,7 +143,7 @@ class LaneEnd:
         return replace(head, latest_seq=seq)
 
     def _known(self) -> int:
-        return max(self.first_mark, self._backlog.spent, self._backlog.signer.next_seq - 1)
+        return max(self.first_saved_seq, self._backlog.spent, self._backlog.signer.next_seq - 1)
 
     async def find(self, own: LaneRelay, clock_offset_ms: int) -> None:
         """Continue after the highest sequence that the relays have or this machine remembers.
@@ -177,9 +178,9 @@ class LaneEnd:
         lane = self._backlog.signer.namespace_id
         if (head := self.believed(Head(namespace_id=lane, parent_id=lane))).latest_seq:
             self._backlog.follow(replace(head, latest_timestamp=self._newest_ms))
-        # A later mark shows no loss: another process with the key may have published meanwhile.
-        if self.first_mark > self.last_seq:
-            await self._reconcile_mark(own, clock_offset_ms)
+        # One saved later shows no loss: another process with the key may have published meanwhile.
+        if self.first_saved_seq > self.last_seq:
+            await self._reconcile_saved_seq(own, clock_offset_ms)
         self.last_seq = max(self.last_seq, self._recorder.remembered())
 
     async def _ask_behind_address(self, own: BalancedRelay, *, must_hear: bool) -> None:
@@ -219,10 +220,13 @@ class LaneEnd:
             *(heard, needed, self._backlog.signer.namespace_id.hex()[:12]),
         )
 
-    async def _reconcile_mark(self, own: LaneRelay, clock_offset_ms: int) -> None:
-        """Deal with a mark above the head; only an unexpired one shows a loss."""
-        mark, signer = self._recorder.mark(self._core.network), self._backlog.signer
-        noted_ms, window_start_ms = mark.noted_ms() + clock_offset_ms, 0
+    async def _reconcile_saved_seq(self, own: LaneRelay, clock_offset_ms: int) -> None:
+        """Deal with a saved sequence above the head; only an unexpired one shows a loss."""
+        saved_sequence, signer = (
+            self._recorder.saved_sequence(self._core.network),
+            self._backlog.signer,
+        )
+        noted_ms, window_start_ms = saved_sequence.noted_ms() + clock_offset_ms, 0
         # The topic's head, because a relay does not know the time to live of a forgotten lane.
         with suppress(*FAULTS), self._core.runtime.timeout(_OTHER_HEADS_S):
             topic, _ = await own.head_and_readiness(signer.parent)
@@ -231,7 +235,7 @@ class LaneEnd:
             LOG.warning(
                 "the relay has lane %s up to %d, but %d was acknowledged: continuing after that; "
                 "readers get a gap for messages that no relay has any more",
-                *(signer.namespace_id.hex()[:12], self.last_seq, self.first_mark),
+                *(signer.namespace_id.hex()[:12], self.last_seq, self.first_saved_seq),
             )
         elif self._newest_ms > noted_ms:  # the lane has begun again, and a jump would leave a hole
-            mark.forget(self.first_mark)
+            saved_sequence.forget(self.first_saved_seq)

@@ -48,11 +48,11 @@ class AckWatch:
             first, now = acks.first or self._delivery.in_hand, self._runtime.now()
             if not isinstance(first, Message):
                 oldest = nothing
-            elif oldest != (lacking := acks.first_lacking(self._delivery.claim)):
+            elif oldest != (lacking := acks.first_lacking(self._delivery.handling)):
                 oldest, since = lacking, now
             elif warned != oldest and (
                 now - since >= limit_s
-                or (now - since >= _OVERTAKEN_S and acks.is_overtaken(self._delivery.claim))
+                or (now - since >= _OVERTAKEN_S and acks.is_overtaken(self._delivery.handling))
             ):
                 warned = oldest
                 LOG.warning(

@@ -15,7 +15,7 @@ from luxrelay.client.core.message import DONE, BoundMessage
 from luxrelay.client.core.reader.actions import Passed
 from luxrelay.client.core.subscriptions.feed import Queued
 from luxrelay.client.core.subscriptions.handled_records import Records
-from luxrelay.client.core.subscriptions.open_pack import Claim, OpenPack
+from luxrelay.client.core.subscriptions.open_pack import Handling, OpenPack
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError
 
@@ -32,12 +32,12 @@ class _Owed(NamedTuple):
     is_whole: bool = True
 
     @classmethod
-    def of(cls, claim: Claim | None) -> _Owed:
-        if not isinstance(claim, OpenPack):
+    def of(cls, handling: Handling | None) -> _Owed:
+        if not isinstance(handling, OpenPack):
             return _PLAIN
-        due = claim.due
-        ranges = claim.records.indexes if isinstance(due, range) else of_seqs(due)
-        return cls(_bits(ranges), claim.records, claim.is_whole)
+        due = handling.due
+        ranges = handling.records.indexes if isinstance(due, range) else of_seqs(due)
+        return cls(_bits(ranges), handling.records, handling.is_whole)
 
 
 _PLAIN: Final = _Owed()
@@ -72,25 +72,25 @@ class PendingAcks:
         """The message before which the position waits, if there is one."""
         return self._waiting[0] if self._waiting else None
 
-    def first_lacking(self, in_hand: Claim) -> tuple[int, int]:
+    def first_lacking(self, in_hand: Handling) -> tuple[int, int]:
         """Return the number and the index of the first message that is not acknowledged."""
         return self._released, _lowest(self._lacking(self._released, self._first_owed(in_hand)))
 
-    def is_overtaken(self, in_hand: Claim) -> bool:
+    def is_overtaken(self, in_hand: Handling) -> bool:
         """Return whether a message after that one has been acknowledged."""
         number, index = self.first_lacking(in_hand)
         if index < 0:
             return False
         return any(x > number or bits >> index for x, bits in self._acknowledged.items())
 
-    def _first_owed(self, in_hand: Claim | None) -> _Owed:
+    def _first_owed(self, in_hand: Handling | None) -> _Owed:
         return self._packs.get(self._released, _PLAIN) if self._waiting else _Owed.of(in_hand)
 
-    def add(self, item: Queued, claim: Claim | None = None) -> None:
+    def add(self, item: Queued, handling: Handling | None = None) -> None:
         """Keep a message that was received, or a change that follows one; payloads are dropped."""
         if isinstance(item, Message):
-            if isinstance(claim, OpenPack):
-                self._packs[self.count] = _Owed.of(claim)
+            if isinstance(handling, OpenPack):
+                self._packs[self.count] = _Owed.of(handling)
             item, self.count = replace(item, blob=None, excerpt=b""), self.count + 1
         elif isinstance(item, Passed):
             item = Passed(replace(item.message, blob=None))
@@ -116,7 +116,7 @@ class PendingAcks:
         if in_hand is not None:
             self._note(self.count, _bits(in_hand.indexes))
 
-    def is_acknowledged(self, in_hand: Claim) -> bool:
+    def is_acknowledged(self, in_hand: Handling) -> bool:
         """Return whether all of the message in hand is acknowledged."""
         return not self._lacking(self.count, _Owed.of(in_hand))
 
@@ -133,7 +133,7 @@ class PendingAcks:
             return 0
         return owed.bits & ~self._acknowledged.get(number, 0)
 
-    def release(self, in_hand: Claim | None) -> Iterator[Queued | Records]:
+    def release(self, in_hand: Handling | None) -> Iterator[Queued | Records]:
         """Remove and yield all before the first message that is not acknowledged."""
         while True:
             if not self._waiting or isinstance(self._waiting[0], Message):

@@ -32,7 +32,7 @@ from luxrelay.client.core.subscriptions.event_queue import SubscriberQueue
 from luxrelay.client.core.subscriptions.feed import Queued, Reached
 from luxrelay.client.core.subscriptions.handled_records import HandledRecords
 from luxrelay.client.core.subscriptions.handover import Opened, ThreadHandover
-from luxrelay.client.core.subscriptions.open_pack import Claim, OpenPack, unreported_gap
+from luxrelay.client.core.subscriptions.open_pack import Handling, OpenPack, unreported_gap
 from luxrelay.client.core.subscriptions.recorder import PositionRecorder
 from luxrelay.client.core.topics import Topics
 from luxrelay.client.values import Event, Message
@@ -74,7 +74,7 @@ class SubscriberDelivery:
         self._on_event = on_event
         self.acks = acks
         self.in_hand: Message | None = None
-        self.claim: Claim = Receiving()
+        self.handling: Handling = Receiving()
         """The call that took it, or its records."""
         self.open_pack: OpenPack | None = None
         """The pack whose records may be taken without the loop; perhaps a finished one."""
@@ -87,18 +87,18 @@ class SubscriberDelivery:
     @property
     def has_unsaved_message(self) -> bool:
         """Whether `handled` would move the position in the file."""
-        return bool(self._log.name) and self.in_hand is not None and not self.claim.raised
+        return bool(self._log.name) and self.in_hand is not None and not self.handling.raised
 
     def hand_over(self, receiving: Receiving) -> None:
         """Let `take_here` have the messages that follow in order the one just taken."""
-        del receiving  # the claim has it
+        del receiving  # the handling has it
         self.take_back()
         first = self.in_hand
         if first and _in_order(first) and not self._log.needs_snapshot:
             following = takewhile(_in_order, self._queue.first_half())
             messages = [first, *cast("Iterable[Message]", following)]
             number = self.acks.count if self.acks else None
-            self._handover = ThreadHandover(messages, self.claim, self._log, number)
+            self._handover = ThreadHandover(messages, self.handling, self._log, number)
 
     def take_here(self, receiving: Receiving) -> TopicMessage | None:
         """Take a message in an application thread; None if only the loop can."""
@@ -107,9 +107,9 @@ class SubscriberDelivery:
         handover = self._handover
         if handover is None or (opened := handover.take(receiving, self._open)) is None:
             return None
-        taken, claim = opened
-        if isinstance(claim, OpenPack):
-            self.resume_pack(claim)
+        taken, handling = opened
+        if isinstance(handling, OpenPack):
+            self.resume_pack(handling)
         return taken
 
     def _open(self, message: Message, number: int, receiving: Receiving) -> Opened | None:
@@ -159,13 +159,13 @@ class SubscriberDelivery:
     def pause_pack(self) -> None:
         """Have the next record taken through the loop; its file is replaced or closed."""
         self.open_pack = None
-        if isinstance(self.claim, OpenPack):
-            self.claim.save = None
+        if isinstance(self.handling, OpenPack):
+            self.handling.save = None
 
     @property
     def pack(self) -> OpenPack | None:
         """The pack in hand."""
-        return self.claim if self.in_hand and isinstance(self.claim, OpenPack) else None
+        return self.handling if self.in_hand and isinstance(self.handling, OpenPack) else None
 
     def acknowledge_all(self) -> None:
         """Count all that was received as handled."""
@@ -178,7 +178,7 @@ class SubscriberDelivery:
         """Move the position past what is acknowledged."""
         if self.acks:
             self.take_back()
-            if self.acks.is_acknowledged(self.claim):  # so it has reached the application
+            if self.acks.is_acknowledged(self.handling):  # so it has reached the application
                 self.handled()
             for each in self.acks.release(self.pack):
                 self._recorder.apply(each)
@@ -186,10 +186,10 @@ class SubscriberDelivery:
     def handled(self) -> None:
         """Count the last message as handled, if it has reached the application."""
         self.take_back()
-        message, claim, pack = self.in_hand, self.claim, self.pack
+        message, handling, pack = self.in_hand, self.handling, self.pack
         if message is None:
             return
-        if claim.raised and (pack is None or pack.taken == 1):
+        if handling.raised and (pack is None or pack.taken == 1):
             if not self._queue or self._queue[0] is not message:
                 self._queue.put_at(0, message)
             self.in_hand = None
@@ -220,10 +220,10 @@ class SubscriberDelivery:
         """Bring queue and position up to date with what application threads have taken."""
         handover, self._handover = self._handover, None
         if handover is not None:
-            *handled, (self.in_hand, self.claim) = handover.take_back(self._log)
-            for message, claim in handled:
+            *handled, (self.in_hand, self.handling) = handover.take_back(self._log)
+            for message, handling in handled:
                 if self.acks:
-                    self.acks.add(message, claim)
+                    self.acks.add(message, handling)
                 else:
                     self._position.handled(message)
                 self._queue.drop_first()
@@ -235,13 +235,13 @@ class SubscriberDelivery:
         if not isinstance(event, Message):
             report = self.note(event)
         elif opened := self._open(event, self.acks.count if self.acks else 0, receiving):
-            taken, claim = opened
+            taken, handling = opened
             if event.excerpt:
                 self._report_omitted(event)
-            self.claim, self.in_hand = claim, event
+            self.handling, self.in_hand = handling, event
             self._queue.drop_first()
-            if isinstance(claim, OpenPack):
-                self.resume_pack(claim)
+            if isinstance(handling, OpenPack):
+                self.resume_pack(handling)
             return taken
         elif not event.excerpt:  # all its records are handled
             self.note(Passed(event))

@@ -1,10 +1,10 @@
 """`ThreadHandover`: messages that application threads take without calling the event loop.
 
 The loop owns a subscriber's queue and position. With a message it hands over those that follow it
-in order. A `receive` then appends the previous message's record to the position log and claims the
+in order. A `receive` then appends the previous message's record to the position log and takes the
 next message, which is one atomic step. Before the loop changes anything it takes the rest back, and
-applies the claimed messages to the position. The claim of a pack is its `OpenPack`, which has to be
-finished before the next message is claimed.
+applies the taken messages to the position. The handling of a pack is its `OpenPack`, which has to
+be finished before the next message is taken.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.sealable import SealableList
-from luxrelay.client.core.subscriptions.open_pack import Claim, OpenPack
+from luxrelay.client.core.subscriptions.open_pack import Handling, OpenPack
 from luxrelay.client.core.subscriptions.position import message_record
 from luxrelay.client.values import Message
 
 if TYPE_CHECKING:
     from luxrelay.client.state.position_log import PositionLog
 
-Opened = tuple[TopicMessage, Claim]
+Opened = tuple[TopicMessage, Handling]
 Opener = Callable[[Message, int, Receiving], Opened | None]
 """Given a message, its number and the call, returns what the application gets first, if any."""
 
@@ -30,7 +30,7 @@ class ThreadHandover:
 
     Args:
         messages: The first is the one that the loop itself returns.
-        claim: That of the first.
+        handling: That of the first.
         log: Has no snapshot due.
         number: With explicit acknowledgements, that of the first; nothing is saved here then.
 
@@ -39,22 +39,22 @@ class ThreadHandover:
     def __init__(
         self,
         messages: Sequence[Message],
-        claim: Claim,
+        handling: Handling,
         log: PositionLog,
         number: int | None,
     ) -> None:
         self._messages, self._number = messages, number or 0
-        self._claims: SealableList[Claim] = SealableList()
-        self._claims.put(0, claim)
+        self._handlings: SealableList[Handling] = SealableList()
+        self._handlings.put(0, handling)
         self._appender, self._every = log.appender if number is None else None, log.save_every
         self._unwritten = tuple(log.unwritten)
 
     def take(self, receiving: Receiving, open_message: Opener) -> Opened | None:
-        """Save the previous message, and claim the next; None if the loop must."""
-        index = self._claims.end()
+        """Save the previous message, and take the next; None if the loop must."""
+        index = self._handlings.end()
         if index is None or index == len(self._messages):
             return None
-        previous = self._claims.get(index - 1)
+        previous = self._handlings.get(index - 1)
         is_pack = isinstance(previous, OpenPack)
         if previous is None or not previous.is_finished:
             return None
@@ -68,15 +68,15 @@ class ThreadHandover:
             if is_due and not appender.append(self._last(index, unwritten)):
                 return None
         opened = open_message(self._messages[index], self._number + index, receiving)
-        return opened if opened and self._claims.put(index, opened[1]) else None
+        return opened if opened and self._handlings.put(index, opened[1]) else None
 
-    def take_back(self, log: PositionLog) -> list[tuple[Message, Claim]]:
-        """Return the claimed messages, of which all but the last are handled."""
-        claimed = self._claims.seal()
+    def take_back(self, log: PositionLog) -> list[tuple[Message, Handling]]:
+        """Return the taken messages, of which all but the last are handled."""
+        taken = self._handlings.seal()
         if self._appender is not None:
-            handled = claimed - 1
+            handled = taken - 1
             log.unwritten = self._last(handled, (len(self._unwritten) + handled) % self._every)
-        return list(zip(self._messages, self._claims.since(0), strict=False))
+        return list(zip(self._messages, self._handlings.since(0), strict=False))
 
     def _last(self, handled: int, count: int) -> list[bytes]:
         """Return the last ``count`` records once ``handled`` messages are handled."""

@@ -115,5 +115,5 @@ def unreported_gap(
     return Gap(lane, seq, seq, "unanswered", topic, excerpt.parent, records=records)
 
 
-Claim = Receiving | OpenPack
+Handling = Receiving | OpenPack
 """What shows whether a message has reached the application."""

@@ -14,7 +14,7 @@ from luxrelay.bus.model.events import Progress
 from luxrelay.bus.model.requests import SubscribeRequest
 from luxrelay.errors import BusArgumentError, GatewayError, SyncArgumentError
 from luxrelay.node.api.grpc.loop_bridge import LoopBridge, stopping
-from luxrelay.node.core.subscriptions.live_runs import EncodingCache, RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, EncodingCache
 from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.core.subscriptions.values import Event, MessageEvent, sender_of_any, singly
 from luxrelay.sync.following import Followed, FollowEvent
@@ -72,7 +72,7 @@ class _ThreadSink(Sink):
     wakeups = 2
 
     def __init__(self) -> None:
-        self.queue: SimpleQueue[Sequence[Event | RunEvent] | Exception] = SimpleQueue()
+        self.queue: SimpleQueue[Sequence[Event | ChunkEvent] | Exception] = SimpleQueue()
         self.sent = trio.Event()
         self.scope = trio.CancelScope()
 
@@ -88,7 +88,7 @@ class _ThreadSink(Sink):
             self.queue.put(failure)
 
     async def send(
-        self, events: Sequence[Event | RunEvent], cache: EncodingCache, *, last: bool
+        self, events: Sequence[Event | ChunkEvent], cache: EncodingCache, *, last: bool
     ) -> None:
         del cache, last
         self.sent = trio.Event()

@@ -311,7 +311,7 @@ class GatewayConnection(HttpConnection):
                 if not self._proxied:
                     self._server.app.proved(self._peer, admission.user)
             self._reads.paid = admission.read
-            self._slot.claim(known=admission.known)
+            self._slot.occupy(known=admission.known)
             if trusted:  # an end user's request can be evicted, or slow ones could take every slot
                 self._slot.proved()
             if admission.upgrade is None:

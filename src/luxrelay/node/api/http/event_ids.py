@@ -6,7 +6,7 @@ its newest timestamp, which reveals sequences that were signed again. An id must
 request's head, so it names the ``event_id_lanes_max`` lanes that moved last. The others are
 repeated after a resume, never skipped, and the subscriber gets an ``inexact`` event. The id of a
 stream that began with ``last`` or ``since`` starts with the time from which those others are read.
-That of a stream by pattern may end with a `JournalMark`, by which the same relay knows their
+That of a stream by pattern may end with a `JournalCursor`, by which the same relay knows their
 positions.
 
 A lane moves with the last record of a pack. Until then the id names the pack and the next index.
@@ -29,15 +29,15 @@ from luxrelay.node.api.http.parameters import ParameterForm
 
 _ENTRY: Final = r"[A-Za-z0-9_-]{27}\.[0-9]{1,20}"
 """One lane of an id: its 20 bytes in base64url, and its position."""
-_MARK: Final = r"~m[0-9a-f]{32}-[0-9]{1,19}"
+_CURSOR: Final = r"~m[0-9a-f]{32}-[0-9]{1,19}"
 _PACK: Final = rf"~r([0-9a-f]{{{2 * HANDLED_BYTES}}})-([0-9]{{1,4}})"
 PACKS_MAX: Final = 4
 _LANES: Final = rf"(0|(t[0-9]{{1,19}}|{_ENTRY})(~{_ENTRY})*)"
-_ID: Final = rf"({_LANES}({_PACK}){{0,{PACKS_MAX}}}({_MARK})?)?"
+_ID: Final = rf"({_LANES}({_PACK}){{0,{PACKS_MAX}}}({_CURSOR})?)?"
 Positions = Mapping[NamespaceId, int]
 
 
-class JournalMark(NamedTuple):
+class JournalCursor(NamedTuple):
     """A point in a stream's journal."""
 
     key: str
@@ -50,7 +50,7 @@ class _Resume(dict[NamespaceId, int]):
     timestamps: dict[NamespaceId, int]
     packs: dict[bytes, int]
     since_ms = 0
-    mark: JournalMark | None = None
+    cursor: JournalCursor | None = None
 
 
 class Move(NamedTuple):
@@ -63,7 +63,7 @@ class Move(NamedTuple):
     """The positions hold although they are lower."""
     since_ms: int = 0
     """The time from which a resumed stream reads the lanes that the id does not name."""
-    mark: JournalMark | None = None
+    cursor: JournalCursor | None = None
     packs: Mapping[bytes, int] = MappingProxyType({})
     """The next index in packs, by the start of their ids; 0 once a pack is sent."""
 
@@ -79,7 +79,7 @@ def _positions_of(text: str) -> _Resume | None:
             found.since_ms = int(first.removeprefix("t"))
         if "." not in (last := text.rpartition("~")[2]) and last.startswith("m"):
             key, moves = last[1:].split("-")
-            found.mark = JournalMark(key, int(moves))
+            found.cursor = JournalCursor(key, int(moves))
         found.timestamps = {}
         found.packs = {bytes.fromhex(x): int(index) for x, index in re.findall(_PACK, text)}
         for name, number in entries:
@@ -113,7 +113,7 @@ class EventIds:
         self._since: tuple[str, ...] = ()
         self._packs: Mapping[bytes, int] = {}
         self._lanes_text = self.text = "0"
-        """The id after the last event, without its mark."""
+        """The id after the last event, without its cursor."""
 
     def __len__(self) -> int:
         """Lanes that have a position, named or not."""
@@ -146,8 +146,8 @@ class EventIds:
         self.text = self._lanes_text
         for name, index in self._packs.items():
             self.text += f"~r{name.hex()}-{index}"
-        mark = move.mark
-        return self.text if mark is None else f"{self.text}~m{mark.key}-{mark.moves}"
+        cursor = move.cursor
+        return self.text if cursor is None else f"{self.text}~m{cursor.key}-{cursor.moves}"
 
     def _lanes_moved(self, move: Move) -> str:
         if move.since_ms:

@@ -17,7 +17,7 @@ from luxrelay.node.api.http.subscribe_request import (
 )
 from luxrelay.node.core.access.auth import Caller, Scope, authorize
 from luxrelay.node.core.relay import Relay
-from luxrelay.node.core.subscriptions.budget import Owner, PositionClaim
+from luxrelay.node.core.subscriptions.budget import Owner, PositionReservation
 
 _EXCESS: Final = 8
 """So many times the positions that are kept may be sent."""
@@ -33,7 +33,9 @@ class PositionUpload:
         self._timestamps = BulkPositions(request.timestamps)
         self._most = relay.subscriptions.positions_max
         self._received = len(request.positions)
-        self._claim = PositionClaim(relay.subscriptions.budget, Owner(caller.key, caller.trusted))
+        self._reservation = PositionReservation(
+            relay.subscriptions.budget, Owner(caller.key, caller.trusted)
+        )
         self._deadline = trio.CancelScope()
         self.complete = trio.Event()
 
@@ -44,7 +46,7 @@ class PositionUpload:
 
     def counted(self) -> AbstractContextManager[None]:
         """Enclose all waits until the subscription, which counts the positions again."""
-        return self._claim.held()
+        return self._reservation.held()
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -74,9 +76,9 @@ class PositionUpload:
             raise GatewayError(what, where="positions")
         if len(self._positions) > self._most + more * self._most // 8:
             self._drop_oldest()
-        self._claim.set(len(self._positions))
-        if self._claim.refusal is not None:
-            raise self._claim.refusal
+        self._reservation.set(len(self._positions))
+        if self._reservation.refusal is not None:
+            raise self._reservation.refusal
         self.extend()
         if not more:
             self.complete.set()

@@ -28,7 +28,7 @@ from luxrelay.node.api.http.stream_journal import Journals, StreamJournal
 from luxrelay.node.api.http.subscribe_request import (
     SubscribeMessage,
     decode_subscribe,
-    event_mark,
+    event_cursor,
     event_packs,
     message_of_query,
 )
@@ -236,7 +236,7 @@ class EventSession:
         if not request.patterns:
             await self._run(nursery, on_subscribed, request, None)
             return
-        request = self._journals.completed(request, event_mark(self._request.values))
+        request = self._journals.completed(request, event_cursor(self._request.values))
         most = self._relay.subscriptions.positions_max
         with self._journals.keeping(self._stream.id_lanes_max, most) as journal:
             journal.horizon_ms = request.horizon_ms

@@ -11,7 +11,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Beyond, Live, Progress
 from luxrelay.bus.model.requests import HANDLED_BYTES, SubscribeRequest
 from luxrelay.bus.records.stored_records import pack_indexes, rows_by_index
-from luxrelay.node.api.http.event_ids import JournalMark, Move
+from luxrelay.node.api.http.event_ids import JournalCursor, Move
 from luxrelay.node.api.http.event_json import (
     json_text,
     notice_json,
@@ -36,7 +36,7 @@ from luxrelay.node.api.http.websocket import (
 from luxrelay.node.core.limits.cpu_account import CpuAccount
 from luxrelay.node.core.subscriptions.horizon import StartTimes
 from luxrelay.node.core.subscriptions.lane_table import SharedPositions
-from luxrelay.node.core.subscriptions.live_runs import EncodingCache, LiveBatch, RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, EncodingCache, LiveBatch
 from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.core.subscriptions.values import Event, MessageEvent, singly
 
@@ -88,25 +88,25 @@ class _HttpSink(Sink):
             return self._frame(json_text(notice_json(event)))
         self._counters.messages += 1
         self._counters.late += event.late
-        message, marks = event.message, (event.parent, event.late, event.completes, event.contested)
+        message, flags = event.message, (event.parent, event.late, event.completes, event.contested)
         # Whatever may change between two reads of one turn is part of the key.
         held = message.blob is None, message.excerpt
         state = held, message.sidecar_len, message.finality, message.regressed
-        key = message.header_bytes, state, marks, self._binary, type(self), self.topic_of
+        key = message.header_bytes, state, flags, self._binary, type(self), self.topic_of
         if (known := cache.get(key)) is None:
             known = cache[key] = self._encode_message(event)
         return known
 
     def _encode_message(self, event: MessageEvent) -> bytes:
-        marks = {"late": event.late, "completes": event.completes, "contested": event.contested}
+        flags = {"late": event.late, "completes": event.completes, "contested": event.contested}
         if self._binary:
-            encoded = message_bytes(event.message, event.parent, **marks)
+            encoded = message_bytes(event.message, event.parent, **flags)
             if not event.message.excerpt:
                 return self._frame(encoded)
             gap = excerpt_gap_json(event.message, event.parent, encoded)
             name = None if self.topic_of is None else self.topic_of(event.parent)
             return self._frame(json_text(gap) if name is None else _named(gap, name))
-        value = message_json(event.message, event.parent, **marks)
+        value = message_json(event.message, event.parent, **flags)
         if self.topic_of is not None:
             return self._frame(_named({"type": "message", **value}, self.topic_of(event.parent)))
         return self._frame(json_text({"type": "message", **value}))
@@ -174,7 +174,7 @@ class WebSocketSink(_HttpSink):
         await self._socket.send_framed([shared[WebSocket]])
 
     async def send(
-        self, events: Sequence[Event | RunEvent], cache: EncodingCache, *, last: bool
+        self, events: Sequence[Event | ChunkEvent], cache: EncodingCache, *, last: bool
     ) -> None:
         """Send the events in one write."""
         frames, sent = [], 0
@@ -182,15 +182,15 @@ class WebSocketSink(_HttpSink):
         for event in events:
             if (
                 topic_of
-                and isinstance(event, RunEvent | MessageEvent)
+                and isinstance(event, ChunkEvent | MessageEvent)
                 and event.parent != self._topic
             ):
                 self._topic = event.parent
                 frames.append(framed(_named({"type": "topic"}, topic_of(event.parent))))
-            if isinstance(event, RunEvent):
-                self._counters.messages += len(event.run.messages)
-                sent += len(event.run.messages)
-                frames.append(self._encode_run(event, cache))
+            if isinstance(event, ChunkEvent):
+                self._counters.messages += len(event.chunk.messages)
+                sent += len(event.chunk.messages)
+                frames.append(self._encode_chunk(event, cache))
             else:
                 sent += 1
                 frames.append(self._encode(event, cache))
@@ -198,10 +198,10 @@ class WebSocketSink(_HttpSink):
         self._charge(sent, frames)
         await self._socket.send_framed(frames, last=last)
 
-    def _encode_run(self, event: RunEvent, cache: EncodingCache) -> bytes:
+    def _encode_chunk(self, event: ChunkEvent, cache: EncodingCache) -> bytes:
         key = *event, self._binary, self.topic_of
         if (known := cache.get(key)) is None:
-            messages = (MessageEvent(each, event.parent) for each in event.run.messages)
+            messages = (MessageEvent(each, event.parent) for each in event.chunk.messages)
             known = cache[key] = b"".join(map(self._encode_message, messages))
         return known
 
@@ -210,7 +210,7 @@ class WebSocketSink(_HttpSink):
         if not self._socket.idle:
             return None
         if (frames := batch.encoded.get(self._binary)) is None:
-            frames = b"".join([self._encode_run(event, {}) for event in batch.events])
+            frames = b"".join([self._encode_chunk(event, {}) for event in batch.events])
             batch.encoded[self._binary] = frames
         self._count_direct(batch)
         return self._socket.offer(frames)
@@ -280,8 +280,8 @@ class EventStreamSink(_HttpSink):
                 texts = list(self._start_texts(positions, timestamps, times))
             # The id's time stands for the lanes that have been quiet since before it.
             named = {x: seq for x, seq in positions.items() if timestamps.get(x, 0) >= id_ms}
-            mark = self._mark(Move(positions, timestamps))
-            move = Move({**given, **named}, timestamps, False, id_ms, mark, self._packs)
+            cursor = self._cursor(Move(positions, timestamps))
+            move = Move({**given, **named}, timestamps, False, id_ms, cursor, self._packs)
             return [(text.encode(), move) for text in texts]
 
         if times is None and isinstance(positions, SharedPositions) and not self._packs:
@@ -312,7 +312,7 @@ class EventStreamSink(_HttpSink):
         await self._stream.flush()
 
     async def send(
-        self, events: Sequence[Event | RunEvent], cache: EncodingCache, *, last: bool
+        self, events: Sequence[Event | ChunkEvent], cache: EncodingCache, *, last: bool
     ) -> None:
         """Send the events, and end the stream after `Live` unless it follows."""
         single = list(singly(events))
@@ -346,15 +346,17 @@ class EventStreamSink(_HttpSink):
         topic = None if self.topic_of is None else self.topic_of(event.parent)
         for data, following in record_events(event, rows, topic):
             self._charge(1, [data])
-            move = self._move(event) if following is None else Move({}, mark=self._mark(Move({})))
+            move = (
+                self._move(event) if following is None else Move({}, cursor=self._cursor(Move({})))
+            )
             yield data, move._replace(packs={name: following or 0})
 
     def _move(self, event: Event) -> Move:
         # `Live` would push the lanes that have moved out of an id with a time.
         move = Move({}) if self._since_ms and isinstance(event, Live) else _move_of(event)
-        return move if (mark := self._mark(move)) is None else move._replace(mark=mark)
+        return move if (cursor := self._cursor(move)) is None else move._replace(cursor=cursor)
 
-    def _mark(self, move: Move) -> JournalMark | None:
+    def _cursor(self, move: Move) -> JournalCursor | None:
         return None if self._journal is None else self._journal.moved(move)
 
 

@@ -48,7 +48,7 @@ class HttpSlot:
     ) -> None:
         """Take a slot among the new connections; if not ``counted``, among those over a limit."""
         self.counted = counted
-        """False for a connection above a limit, until it has got a place by `claim`."""
+        """False for a connection above a limit, until it has got a place by `occupy`."""
         self._proxy = proxy
         self._slots = slots
         self._host = host
@@ -71,7 +71,7 @@ class HttpSlot:
         if self.counted:
             self._move(self._slots.busy)
 
-    def claim(self, *, known: bool) -> None:
+    def occupy(self, *, known: bool) -> None:
         """Get a slot for a request that arrived over a limit; ``known`` if its token is valid.
 
         Raises:
@@ -79,7 +79,7 @@ class HttpSlot:
 
         """
         if not (self.counted or self.taken):
-            self._slots.claim(self.address, proxy=self._proxy, known=known)
+            self._slots.occupy(self.address, proxy=self._proxy, known=known)
             self.counted = True
             self.asked()
 
@@ -170,12 +170,12 @@ class ConnectionSlots:
         """
         address = address_of(host)
         try:
-            self.claim(address, proxy=proxy, known=False)
+            self.occupy(address, proxy=proxy, known=False)
         except GatewayError:
             return None
         return HttpSlot(self, host, end, proxy=proxy)
 
-    def claim(self, address: str, *, proxy: bool, known: bool) -> None:
+    def occupy(self, address: str, *, proxy: bool, known: bool) -> None:
         """Count one more connection of an address, evicting another if necessary.
 
         Raises:

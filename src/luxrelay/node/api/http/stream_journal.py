@@ -1,8 +1,8 @@
 """The positions of event streams by pattern, which have more lanes than an id can name. Pure.
 
 An `EventSource` sends nothing but its last id when it reconnects. So the relay keeps the positions,
-and the id ends with a `JournalMark` of how far they had moved. The last moves can be undone,
-because a broken connection loses events that were sent. A mark that the relay cannot resolve, as
+and the id ends with a `JournalCursor` of how far they had moved. The last moves can be undone,
+because a broken connection loses events that were sent. A cursor that the relay cannot resolve, as
 after a restart, is ignored: the lanes that the id does not name are then repeated. A lane is
 dropped when the horizon has passed it.
 """
@@ -17,7 +17,7 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.model.requests import PATTERN_LANES_MAX, BulkPositions, SubscribeRequest
-from luxrelay.node.api.http.event_ids import JournalMark, Move
+from luxrelay.node.api.http.event_ids import JournalCursor, Move
 
 ENDED_MAX: Final = 250_000
 """Positions that are kept of ended streams; those that ended first go first."""
@@ -31,7 +31,7 @@ _NONE: Final[_Position] = 0, 0
 
 
 class StreamJournal:
-    """The positions of one stream; it gives no mark up to ``named_max`` lanes, which an id has."""
+    """The positions of one stream; it gives no cursor for the ``named_max`` lanes an id has."""
 
     def __init__(self, named_max: int, positions_max: int = PATTERN_LANES_MAX) -> None:
         self.key = secrets.token_hex(16)
@@ -51,8 +51,8 @@ class StreamJournal:
         """Whether it has more lanes than an id names, or has dropped some."""
         return len(self._positions) > self._named_max or self.horizon_ms > 0
 
-    def moved(self, move: Move) -> JournalMark | None:
-        """Return the mark after an event."""
+    def moved(self, move: Move) -> JournalCursor | None:
+        """Return the cursor after an event."""
         for lane, seq in move.positions.items():
             position, known_ms = self._positions.get(lane, _NONE)
             newest_ms = move.timestamps.get(lane, 0)
@@ -60,7 +60,7 @@ class StreamJournal:
                 self._set(lane, (seq, newest_ms and max(newest_ms, known_ms)))
             elif newest_ms > known_ms > 0:
                 self._set(lane, (position, newest_ms))
-        return JournalMark(self.key, self._moves) if self.needed else None
+        return JournalCursor(self.key, self._moves) if self.needed else None
 
     def _set(self, lane: NamespaceId, new: _Position) -> None:
         if self.needed:
@@ -99,13 +99,17 @@ class Journals:
         """Each with the size that it is counted with."""
         self._ended_size = 0
 
-    def completed(self, request: SubscribeRequest, mark: JournalMark | None) -> SubscribeRequest:
-        """Return a request with the positions at a mark added, if they are known."""
-        if mark is None:
+    def completed(
+        self, request: SubscribeRequest, cursor: JournalCursor | None
+    ) -> SubscribeRequest:
+        """Return a request with the positions at a cursor added, if they are known."""
+        if cursor is None:
             return request
         # The stream is still open here if only its client has noticed the break.
-        journal = self._ended[mark.key][0] if mark.key in self._ended else self._open.get(mark.key)
-        known = {} if journal is None else journal.at(mark.moves)
+        journal = (
+            self._ended[cursor.key][0] if cursor.key in self._ended else self._open.get(cursor.key)
+        )
+        known = {} if journal is None else journal.at(cursor.moves)
         found = {lane: each for lane, each in known.items() if lane not in request.positions}
         return replace(
             request,

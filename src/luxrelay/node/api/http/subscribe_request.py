@@ -20,7 +20,7 @@ from luxrelay.bus.model.requests import (
 from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.bus.topics.patterns import PATTERNS_MAX, TopicPattern
 from luxrelay.errors import BusArgumentError, GatewayError
-from luxrelay.node.api.http.event_ids import JournalMark
+from luxrelay.node.api.http.event_ids import JournalCursor
 from luxrelay.node.api.http.json_objects import SocketMessage, json_field
 from luxrelay.node.api.http.json_types import (
     BOOLEAN,
@@ -202,9 +202,9 @@ def decode_event_subscribe(
     return replace(decode_subscribe(message, config), resumed=resumed is not None)
 
 
-def event_mark(values: Mapping[str, Any]) -> JournalMark | None:
-    """Return the mark in the id that the client of an event stream sends."""
-    return None if (resumed := _event_id(values)) is None else resumed.mark
+def event_cursor(values: Mapping[str, Any]) -> JournalCursor | None:
+    """Return the cursor in the id that the client of an event stream sends."""
+    return None if (resumed := _event_id(values)) is None else resumed.cursor
 
 
 def event_packs(values: Mapping[str, Any]) -> Mapping[bytes, int]:

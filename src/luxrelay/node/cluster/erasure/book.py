@@ -4,9 +4,9 @@ An order counts if its key does (`luxrelay.bus.erasure.erase_keys`), it is signe
 and it is not dated in the future. Each line that begins to count gets the next position in the
 book, and positions say how far the relay and its peers have got.
 
-A *mark* names a beginning of the file by its length and its hash, and what counted in it. The store
-keeps the mark of what it has erased, so a start neither verifies nor applies those orders again,
-while a new or restored store gets all that it lacks.
+A *checkpoint* names a beginning of the file by its length and its hash, and what counted in it. The
+store keeps the checkpoint of what it has erased, so a start neither verifies nor applies those
+orders again, while a new or restored store gets all that it lacks.
 """
 
 import logging
@@ -40,8 +40,8 @@ TORN: Final = "it is cut off"
 LOGGED_MAX: Final = 100
 """Lines that are logged one by one when many come at once, as they do after a lost disk."""
 _BEGINNING_BYTES: Final = 8 + HASH_BYTES
-"""The part of a mark that names a beginning of the file."""
-MARK_BYTES: Final = _BEGINNING_BYTES + HASH_BYTES
+"""The part of a checkpoint that names a beginning of the file."""
+CHECKPOINT_BYTES: Final = _BEGINNING_BYTES + HASH_BYTES
 
 
 class OrderAuthority(NamedTuple):
@@ -94,7 +94,7 @@ class BookState(NamedTuple):
     """Its positions."""
     digest: int = 0
     """The same at two relays if they obey the same orders."""
-    mark: bytes = b""
+    checkpoint: bytes = b""
     ignored: IgnoredLines | None = None
     withdrawn: int = 0
     """How many orders have stopped counting."""
@@ -120,38 +120,45 @@ class OrderBook:
         self._due_ms: int | None = None
         """When the first of the ignored lines that are dated in the future may count."""
         self._genuine: dict[bytes, RetiredKey] = {}
-        self._marked: set[bytes] = set()
+        self._checkpointed: set[bytes] = set()
         self._signers: frozenset[bytes] = frozenset()
         """The keys of lines that have counted; it is replaced, and never changed."""
-        self._keys = EraseKeys(authority.keys, (), self._marked)
+        self._keys = EraseKeys(authority.keys, (), self._checkpointed)
         self._new: list[Order] = []
         self._digest = self._withdrawn = 0
         self.retirements: dict[int, bytes] = {}
         """The lines of those that count, by position; it is replaced, and never changed."""
         self.state = BookState()
 
-    def load(self, mark: bytes) -> list[Order]:
-        """Read the file; return the orders that a mark includes, and keep the rest for `take`."""
+    def load(self, checkpoint: bytes) -> list[Order]:
+        """Read the file; return the orders that a checkpoint has, and keep the rest for `take`."""
         with self._lock:
             present, stamp = FileLines([]), self._file.stamp()
             if stamp[0]:
                 with self._file.locked():
                     present, stamp = self._file.read(), self._file.stamp()
-            lines, length = [*filter(None, present.lines)], int.from_bytes(mark[:8])
-            if sha3_256(b"\n".join([*lines[:length], b""])).digest() != mark[8:_BEGINNING_BYTES]:
-                length, mark = 0, b""
+            lines, length = [*filter(None, present.lines)], int.from_bytes(checkpoint[:8])
+            if (
+                sha3_256(b"\n".join([*lines[:length], b""])).digest()
+                != checkpoint[8:_BEGINNING_BYTES]
+            ):
+                length, checkpoint = 0, b""
             read = {line: statement_of(line) for line in lines}
-            self._marked.update(each.digest for x in lines[:length] if (each := read[x]))
+            self._checkpointed.update(each.digest for x in lines[:length] if (each := read[x]))
             self._judge(read)
-            if mark:
-                counted = reduce(xor, map(int.from_bytes, self._marked & self._positions.keys()), 0)
-                self.state = BookState(mark=mark[:_BEGINNING_BYTES] + counted.to_bytes(HASH_BYTES))
-            is_erased = self.state.mark == mark
+            if checkpoint:
+                counted = reduce(
+                    xor, map(int.from_bytes, self._checkpointed & self._positions.keys()), 0
+                )
+                self.state = BookState(
+                    checkpoint=checkpoint[:_BEGINNING_BYTES] + counted.to_bytes(HASH_BYTES)
+                )
+            is_erased = self.state.checkpoint == checkpoint
             self._note(present, stamp, 0)
             if not is_erased:
                 return []
-            erased = [each for each in self._new if each.digest in self._marked]
-            self._new = [each for each in self._new if each.digest not in self._marked]
+            erased = [each for each in self._new if each.digest in self._checkpointed]
+            self._new = [each for each in self._new if each.digest not in self._checkpointed]
             return erased
 
     def take(self) -> tuple[list[Order], BookState]:
@@ -170,7 +177,7 @@ class OrderBook:
             return [each for each in new if each.digest in self._positions], self.state
 
     def has_unretired_key(self) -> bool:
-        """Return whether orders count only by this store's mark; it does not block."""
+        """Return whether orders count only by this store's checkpoint; it does not block."""
         return bool(self._signers.difference(self.authority.keys, self._keys.retired))
 
     def orders(self) -> list[Order]:
@@ -188,7 +195,9 @@ class OrderBook:
         new = {x.digest: x for x in read if x is not None and x.digest not in self._positions}
         keys, now_ms = self._keys, self.clock_ms()
         if offered := self._genuine_among(new.values()):
-            keys = EraseKeys(self.authority.keys, (self._genuine | offered).values(), self._marked)
+            keys = EraseKeys(
+                self.authority.keys, (self._genuine | offered).values(), self._checkpointed
+            )
         # A dropped order is no fault of the peer, which is about to get the retirement.
         new = {digest: each for digest, each in new.items() if not keys.is_dropped(each)}
         objections = {x: self.authority.objection(new[x], keys, now_ms) for x in new}
@@ -230,7 +239,7 @@ class OrderBook:
             digest: each
             for digest, each in found.items()
             if digest not in self._genuine
-            and (digest in self._marked or each.network == self.authority.network)
+            and (digest in self._checkpointed or each.network == self.authority.network)
             and is_genuine(each)
         }
 
@@ -238,7 +247,7 @@ class OrderBook:
         """Let lines count, or ignore them. A new retirement may change that for all others."""
         if genuine := self._genuine_among(read.values()):
             self._genuine |= genuine
-            self._keys = EraseKeys(self.authority.keys, self._genuine.values(), self._marked)
+            self._keys = EraseKeys(self.authority.keys, self._genuine.values(), self._checkpointed)
             read = {line: statement_of(line) for line in self._present.lines if line} | read
         logged = 0
         for line, each in read.items():
@@ -252,7 +261,7 @@ class OrderBook:
     def _admit(self, line: bytes, statement: Statement, verified: Collection[bytes]) -> str:
         """Give a line a position or take it away; return why it is ignored, or empty text."""
         digest = statement.digest
-        if digest in self._positions or digest in self._marked or digest in verified:
+        if digest in self._positions or digest in self._checkpointed or digest in verified:
             why = self._keys.objection(statement)
         else:
             why = self.authority.objection(statement, self._keys, self.clock_ms())
@@ -281,17 +290,17 @@ class OrderBook:
         for line in filter(None, present.lines[known:]):
             self._hash.update(line + b"\n")
             self._hashed += 1
-        mark, ignored = self.state.mark, None
-        if self._ignored:  # a mark vouches for every line before it, so it stays as it is
+        checkpoint, ignored = self.state.checkpoint, None
+        if self._ignored:  # a checkpoint vouches for every line before it, so it stays as it is
             number, line = next(x for x in enumerate(present.lines, 1) if x[1] in self._ignored)
             ignored = IgnoredLines(len(self._ignored), number, self._ignored[line])
         elif self._hashed:
             beginning = self._hashed.to_bytes(8) + self._hash.digest()
-            mark = beginning + self._digest.to_bytes(HASH_BYTES)
+            checkpoint = beginning + self._digest.to_bytes(HASH_BYTES)
         if present.is_torn:
             ignored = ignored or IgnoredLines(1, len(present.lines) + 1, TORN)
             log(logging.ERROR, "the last line of the file of erasure orders is cut off")
         self._present = present
         self.state = BookState(
-            len(self._lines), self._digest, mark, ignored, self._withdrawn, stamp
+            len(self._lines), self._digest, checkpoint, ignored, self._withdrawn, stamp
         )

@@ -18,9 +18,9 @@ from luxrelay.bus.erasure.erase_keys import NOT_KEPT, STILL_LISTED, UNLISTED
 from luxrelay.bus.erasure.orders import UNTIL_MAX_MS, Order, OrderScope
 from luxrelay.errors import NodeError, StoreError
 from luxrelay.node.cluster.erasure.book import (
+    CHECKPOINT_BYTES,
     EARLY,
     LOGGED_MAX,
-    MARK_BYTES,
     BookState,
     OrderBook,
     log,
@@ -38,7 +38,7 @@ _RECENT_MS: Final = 86_400_000
 """An older order says nothing about the messages that a wrong clock has dated since."""
 _AHEAD_MAX: Final = 10_000
 _WITH_RECORDS: Final = b"r"
-"""Follows a stored mark. A relay of 0.7.0 marks an order for a record without erasing anything."""
+"""Follows a stored checkpoint. 0.7.0 passes an order for a record without erasing anything."""
 _AHEAD: Final = (
     "messages of an erased sender or topic stay, because they are dated in the future",
     "if this relay's clock is right, give the order again at this relay",
@@ -122,15 +122,17 @@ class Eraser:
 
         def load() -> None:
             try:
-                stored = self._store.eraser.mark()
+                stored = self._store.eraser.checkpoint()
             except StoreError:  # the check for damage reports it
                 stored = b""
-            mark = stored[:MARK_BYTES]
-            self._store.eraser.enforce(marked := self.book.load(mark))
-            if stored[MARK_BYTES:] != _WITH_RECORDS:
-                self._pending = [each for each in marked if each.may_name_record]
-            self._swept = BookState(mark=mark)
-            if self.book.state.mark == mark and not (self.book.state.ignored or self._pending):
+            checkpoint = stored[:CHECKPOINT_BYTES]
+            self._store.eraser.enforce(checkpointed := self.book.load(checkpoint))
+            if stored[CHECKPOINT_BYTES:] != _WITH_RECORDS:
+                self._pending = [each for each in checkpointed if each.may_name_record]
+            self._swept = BookState(checkpoint=checkpoint)
+            if self.book.state.checkpoint == checkpoint and not (
+                self.book.state.ignored or self._pending
+            ):
                 self._purged = self.book.state
             if self._spare is not None:
                 self._spare.restore()
@@ -203,8 +205,8 @@ class Eraser:
         latest_ms = self.book.clock_ms() + LIVE_TOLERANCE_MS
         while (x := self._ahead) and (x[-1][0] <= latest_ms or not self._store.has(x[-1][1])):
             x.pop()
-        # Under the earlier mark, a restart finds those messages again.
-        self._swept = state._replace(mark=self._swept.mark) if self._ahead else state
+        # Under the earlier checkpoint, a restart finds those messages again.
+        self._swept = state._replace(checkpoint=self._swept.checkpoint) if self._ahead else state
 
     def _dated_ahead(self, orders: list[Order]) -> list[tuple[int, ContentId]]:
         """Return what was signed before some orders, but is dated later than now.
@@ -222,6 +224,6 @@ class Eraser:
 
     def _purge(self) -> None:
         state = self._swept
-        self._store.eraser.purge(state.mark and state.mark + _WITH_RECORDS)
+        self._store.eraser.purge(state.checkpoint and state.checkpoint + _WITH_RECORDS)
         self._purged = state
         log(logging.INFO, "the store's files have no erased payloads", orders=state.length)

@@ -20,12 +20,12 @@ from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.link.push_queue import QUEUED_MAX, PushQueue
-from luxrelay.node.cluster.link.pushes import Push, TopicFraming, is_whole, pushes_of, with_claims
+from luxrelay.node.cluster.link.pushes import Push, TopicFraming, is_whole, pushes_of, with_receipts
 from luxrelay.node.cluster.link.refusals import RefusedMessages
 from luxrelay.node.cluster.link.selection import Selection, Share
 from luxrelay.node.cluster.link.wire import Disposition, Entry
 from luxrelay.node.core.commit.batch import Batch
-from luxrelay.node.core.commit.claims import CommitClaims
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequests
 from luxrelay.node.core.resolved.owed import OwedMessages
 from luxrelay.node.core.resolved.values import LossReason
 from luxrelay.node.store.routes import AcceptedBy
@@ -82,7 +82,7 @@ class PeerBacklog:
         self.names_cursor = b""
         self.mark_sent_at = math.inf
         """When the mark that the peer has yet to answer was sent; infinite if there is none."""
-        self.displaced_mark = 0
+        self.displaced_revision = 0
         self.owed = OwedMessages(name_of)
         """Has each message from before it is queued until it is answered."""
         self._name_of = name_of
@@ -140,7 +140,7 @@ class PeerBacklog:
         with self._lock:
             before, self.selection = self.selection, selection
             if selection.exceeds(before):
-                self.displaced_mark = 0
+                self.displaced_revision = 0
                 self._compare(0, now, soon=True)
 
     # Topics.
@@ -174,7 +174,13 @@ class PeerBacklog:
     # Commits.
 
     def add(
-        self, batch: Batch, claims: CommitClaims | None, now: float, *, fresh: bool, at_ms: int = 0
+        self,
+        batch: Batch,
+        receipt_requests: ReceiptRequests | None,
+        now: float,
+        *,
+        fresh: bool,
+        at_ms: int = 0,
     ) -> None:
         """Queue the stored messages that the peer wants and has not sent itself.
 
@@ -202,7 +208,7 @@ class PeerBacklog:
                 self._pushes.add_late(first + later, now)
                 return
             if frames:
-                self._push(frames, claims)
+                self._push(frames, receipt_requests)
             elif pushed:
                 self._offer_late(first, now)
             if offered:
@@ -232,11 +238,15 @@ class PeerBacklog:
         self.owed.owe_again([entry], by)
         self.offer_again([entry])
 
-    def _push(self, frames: Sequence[Push], claims: CommitClaims | None) -> None:
+    def _push(self, frames: Sequence[Push], receipt_requests: ReceiptRequests | None) -> None:
         if not self._pushes.has_ready:
             self.wake(WorkKind.PUSH)
         for each in frames:
-            self._pushes.add(each if claims is None else with_claims(each, claims, self.relay))
+            self._pushes.add(
+                each
+                if receipt_requests is None
+                else with_receipts(each, receipt_requests, self.relay)
+            )
 
     def take_pushes(self, size_bytes: int, now: float) -> list[Push]:
         """See `PushQueue.take`."""

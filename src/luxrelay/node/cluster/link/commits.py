@@ -1,4 +1,4 @@
-"""`CommitSender`: sends each commit as one frame, and hands the answers to its claims."""
+"""`CommitSender`: sends each commit as one frame, and hands the answers to its receipt requests."""
 
 import math
 import time
@@ -86,7 +86,7 @@ class CommitSender:
         self._parts.metrics.sent += len(push.entries)
         self._parts.metrics.frames += 1
         self._parts.metrics.commits += 1
-        return wire.encode(kind, [push.claims_field], push.messages)
+        return wire.encode(kind, [push.receipt_requests_field], push.messages)
 
     def answered(self, fields: Sequence[bytes]) -> None:
         """Take the answer to the oldest frame; raises `FrameError`."""
@@ -102,12 +102,12 @@ class CommitSender:
         self._window.answered(sent.window_bytes, now - sent.at)
         if not fates:
             self._parts.shown(self._stream.peer.id, push.message_ids)
-        if push.claims is not None:
-            push.claims.answered(backlog.relay, signed)
+        if push.receipt_requests is not None:
+            push.receipt_requests.answered(backlog.relay, signed)
 
     def close(self) -> None:
         """Keep what is unanswered for the next stream, and let its requests ask elsewhere."""
         unsent = [] if self._pieced is None else [self._pieced]
         for push in self._backlog.detach([*(each.push for each in self._sent), *unsent]):
-            if push.claims is not None:
-                push.claims.answered(self._backlog.relay, None)
+            if push.receipt_requests is not None:
+                push.receipt_requests.answered(self._backlog.relay, None)

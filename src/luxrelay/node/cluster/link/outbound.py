@@ -17,7 +17,7 @@ from luxrelay.node.cluster.link.sender import LinkSender
 from luxrelay.node.cluster.link.table import LinkTable
 from luxrelay.node.cluster.link.wire import Kind
 from luxrelay.node.core.commit.batch import Commit, Origin
-from luxrelay.node.core.commit.claims import CommitClaims
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequests
 from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.net.peer_streams import InboundStreams, refuse
@@ -60,21 +60,21 @@ class LinkServer:
         if parts.membership.limits:
             self._limits_changed()
 
-    def committed(self, commit: Commit, claims: CommitClaims | None) -> None:
+    def committed(self, commit: Commit, receipt_requests: ReceiptRequests | None) -> None:
         """Pass on the messages that a commit has stored or displaced."""
         if not (backlogs := self._table.backlogs):
             return
-        batch, now, mark = commit.stored, time.monotonic(), self._parts.store.losers.mark
+        batch, now, revision = commit.stored, time.monotonic(), self._parts.store.losers.revision
         fresh = commit.origin is not Origin.SYNC or batch.fresh
         for backlog in backlogs.values():
             if batch:
-                backlog.add(batch, claims, now, fresh=fresh, at_ms=commit.at_ms)
+                backlog.add(batch, receipt_requests, now, fresh=fresh, at_ms=commit.at_ms)
             if commit.displaced:  # their list is sent too, but holds no mark
                 backlog.add(commit.displaced, None, now, fresh=False, at_ms=commit.at_ms)
             if commit.completed:
                 accepted_by = self._parts.store._deliveries.accepted_by  # noqa: SLF001
                 backlog.completed(commit.completed, now, accepted_by)
-            if backlog.displaced_mark != mark:
+            if backlog.displaced_revision != revision:
                 backlog.wake(WorkKind.COMPARE)
 
     def changed(self, kind: WorkKind) -> None:

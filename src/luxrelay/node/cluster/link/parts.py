@@ -13,8 +13,8 @@ from luxrelay.node.cluster.link.declined import Declined
 from luxrelay.node.cluster.link.peer import LinkPeer
 from luxrelay.node.cluster.link.selection import Selection, Share
 from luxrelay.node.core.commit.batch import Batch
-from luxrelay.node.core.commit.claims import ClaimDigests, Signed
 from luxrelay.node.core.commit.pipeline import Ingest
+from luxrelay.node.core.commit.receipt_requests import ReceiptDigests, Signed
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.resolved.service import ResolvedTime
 from luxrelay.node.core.topics.directory import TopicDirectory
@@ -104,7 +104,7 @@ class StreamParts:
     declined: Declined
     resolved: ResolvedTime
     clock_ms: Callable[[], int]
-    sign: Callable[[ClaimDigests], Signed]
+    sign: Callable[[ReceiptDigests], Signed]
     arrived: Callable[[Batch], None]
     """Called with the fresh messages that a link has stored, in the thread that wrote them."""
     shown: Callable[[bytes, Sequence[MessageId]], None]

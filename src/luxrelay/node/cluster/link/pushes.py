@@ -8,11 +8,11 @@ from luxrelay.bus.proofs.storage_receipt import NONCE_BYTES
 from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.link.wire import Entry
 from luxrelay.node.core.commit.batch import Batch
-from luxrelay.node.core.commit.claims import Claimed, CommitClaims
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequests, ToSign
 
 _COMMIT_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
-"""Leaves room for the claims."""
-_UNASKED: Final = Claimed(bytes(NONCE_BYTES), (), shared=False)
+"""Leaves room for the receipt requests."""
+_UNASKED: Final = ToSign(bytes(NONCE_BYTES), (), shared=False)
 
 
 class TopicFraming(NamedTuple):
@@ -54,8 +54,8 @@ class Push(NamedTuple):
     entries: Sequence[Entry]
     message_ids: Sequence[MessageId]
     messages: bytes
-    claims: CommitClaims | None = None
-    claims_field: bytes = b""
+    receipt_requests: ReceiptRequests | None = None
+    receipt_requests_field: bytes = b""
     payloads: Sequence[Payload] = ()
 
     @property
@@ -66,7 +66,7 @@ class Push(NamedTuple):
     @property
     def is_awaited(self) -> bool:
         """Whether a request waits for its receipts."""
-        return self.claims is not None and not self.claims.over
+        return self.receipt_requests is not None and not self.receipt_requests.over
 
 
 def pushes_of(
@@ -135,21 +135,27 @@ def is_whole(batch: Batch, row: int) -> bool:
     return (batch.blobs[row] is not None or bool(batch.excerpt(row))) and not lacks_sidecar
 
 
-def with_claims(push: Push, claims: CommitClaims, relay: str) -> Push:
-    """Return a push that asks its peer to sign for the claims whose messages it has all."""
+def with_receipts(push: Push, receipt_requests: ReceiptRequests, relay: str) -> Push:
+    """Return a push that asks its peer to sign for the requests whose messages it has all."""
     places = {each.content_id: at for at, each in enumerate(push.entries)}
     listed: list[list[int]] = []
-    for claim in claims.claims:
-        rows = [places[each] for each in claim.ids if each in places]
-        asked = len(rows) == len(claim.ids) and relay in claim.counted
+    for receipt_request in receipt_requests.receipt_requests:
+        rows = [places[each] for each in receipt_request.ids if each in places]
+        asked = len(rows) == len(receipt_request.ids) and relay in receipt_request.counted
         listed.append(rows if asked else [])
         if asked:
-            claim.awaited.add(relay)
-    statements = claims.statements
+            receipt_request.awaited.add(relay)
+    statements = receipt_requests.statements
     # The others keep their places, but they may be of topics that the peer must not know of.
-    pairs = zip(statements.claims, listed, strict=True)
-    field = wire.claims_field(statements.seed, [(x if at else _UNASKED, at) for x, at in pairs])
-    return push._replace(claims=claims, claims_field=field) if any(listed) else push
+    pairs = zip(statements.receipt_requests, listed, strict=True)
+    field = wire.receipt_requests_field(
+        statements.seed, [(x if at else _UNASKED, at) for x, at in pairs]
+    )
+    return (
+        push._replace(receipt_requests=receipt_requests, receipt_requests_field=field)
+        if any(listed)
+        else push
+    )
 
 
 def parts_of(sizes: Sequence[int], size_bytes: int) -> Iterator[slice]:

@@ -32,7 +32,7 @@ from luxrelay.node.cluster.link.selection import Selection, Share
 from luxrelay.node.cluster.link.wire import Disposition, Entry, Kind
 from luxrelay.node.core.blobs.missing import SENDER_MAX, BlobPrefix
 from luxrelay.node.core.commit.batch import Batch, Commit
-from luxrelay.node.core.commit.claims import ClaimDigests, Signed
+from luxrelay.node.core.commit.receipt_requests import ReceiptDigests, Signed
 from luxrelay.node.core.log import field_log
 from luxrelay.node.net.addresses import peer_text
 from luxrelay.sync.messages import WireMessage
@@ -143,10 +143,12 @@ class Receiver:
             self._pass_to_fetcher(payload)
         taken = self._take(joined, fresh=True, pushed=True)
         answers, end = [], 0
-        for (claims, *_), own in zip(frames, messages, strict=True):
+        for (receipt_requests, *_), own in zip(frames, messages, strict=True):
             part, signed = slice(end, end := end + len(own)), _UNSIGNED
-            if claims:
-                statements = ClaimDigests(*wire.claims_of(claims, taken.ids[part]))
+            if receipt_requests:
+                statements = ReceiptDigests(
+                    *wire.receipt_requests_of(receipt_requests, taken.ids[part])
+                )
                 signed = self._parts.sign(statements)
             fields = _fates(taken.fates[part]), signed.held, b"".join(signed.signatures)
             answers.append(wire.encode(Kind.STORED, fields))

@@ -206,9 +206,10 @@ class LinkSender:
     async def _send_displaced(self, due: float) -> None:
         """Send the changes of the list; heads and comparisons show only the winners of slots."""
         backlog, losers = self._backlog, self._parts.store.losers
-        until = losers.mark  # later changes wake the task again, and must not prolong a comparison
-        while (since := backlog.displaced_mark) < until and losers.has_changed(None, since):
-            mark, records = losers.since(since, self._parts.clock_ms(), limit=wire.MESSAGES_MAX)
+        # Later changes wake the task again, and must not prolong a comparison.
+        until = losers.revision
+        while (since := backlog.displaced_revision) < until and losers.has_changed(None, since):
+            revision, records = losers.since(since, self._parts.clock_ms(), limit=wire.MESSAGES_MAX)
             wanted = backlog.terms({each.parent for each in records}, time.monotonic())
             entries, losses = list[Entry](), list[bytes]()
             for each in (record for record in records if record.parent in wanted):
@@ -220,5 +221,5 @@ class LinkSender:
             await self._calls.offer(Kind.HISTORY, entries, due)
             if losses and not backlog.is_partner:  # it would not believe them
                 await self._calls.call(Kind.LOSSES, losses)
-            if backlog.displaced_mark == since:  # else the peer has selected further topics
-                backlog.displaced_mark = mark
+            if backlog.displaced_revision == since:  # else the peer has selected further topics
+                backlog.displaced_revision = revision

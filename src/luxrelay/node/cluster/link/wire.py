@@ -19,7 +19,7 @@ from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.proofs.storage_receipt import NONCE_BYTES, SIGNATURE_BYTES
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX
 from luxrelay.errors import FrameError
-from luxrelay.node.core.commit.claims import SEED_BYTES, Claimed, Signed
+from luxrelay.node.core.commit.receipt_requests import SEED_BYTES, Signed, ToSign
 from luxrelay.sync.messages import WireMessage
 
 LINK: Final = "/lux/relay/topics/1.1.0"
@@ -39,7 +39,7 @@ _LENGTH: Final = Struct(">I")
 _ENTRY: Final = Struct(f">{c.NAMESPACE_BYTES}sQ{c.NAMESPACE_BYTES}sQ{c.HASH_BYTES}s")
 ENTRY_BYTES: Final = _LENGTH.size + _ENTRY.size
 _LOSS: Final = Struct(f">{c.NAMESPACE_BYTES}s{c.NAMESPACE_BYTES}sQQQ")
-_CLAIM: Final = Struct(f">?{NONCE_BYTES}sH")
+_RECEIPT_REQUEST: Final = Struct(f">?{NONCE_BYTES}sH")
 _UNNAMED: Final = b"\xff"
 """Stands before a topic's id in place of its name; no UTF-8 has this byte."""
 
@@ -72,9 +72,9 @@ class Kind(IntEnum):
     """What the receiver presents to resume after a break → a byte for each kind after `LOSSES`
     that it takes."""
     COMMIT = 11
-    """The claims, then messages as in `LIVE`; it is answered by `STORED`."""
+    """The receipt requests, then messages as in `LIVE`; it is answered by `STORED`."""
     STORED = 12
-    """The dispositions as for `LIVE`, a byte for each claim (1 if held), the signatures."""
+    """The dispositions as for `LIVE`, a byte for each request (1 if held), the signatures."""
     PEERS = 13
     """Of the receiver, without an answer: the ids of the peers whose commits it gets."""
     LOSSES = 14
@@ -238,34 +238,39 @@ def _message(header: bytes, blob: bytes, last: bytes) -> WireMessage:
     return WireMessage(header, blob, sidecar=last)
 
 
-def claims_field(seed: bytes, claims: Iterable[tuple[Claimed, Sequence[int]]]) -> bytes:
-    """Return the field of some claims, each with the places of its messages in the frame."""
+def receipt_requests_field(
+    seed: bytes, receipt_requests: Iterable[tuple[ToSign, Sequence[int]]]
+) -> bytes:
+    """Return the field of receipt requests, each with the places of its messages in the frame."""
     parts = [
-        _CLAIM.pack(claim.shared, claim.nonce, len(rows)) + Struct(f">{len(rows)}H").pack(*rows)
-        for claim, rows in claims
+        _RECEIPT_REQUEST.pack(receipt_request.shared, receipt_request.nonce, len(rows))
+        + Struct(f">{len(rows)}H").pack(*rows)
+        for receipt_request, rows in receipt_requests
     ]
     return b"".join([seed, *parts])
 
 
-def claims_of(field: bytes, ids: Sequence[ContentId | None]) -> tuple[bytes, list[Claimed]]:
-    """Undo `claims_field`, given the frame's content ids; raises only `FrameError`.
+def receipt_requests_of(
+    field: bytes, ids: Sequence[ContentId | None]
+) -> tuple[bytes, list[ToSign]]:
+    """Undo `receipt_requests_field`, given the frame's content ids; raises only `FrameError`.
 
-    A claim of a message whose id is None gets no ids, and so no signature.
+    A receipt request of a message whose id is None gets no ids, and so no signature.
     """
-    claims: list[Claimed] = []
+    receipt_requests: list[ToSign] = []
     at = SEED_BYTES
     try:
-        while at < len(field) and len(claims) < MESSAGES_MAX:
-            shared, nonce, count = _CLAIM.unpack_from(field, at)
-            rows = Struct(f">{count}H").unpack_from(field, at + _CLAIM.size)
-            at += _CLAIM.size + 2 * count
+        while at < len(field) and len(receipt_requests) < MESSAGES_MAX:
+            shared, nonce, count = _RECEIPT_REQUEST.unpack_from(field, at)
+            rows = Struct(f">{count}H").unpack_from(field, at + _RECEIPT_REQUEST.size)
+            at += _RECEIPT_REQUEST.size + 2 * count
             known = [each for row in rows if (each := ids[row]) is not None]
-            claims.append(Claimed(nonce, known if len(known) == count else (), shared))
+            receipt_requests.append(ToSign(nonce, known if len(known) == count else (), shared))
     except error, IndexError:
         raise malformed() from None
     if at != len(field):
         raise malformed()
-    return field[:SEED_BYTES], claims
+    return field[:SEED_BYTES], receipt_requests
 
 
 def stored_of(fields: Sequence[bytes]) -> tuple[bytes, Signed]:

@@ -3,9 +3,9 @@
 A request that names no ``replicas`` gets the relay's default, which is two in a cluster. Its client
 sees only the usual receipts, or an error without them.
 
-The batch is published as any other, with a `Claim`. This relay signs for the commit's claims in the
-thread that synced it, and each linked peer in its answer to the commit's frame. So the usual
-request has no task and asks nobody.
+The batch is published as any other, with a `ReceiptRequest`. This relay signs for the commit's
+receipt requests in the thread that synced it, and each linked peer in its answer to the commit's
+frame. So the usual request has no task and asks nobody.
 
 What that leaves open is asked for, again and again, until each stored message has enough signatures
 or the time is over: a message that was stored before, a fetched payload, a peer without a link. The
@@ -42,7 +42,7 @@ from luxrelay.node.cluster.replicas.links import StorageLinks
 from luxrelay.node.cluster.replicas.storage_signer import StorageSigner
 from luxrelay.node.cluster.replicas.wire import Copy, Holding, copies
 from luxrelay.node.core.commit.batch import Batch, Commit
-from luxrelay.node.core.commit.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay.node.core.commit.receipt_requests import SEED_BYTES, ReceiptRequest, ReceiptRequests
 from luxrelay.node.core.commit.request import CommitOutcome, PublishRequest
 from luxrelay.node.net.guarded import Faults
 from luxrelay.sync.messages import PublishReceipt, WireMessage
@@ -97,14 +97,19 @@ class _Collection:
         self,
         collector: ReplicaCollector,
         request: ReplicaRequest,
-        claim: Claim,
+        receipt_request: ReceiptRequest,
         places: Sequence[Hashable],
         *,
         is_default: bool,
     ) -> None:
         self.is_default = is_default
         """Its client has not asked for storage receipts, and gets none."""
-        self._collector, self.request, self.claim, self.places = collector, request, claim, places
+        self._collector, self.request, self.receipt_request, self.places = (
+            collector,
+            request,
+            receipt_request,
+            places,
+        )
         self.submitted: PublishRequest | None = None
         """Once it is stored."""
         self.batch = Batch()
@@ -120,14 +125,14 @@ class _Collection:
         self.unheard = 0
         """Tasks whose first result a timeout must report."""
 
-    def claim_for(self, batch: Batch) -> None:
+    def receipt_for(self, batch: Batch) -> None:
         """See `ReplicaWait`."""
         if batch.input_count > MESSAGES_MAX:
             what = f"more than {MESSAGES_MAX} messages with replicas"
             raise GatewayError(what, where="messages", code="gateway.size")
-        self.batch, self.claim.ids = batch, [each.content_id for each in batch.headers]
+        self.batch, self.receipt_request.ids = batch, [each.content_id for each in batch.headers]
         if batch and not batch.malformed:
-            batch.claims = [self.claim]
+            batch.receipt_requests = [self.receipt_request]
 
     def collect(self, request: PublishRequest, receipts: Sequence[PublishReceipt]) -> None:
         """Wait for the copies of those messages that the receipts report as stored."""
@@ -136,30 +141,32 @@ class _Collection:
             inputs = enumerate(self.batch.inputs())
             rows = {at: row for at, row in inputs if isinstance(row, int) and receipts[at].stored}
             self.positions, self.batch = list(rows), self.batch.select(list(rows.values()))
-            self.claim.ids = [each.content_id for each in self.batch.headers]
-            self.claim.receipts.clear()
-            self.claim.awaited.clear()
+            self.receipt_request.ids = [each.content_id for each in self.batch.headers]
+            self.receipt_request.receipts.clear()
+            self.receipt_request.awaited.clear()
         self._collector.watch(self)
 
     def close(self) -> None:
         """See `ReplicaWait`."""
-        self.claim.over = True
+        self.receipt_request.over = True
         for scope in self.asking.values():
             scope.cancel()
         self._collector.forget(self)
 
     def whole(self) -> list[str]:
         """Return the relays that have signed for every message."""
-        size = len(self.claim.ids)
-        return [relay for relay, x in self.claim.receipts.items() if len(x.messages) == size]
+        size = len(self.receipt_request.ids)
+        return [
+            relay for relay, x in self.receipt_request.receipts.items() if len(x.messages) == size
+        ]
 
     def copies(self) -> int:
         """Return the number of copies of the message that has the fewest."""
-        receipts = self.claim.receipts
+        receipts = self.receipt_request.receipts
         if len(self.whole()) == len(receipts):
             return len(receipts)
         counts = Counter(at for each in receipts.values() for at in each.messages)
-        return min(counts.values()) if len(counts) == len(self.claim.ids) else 0
+        return min(counts.values()) if len(counts) == len(self.receipt_request.ids) else 0
 
     def copies_of(self, wanted: Iterable[int]) -> Iterator[Copy]:
         """Return the frames that bring a peer some of the stored messages."""
@@ -173,13 +180,13 @@ class _Collection:
 
     def answer(self, relays: Sequence[str]) -> ReplicatedAnswer:
         """Return the receipts with the positions that their messages have in the request."""
-        receipts, fewest = list(self.claim.receipts.values()), self.copies()
+        receipts, fewest = list(self.receipt_request.receipts.values()), self.copies()
         if (positions := self.positions) is not None:
             receipts = [
                 replace(each, messages=tuple([positions[at] for at in each.messages]))
                 for each in receipts
             ]
-        short = self.claim.ids and fewest < self.request.replicas
+        short = self.receipt_request.ids and fewest < self.request.replicas
         return ReplicatedAnswer(
             receipts=self.published,
             storage_receipts=receipts,
@@ -189,7 +196,7 @@ class _Collection:
         )
 
     def _shortfall(self) -> str:
-        lacking = [each for each in self.claim.counted if each not in self.whole()]
+        lacking = [each for each in self.receipt_request.counted if each not in self.whole()]
         return "; ".join(f"{x} {self.troubles.get(x, 'has not answered')}" for x in lacking)
 
 
@@ -227,11 +234,11 @@ class ReplicaCollector:
         self._light: set[str] = set()
         self.relays = self._named
         """Those whose receipts count, unless a request lists its own."""
-        self.commits: Observers[Commit, CommitClaims | None] = Observers()
-        """Notified of each commit with its claims, in the thread that wrote it."""
+        self.commits: Observers[Commit, ReceiptRequests | None] = Observers()
+        """Notified of each commit with its receipt requests, in the thread that wrote it."""
         self._random = random
         self._places: Counter[Hashable] = Counter()
-        self._waiting: dict[Claim, _Collection] = {}
+        self._waiting: dict[ReceiptRequest, _Collection] = {}
         """Those that are stored, the oldest first."""
         self._sweeping = False
 
@@ -247,15 +254,19 @@ class ReplicaCollector:
             self.relays = tuple(each for each in self._named if each not in self._light)
 
     def committed(self, commit: Commit) -> None:
-        """Have the links send a commit, and sign for its claims; any thread."""
-        claims = None
-        if commit.batch.claims:
+        """Have the links send a commit, and sign for its receipt requests; any thread."""
+        receipt_requests = None
+        if commit.batch.receipt_requests:
             stored = {each.content_id for each in commit.stored.headers}
-            if new := [each for each in commit.batch.claims if stored.issuperset(each.ids)]:
-                claims = CommitClaims(new, self._random(SEED_BYTES))
-        self.commits.notify(commit, claims)
-        if claims is not None:
-            claims.add(self.relays[0], self.signer.sign_claims(claims.statements))
+            if new := [
+                each for each in commit.batch.receipt_requests if stored.issuperset(each.ids)
+            ]:
+                receipt_requests = ReceiptRequests(new, self._random(SEED_BYTES))
+        self.commits.notify(commit, receipt_requests)
+        if receipt_requests is not None:
+            receipt_requests.add(
+                self.relays[0], self.signer.sign_receipts(receipt_requests.statements)
+            )
 
     def open(
         self, wanted: WantedReplicas, caller: Hashable, *, user: bytes = b""
@@ -289,8 +300,8 @@ class ReplicaCollector:
                 raise GatewayError(what, where="replicas", code="gateway.busy")
         for place in limits:
             self._places[place] += 1
-        claim = Claim(request.nonce, request.proof, counted, self._on_changed)
-        return _Collection(self, request, claim, list(limits), is_default=wanted is None)
+        receipt_request = ReceiptRequest(request.nonce, request.proof, counted, self._on_changed)
+        return _Collection(self, request, receipt_request, list(limits), is_default=wanted is None)
 
     def _default_request(self) -> ReplicaRequest | None:
         if (replicas := self.default_replicas) == 1:
@@ -303,7 +314,7 @@ class ReplicaCollector:
 
     def forget(self, collection: _Collection) -> None:
         """Stop counting a wait that has ended."""
-        self._waiting.pop(collection.claim, None)
+        self._waiting.pop(collection.receipt_request, None)
         for place in collection.places:
             self._places[place] -= 1
             if not self._places[place]:
@@ -311,26 +322,28 @@ class ReplicaCollector:
 
     def watch(self, collection: _Collection) -> None:
         """Answer a stored request when enough relays have signed, or its time is over."""
-        self._waiting[collection.claim] = collection
+        self._waiting[collection.receipt_request] = collection
         self._advance(collection)
         if self._waiting and not self._sweeping:
             self._sweeping = True
             trio.lowlevel.spawn_system_task(self._sweep)
 
-    def _on_changed(self, claim: Claim) -> None:
-        if (collection := self._waiting.get(claim)) is not None:
+    def _on_changed(self, receipt_request: ReceiptRequest) -> None:
+        if (collection := self._waiting.get(receipt_request)) is not None:
             self._advance(collection)
 
     def _advance(self, collection: _Collection, *, patient: bool = True) -> None:
         """Answer a request that has its copies, or ask those from which none is on its way."""
-        claim, wanted = collection.claim, collection.request.replicas
-        if not claim.ids or (len(claim.receipts) >= wanted and collection.copies() >= wanted):
+        receipt_request, wanted = collection.receipt_request, collection.request.replicas
+        if not receipt_request.ids or (
+            len(receipt_request.receipts) >= wanted and collection.copies() >= wanted
+        ):
             self._finish(collection)
             return
-        settled = {*collection.whole(), *claim.awaited}
+        settled = {*collection.whole(), *receipt_request.awaited}
         if patient and len(settled) >= wanted:
             return
-        for relay in claim.counted:
+        for relay in receipt_request.counted:
             if relay not in settled and relay not in collection.asking:
                 collection.asking[relay] = trio.CancelScope()
                 collection.unheard += 1
@@ -338,11 +351,11 @@ class ReplicaCollector:
                 trio.lowlevel.spawn_system_task(self._run, work, collection, relay)
 
     def _finish(self, collection: _Collection) -> None:
-        if collection.claim.over or collection.submitted is None:
+        if collection.receipt_request.over or collection.submitted is None:
             return
         answer = collection.answer(self.relays)
         self.counters.timed_out += bool(answer.shortfall)
-        self.counters.replicated += bool(collection.claim.ids) and not answer.shortfall
+        self.counters.replicated += bool(collection.receipt_request.ids) and not answer.shortfall
         confirmed = answer.copies >= collection.request.replicas
         outcome = _plain(answer, collection.request) if collection.is_default else answer
         try:
@@ -377,16 +390,20 @@ class ReplicaCollector:
         with collection.asking[relay], _FAULTS.contained("replicas"):
             await work(collection, relay)
             collection.exhausted.add(relay)
-            if collection.exhausted.union(collection.whole()).issuperset(collection.claim.counted):
+            if collection.exhausted.union(collection.whole()).issuperset(
+                collection.receipt_request.counted
+            ):
                 self._finish(collection)
 
     def _add(self, collection: _Collection, receipt: StorageReceipt) -> None:
-        collection.claim.receipts[receipt.relay] = receipt
-        self._on_changed(collection.claim)
+        collection.receipt_request.receipts[receipt.relay] = receipt
+        self._on_changed(collection.receipt_request)
 
     async def _sign(self, collection: _Collection, relay: str) -> None:
         try:
-            receipt = await self.signer.sign(collection.claim.nonce, collection.claim.ids)
+            receipt = await self.signer.sign(
+                collection.receipt_request.nonce, collection.receipt_request.ids
+            )
         finally:
             collection.unheard -= 1
         collection.troubles[relay] = "has not kept the message with its blob"
@@ -396,7 +413,11 @@ class ReplicaCollector:
     async def _ask(self, collection: _Collection, relay: str) -> None:
         """Ask one peer until it has signed for everything."""
         collection.unheard -= 1  # that it is not connected is known without a wait
-        peer, nonce, ids = peer_id_of(peer_key(relay)), collection.claim.nonce, collection.claim.ids
+        peer, nonce, ids = (
+            peer_id_of(peer_key(relay)),
+            collection.receipt_request.nonce,
+            collection.receipt_request.ids,
+        )
         wanted: list[int] = []
         may_have, topics = self._may_have, set(collection.batch.parents)
         if may_have is not None and not all(may_have(peer, each) for each in topics):

@@ -1,6 +1,6 @@
 """Signs storage receipts for what this relay has synced, for its own clients and for its peers.
 
-`sign_claims` answers a commit, in the thread that synced it. The rest answers questions. A peer
+`sign_receipts` answers a commit, in the thread that synced it. The rest answers questions. A peer
 without a link asks right after it has gossiped the messages, so the answer waits up to `GRACE_S`
 for them. What is still missing then is wanted from a peer that the configuration names, which sends
 a copy; that enters as history. So replication does not depend on the mesh or on the next catch-up.
@@ -38,7 +38,7 @@ from luxrelay.node.cluster.replicas.wire import (
     Holding,
 )
 from luxrelay.node.core.commit.batch import Batch, Commit
-from luxrelay.node.core.commit.claims import ClaimDigests, Signed
+from luxrelay.node.core.commit.receipt_requests import ReceiptDigests, Signed
 from luxrelay.node.core.fitness.monitor import FitnessMonitor
 from luxrelay.node.core.limits.threads import SharedThread
 from luxrelay.node.core.limits.work import WorkerPool
@@ -135,11 +135,15 @@ class StorageSigner:
         """Return the receipt for those messages that are whole and synced, if any is."""
         return await self._look(lambda: self._sign(nonce, ids, self._synced(ids)), ids, free=True)
 
-    def sign_claims(self, statements: ClaimDigests) -> Signed:
-        """Sign for those claims of a commit whose messages are all whole and synced; it blocks."""
-        ids = [each for claim in statements.claims for each in claim.ids]
+    def sign_receipts(self, statements: ReceiptDigests) -> Signed:
+        """Sign for a commit's requests whose messages are all whole and synced; it blocks."""
+        ids = [
+            each for receipt_request in statements.receipt_requests for each in receipt_request.ids
+        ]
         synced = {ids[at] for at in self._synced(ids)}
-        held = bytes([bool(x.ids) and synced.issuperset(x.ids) for x in statements.claims])
+        held = bytes(
+            [bool(x.ids) and synced.issuperset(x.ids) for x in statements.receipt_requests]
+        )
         signatures = [self._identity.sign(each.root) for each in statements.trees(held)]
         self.counters.signed += len(signatures)
         return Signed(held, signatures)

@@ -15,7 +15,7 @@ from luxrelay.bus.model.publishing import PublishItem
 from luxrelay.bus.rules.structure import structure_verdict
 from luxrelay.bus.verdict import ACCEPTED, reject
 from luxrelay.errors import HeaderError
-from luxrelay.node.core.commit.claims import Claim
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequest
 from luxrelay.node.store.routes import Provenance
 
 
@@ -88,7 +88,7 @@ class Batch:
     """The relay has signed the messages itself, and pays itself no fee."""
     fresh: bool = False
     """A link has brought the messages soon after their commit, so they are passed on at once."""
-    claims: Sequence[Claim] = ()
+    receipt_requests: Sequence[ReceiptRequest] = ()
     """The requests among its inputs that want replicas."""
     user: str = ""
     """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
@@ -110,7 +110,9 @@ class Batch:
         if len(batches) == 1:
             return batches[0]
         whole = batches[0].select(())
-        whole.claims = [claim for each in batches for claim in each.claims]
+        whole.receipt_requests = [
+            receipt_request for each in batches for receipt_request in each.receipt_requests
+        ]
         for each in batches:
             if each.charged or each.malformed:
                 rows, inputs = len(whole), whole.input_count
@@ -229,7 +231,7 @@ class Batch:
             provenance=self.provenance,
             own=self.own,
             fresh=self.fresh,
-            claims=self.claims,
+            receipt_requests=self.receipt_requests,
             user=self.user,
             excerpts=self.excerpts.copy(),
         )

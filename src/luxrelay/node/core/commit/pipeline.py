@@ -285,7 +285,7 @@ class Ingest:
                 incoming.append(message)
         if not rows:
             return NO_MESSAGES
-        mark = self._store.losers.mark if replicated else 0
+        mark = self._store.losers.revision if replicated else 0
         try:
             if not replicated or self._is_shared is None:
                 outcomes = self._store.put_many(incoming, now_ms)

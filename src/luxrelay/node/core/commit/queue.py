@@ -1,13 +1,13 @@
-"""`CommitQueue`: group commit of what clients publish.
+"""`CommitQueue`: batch commit of what clients publish.
 
-The requests that have arrived since the last commit form a group. One worker thread validates it,
+The requests that have arrived since the last commit form a batch. One worker thread validates it,
 stores it with one write and one sync, and signs one announcement for each topic; the loop then
 sends these and answers each request. A request that finds the queue idle starts at once.
 
 The requests of one caller are validated as one batch, apart from those of others, so that its CPU
 time and any failure stay its own. Requests that could keep others waiting have threads of their
 own: large ones, those with KZG proofs or a question to the provider, and any while the relay
-catches up. `CommitScheduler` forms the groups, and refuses what has waited too long.
+catches up. `CommitScheduler` forms the batches, and refuses what has waited too long.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -40,12 +40,12 @@ _REFUSING_MAX: Final = 1024
 
 
 @dataclass(slots=True, eq=False)
-class _Group:
+class _Pending:
     """Requests that share a commit, and what has become of each."""
 
     requests: Sequence[PublishRequest]
     ended: Callable[[], None]
-    """Gives its thread to the next group."""
+    """Gives its thread to the next batch."""
     failed: dict[PublishRequest, Exception] = field(default_factory=dict)
     slow: list[PublishRequest] = field(default_factory=list)
     """They need a thread of their own."""
@@ -87,10 +87,10 @@ class CommitQueue:
         self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
         """Apart from ``work``, whose threads may be waiting for the disk."""
 
-    # 1. On the loop: the request waits for its group.
+    # 1. On the loop: the request waits for its batch.
 
     def submit(self, request: PublishRequest) -> None:
-        """Start a request, or queue it for the next group.
+        """Start a request, or queue it for the next batch.
 
         Raises:
             GatewayError: too many wait (``gateway.busy``); its ``done`` is not called. That gets
@@ -100,7 +100,7 @@ class CommitQueue:
         if (fitness := self._ingest.fitness.current).refuses(Service.PUBLISH):
             trio.lowlevel.spawn_system_task(self._refuse, request, fitness)
         elif self._ingest.barrier.left_ms():
-            trio.lowlevel.spawn_system_task(self._commit_alone, _Group([request], lambda: None))
+            trio.lowlevel.spawn_system_task(self._commit_alone, _Pending([request], lambda: None))
         else:
             # Each HTTP connection and each WebSocket is read by one task, which calls this.
             request.connection = id(trio.lowlevel.current_task())
@@ -111,35 +111,35 @@ class CommitQueue:
     def _start(
         self, requests: list[PublishRequest], kind: RequestKind, ended: Callable[[], None]
     ) -> None:
-        group = _Group(requests, ended)
+        pending = _Pending(requests, ended)
         if kind >= RequestKind.SLOW:
-            trio.lowlevel.spawn_system_task(self._commit_alone, group)
+            trio.lowlevel.spawn_system_task(self._commit_alone, pending)
             return
-        store, stored = partial(self._store, group), partial(self._on_stored, group)
+        store, stored = partial(self._store, pending), partial(self._on_stored, pending)
         try:
             if kind is RequestKind.SMALL:
-                # Under load, its write and sync overlap the answers to the last group.
+                # Under load, its write and sync overlap the answers to the last batch.
                 self._thread.run(store, stored, now=len(requests) > 1)
             else:
                 start_in_thread(store, lambda outcome: stored(getattr(outcome, "error", None)))
         except (RuntimeError, OSError) as error:  # the system has no thread left
-            trio.lowlevel.current_trio_token().run_sync_soon(self._end, group, error)
+            trio.lowlevel.current_trio_token().run_sync_soon(self._end, pending, error)
 
-    async def _commit_alone(self, group: _Group) -> None:
-        (request,) = group.requests
+    async def _commit_alone(self, pending: _Pending) -> None:
+        (request,) = pending.requests
         PAYER.set(request.payer if request.metered else None)
 
         def store() -> None:
             PAYER.set(request.payer)  # in this thread only: no transport prepays KZG proofs
-            self._store(group, shared=False)
+            self._store(pending, shared=False)
 
         with trio.CancelScope(shield=True):
             try:
                 await self._work.run(store)
             except Exception as error:  # noqa: BLE001  it would end the loop
-                self._end(group, error)
+                self._end(pending, error)
             else:
-                self._on_stored(group, None)
+                self._on_stored(pending, None)
 
     async def _refuse(self, request: PublishRequest, fitness: Fitness) -> None:
         PAYER.set(request.payer if request.metered else None)
@@ -155,10 +155,10 @@ class CommitQueue:
 
     # 2. In a worker thread: each caller's messages are checked, and all are written together.
 
-    def _store(self, group: _Group, *, shared: bool = True) -> None:
-        """Commit a group; the pool measures the CPU time of a thread that is not ``shared``."""
+    def _store(self, pending: _Pending, *, shared: bool = True) -> None:
+        """Commit a batch; the pool measures the CPU time of a thread that is not ``shared``."""
         by_caller: dict[Hashable, list[PublishRequest]] = {}
-        for each in group.requests:
+        for each in pending.requests:
             by_caller.setdefault((each.payer.name, each.payer.share, each.metered), []).append(each)
         clock = self._cpu_clock if shared else float
         parts: list[Checked] = []
@@ -166,12 +166,12 @@ class CommitQueue:
         now, ticket = clock(), self._ingest.under_way.begin()
         try:
             for requests in by_caller.values():
-                parts += self._check(group, requests, named, shared=shared)
+                parts += self._check(pending, requests, named, shared=shared)
                 if len(by_caller) > 1 or not parts:  # else all of the time is this caller's anyway
                     began, now = now, clock()
                     requests[0].cpu_s += now - began
             if parts:
-                group.publication = self._ingest.prepare(self._ingest.commit(parts))
+                pending.publication = self._ingest.prepare(self._ingest.commit(parts))
         except StoreError:
             raise
         except LuxRelayError as error:
@@ -180,11 +180,11 @@ class CommitQueue:
             self._ingest.under_way.end(ticket)
             if named:
                 self._names.release(named)
-            _divide(clock() - now, group.checked)
+            _divide(clock() - now, pending.checked)
 
     def _check(
         self,
-        group: _Group,
+        pending: _Pending,
         requests: Sequence[PublishRequest],
         named: list[NamespaceId],
         *,
@@ -197,12 +197,12 @@ class CommitQueue:
             try:
                 batch = request.read()
                 if shared and self._ingest.may_wait(batch):
-                    group.slow.append(request)
+                    pending.slow.append(request)
                 else:
                     batches[request], hold = batch, hold and request.hold
                     names.update(request.names)
             except Exception as error:  # noqa: BLE001  it fails only this request
-                group.failed[request] = error
+                pending.failed[request] = error
         if not batches:
             return []
         try:
@@ -211,54 +211,54 @@ class CommitQueue:
                 named += self._names.hold(names, batch.parents)
             checked = self._ingest.check(batch, hold=hold)
         except Exception as error:  # noqa: BLE001  it fails only this caller
-            group.failed.update(dict.fromkeys(batches, error))
+            pending.failed.update(dict.fromkeys(batches, error))
             return []
-        group.checked += batches
+        pending.checked += batches
         return [checked]
 
     # 3. On the loop: the messages are announced, and each request gets its receipts.
 
-    def _on_stored(self, group: _Group, failure: Exception | None) -> None:
+    def _on_stored(self, pending: _Pending, failure: Exception | None) -> None:
         try:
-            outcome = failure or self._announce(group)
+            outcome = failure or self._announce(pending)
         except trio.WouldBlock:  # a peer's queue is full, which delays every publisher
-            trio.lowlevel.spawn_system_task(self._announce_later, group)
+            trio.lowlevel.spawn_system_task(self._announce_later, pending)
         except Exception as error:  # noqa: BLE001  it would end the loop
-            self._end(group, error)
+            self._end(pending, error)
         else:
-            self._end(group, outcome)
+            self._end(pending, outcome)
 
-    def _announce(self, group: _Group) -> Sequence[Receipt]:
+    def _announce(self, pending: _Pending) -> Sequence[Receipt]:
         try:
-            return () if group.publication is None else self._ingest.announce(group.publication)
+            return () if pending.publication is None else self._ingest.announce(pending.publication)
         except StoreError:
             raise
         except LuxRelayError as error:
             raise _fault(error) from error
 
-    async def _announce_later(self, group: _Group) -> None:
+    async def _announce_later(self, pending: _Pending) -> None:
         outcome: CommitOutcome
         try:
-            outcome = await trio.to_thread.run_sync(self._announce, group)
+            outcome = await trio.to_thread.run_sync(self._announce, pending)
         except Exception as error:  # noqa: BLE001  it would end the loop
             outcome = error
-        self._end(group, outcome)
+        self._end(pending, outcome)
 
-    def _end(self, group: _Group, outcome: CommitOutcome) -> None:
+    def _end(self, pending: _Pending, outcome: CommitOutcome) -> None:
         if isinstance(outcome, Exception):
-            group.ended()
-            for request in group.requests:
-                self._finish(request, group.failed.get(request, outcome))
+            pending.ended()
+            for request in pending.requests:
+                self._finish(request, pending.failed.get(request, outcome))
             return
-        # Before the next group starts, which lingers while these await their replicas.
-        for request in group.checked:
+        # Before the next batch starts, which lingers while these await their replicas.
+        for request in pending.checked:
             if request.replicated:
                 request.leave_backlog = self._scheduler.await_replicas(request, request.kind)
-        group.ended()
-        for request, error in group.failed.items():
+        pending.ended()
+        for request, error in pending.failed.items():
             self._finish(request, error)
         first, guard = 0, self._ingest.only_copies
-        for request in group.checked:
+        for request in pending.checked:
             receipts = outcome[first : (first := first + request.inputs)]
             if guard is not None and (
                 delay_s := guard.delay_s(set(request.topics), request.size_bytes)
@@ -268,7 +268,7 @@ class CommitQueue:
                 )
             else:
                 self._finish(request, receipts)
-        for request in group.slow:
+        for request in pending.slow:
             self._queue_alone(request)
 
     async def _finish_late(

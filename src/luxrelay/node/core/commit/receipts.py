@@ -107,7 +107,10 @@ class ReceiptIssuer:
         first answer is the one that leaves the outcome open, and only the next is the refusal.
         """
         refusal = self._receipt(header, ERASED, 0)
-        claimed = any(header.content_id in claim.ids for claim in commit.batch.claims)
+        claimed = any(
+            header.content_id in receipt_request.ids
+            for receipt_request in commit.batch.receipt_requests
+        )
         if not claimed and self.cache.trace(header.digest) is not None:
             accepted = replace(refusal, verdict=VerdictKind.ACCEPT, code=Code.OK, reason="")
             return replace(accepted, stored=True, fate=Fate.ERASED.value)

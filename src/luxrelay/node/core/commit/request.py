@@ -44,7 +44,7 @@ class ReplicaWait(Protocol):
 
     request: ReplicaRequest
 
-    def claim_for(self, batch: Batch) -> None:
+    def receipt_for(self, batch: Batch) -> None:
         """Ask the commit of a batch for signatures; in the worker thread."""
 
     def collect(self, request: PublishRequest, receipts: Sequence[Receipt]) -> None:
@@ -96,7 +96,7 @@ class PublishRequest:
         batch = self.decode()
         self.authorize(batch)
         if self.replicas is not None:
-            self.replicas.claim_for(batch)
+            self.replicas.receipt_for(batch)
         self.inputs, self.topics = batch.input_count, batch.parents[:]
         return batch
 

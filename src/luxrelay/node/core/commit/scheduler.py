@@ -1,9 +1,9 @@
 """`CommitScheduler`: decides when publish requests are committed, and refuses them under overload.
 
 Requests wait in a `WaitingLine` by their kind, and end users in lines of their own, so neither a
-large request nor a crowd of users delays the operator's small ones. Only a few groups are committed
-at once. More threads would store no more, and would take the interpreter from the loop, which
-answers pings and serves subscriptions, and from the messages of peers.
+large request nor a crowd of users delays the operator's small ones. Only a few batches are
+committed at once. More threads would store no more, and would take the interpreter from the loop,
+which answers pings and serves subscriptions, and from the messages of peers.
 """
 
 import math
@@ -23,13 +23,13 @@ from luxrelay.node.core.commit.waiting_line import LineEntry, LineLimits, Waitin
 from luxrelay.node.core.limits.load import PublishLoad
 
 OPERATOR_BYTES: Final = 64 * 1024
-"""A group takes small requests with the operator's tokens until it has this much of them."""
+"""A batch takes small requests with the operator's tokens until it has this much of them."""
 USER_BYTES: Final = 16 * 1024
 """The same for all end users together, so that the operator never waits long for them."""
 LARGE_BYTES: Final = 128 * 1024
 """The same for large requests."""
 LARGE_AT_ONCE: Final = 2
-"""Groups of the operator's large requests: one is verified while the other waits for the disk."""
+"""Batches of the operator's large requests: one is verified while the other waits for the disk."""
 OPERATOR_REQUESTS_MAX: Final = 4096
 """Requests in one line of the operator."""
 USER_REQUESTS_MAX: Final = 1024
@@ -46,7 +46,7 @@ class RequestKind(IntEnum):
     SMALL = auto()
     LARGE = auto()
     SLOW = auto()
-    """It waits for KZG proofs or for the provider, and is a group by itself."""
+    """It waits for KZG proofs or for the provider, and is a batch by itself."""
     SLOW_AND_LARGE = auto()
 
 
@@ -69,7 +69,7 @@ class QueueLimits(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Stage[Request: Schedulable]:
-    """Threads, and the lines whose requests share a group in them."""
+    """Threads, and the lines whose requests share a batch in them."""
 
     kind: RequestKind
     free: int
@@ -80,7 +80,7 @@ class _Stage[Request: Schedulable]:
         return any(map(_WAITING, self.lines))
 
     def linger_s(self, now: float) -> float:
-        """Return how much longer the next group waits for more requests."""
+        """Return how much longer the next batch waits for more requests."""
         least_s = math.inf
         for line, window in self.lines.items():
             if line.waiting:
@@ -96,7 +96,7 @@ class CommitScheduler[Request: Schedulable]:
         limits: Of the lines.
         load: Counts commits and refusals, and has the clock.
         slow_at_once: Slow requests of the operator that are under way; end users get half as many.
-        start: Begins a group. It calls its last argument when the group has ended, in a later turn.
+        start: Begins a batch. It calls its last argument when the batch has ended, in a later turn.
         refuse: Answers a request that had been queued.
 
     """
@@ -114,7 +114,7 @@ class CommitScheduler[Request: Schedulable]:
         self._routes: dict[tuple[int, bool], tuple[_Stage[Request], WaitingLine[Request]]] = {}
         small, large, slow, both = RequestKind
         shared = _Stage[Request](small, 1)
-        for stage, known, group_bytes in (
+        for stage, known, batch_bytes in (
             (shared, True, OPERATOR_BYTES),
             (shared, False, USER_BYTES),
             (_Stage[Request](large, LARGE_AT_ONCE), True, LARGE_BYTES),
@@ -127,7 +127,7 @@ class CommitScheduler[Request: Schedulable]:
             requests_max = OPERATOR_REQUESTS_MAX if known else USER_REQUESTS_MAX
             bytes_max = limits.bytes_max / (1 if known else _USERS_PART)
             line = WaitingLine[Request](
-                LineLimits(group_bytes, requests_max, bytes_max, limits.wait_s)
+                LineLimits(batch_bytes, requests_max, bytes_max, limits.wait_s)
             )
             stage.lines[line] = ReplicaWindow()
             self._routes[stage.kind, known] = stage, line
@@ -177,27 +177,27 @@ class CommitScheduler[Request: Schedulable]:
 
     def _advance(self, stage: _Stage[Request]) -> None:
         while stage.free:
-            now, group, late = self._clock(), [], []
+            now, batch, late = self._clock(), [], []
             if stage.linger_s(now):
                 break
             for line, window in stage.lines.items():
                 if line.waiting:
                     taken, refused = line.take(now, replicated=window.is_open(now))
-                    group += [each.request for each in taken]
+                    batch += [each.request for each in taken]
                     late += [(refused, line)] if refused else []
-            if group:
-                self._begin(stage, group, now)
+            if batch:
+                self._begin(stage, batch, now)
             for refused, line in late:
                 why = f"publish requests wait for over {1000 * self._wait_s:,.0f} ms"
                 self._refuse_all(refused, line, why)
-            if not group:
+            if not batch:
                 break
         if stage.free and stage.has_waiting():
             self._watch(stage)
 
-    def _begin(self, stage: _Stage[Request], group: list[Request], now: float) -> None:
+    def _begin(self, stage: _Stage[Request], batch: list[Request], now: float) -> None:
         stage.free -= 1
-        self._start(group, stage.kind, partial(self._ended, stage, now))
+        self._start(batch, stage.kind, partial(self._ended, stage, now))
 
     def _ended(self, stage: _Stage[Request], began: float) -> None:
         self._load.note_commit(began)

@@ -110,7 +110,7 @@ class ContestedLanes:
         self._turns: dict[NamespaceId, _Turns] = {}
         self._contested: dict[NamespaceId, int] = {}
         """When each lane had its last contest."""
-        self._mark = store.losers.mark
+        self._revision = store.losers.revision
 
     def check(self, checked: Checked) -> None:
         """Change the verdicts on a client's validated request."""
@@ -119,7 +119,7 @@ class ContestedLanes:
             return
         if not _MAY_STOP.isdisjoint([each.code for each in verdicts]):
             self._keep_order(batch, verdicts)
-        if not (self._turns or self._contested or self._store.losers.mark != self._mark):
+        if not (self._turns or self._contested or self._store.losers.revision != self._revision):
             return
         with self._lock:
             self._note_contests(now_ms := self._clock_ms())
@@ -162,7 +162,7 @@ class ContestedLanes:
                 stopped |= set() if self._store.has(header.content_id) else {lane}
 
     def _note_contests(self, now_ms: int) -> None:
-        self._mark, records = self._store.losers.since(self._mark, now_ms)
+        self._revision, records = self._store.losers.since(self._revision, now_ms)
         for each in records:
             # An old one has come with a catch-up, and says nothing of who writes now.
             if isinstance(each, Displacement) and now_ms - each.timestamp <= LIVE_TOLERANCE_MS:

@@ -9,7 +9,7 @@ Every message must be valid. Those of clients and unlisted peers must also be ad
 fees, writers and settings, and by the provider. A configured peer has done that itself.
 
 Rules that ask only about lane and sender are asked once, and `LaneRecords` keeps the answer. Rates
-are checked by the sum of a lane's run; if that does not fit, each message is checked by itself.
+are checked by the sum of a lane's segment; if that does not fit, each message is checked by itself.
 
 Source: LP-6411 §3.2; docs/reference/verdicts.md.
 """
@@ -94,7 +94,7 @@ _GROUP_MIN: Final = 32
 
 
 @dataclass(slots=True, eq=False)
-class _LaneRun:
+class _LaneSegment:
     """Neighbours of one lane and source, under one record and behind one predecessor."""
 
     record: LaneTerms
@@ -119,7 +119,7 @@ class KnownMessages(Protocol):
         """Return the header that is stored with a content, or None."""
 
     def lane_end(self, namespace_id: NamespaceId) -> tuple[int, Before]:
-        """Return the end of a lane's first run of sequences, and its newest message."""
+        """Return the end of a lane's first segment of sequences, and its newest message."""
 
     def predecessor(self, namespace_id: NamespaceId, seq: int) -> tuple[int, int] | None:
         """Return sequence and timestamp of the nearest message before a slot, or None."""
@@ -266,18 +266,18 @@ class Validator:
 
         """
         rates = None if origin is Origin.SYNC else self._rates
-        headers, runs = batch.headers, self._runs(batch, origin)
+        headers, segments = batch.headers, self._segments(batch, origin)
         verdicts, cleared = [], True
-        for header, run in zip(headers, runs, strict=True):
-            rules = run.rules.of_message if run.record.cleared else run.rules.all
-            verdicts.append(check_context(header, run.context, rules))
-            cleared = cleared and run.record.cleared is True
+        for header, segment in zip(headers, segments, strict=True):
+            rules = segment.rules.of_message if segment.record.cleared else segment.rules.all
+            verdicts.append(check_context(header, segment.context, rules))
+            cleared = cleared and segment.record.cleared is True
         # The look only spares the signatures of a flood, which the operator's clients do not send.
-        fit = rates is None or batch.trusted or _look_at_rates(rates, batch, runs, verdicts)
+        fit = rates is None or batch.trusted or _look_at_rates(rates, batch, segments, verdicts)
         undecided = []
-        for row, run in enumerate(runs):
+        for row, segment in enumerate(segments):
             if verdicts[row].accepted:
-                verdicts[row] = self._cheap(batch, row, run)
+                verdicts[row] = self._cheap(batch, row, segment)
                 if verdicts[row].accepted:
                     undecided.append(row)
         # Signatures last and together: one costs more than all cheap rules. Rates are charged after
@@ -288,21 +288,21 @@ class Validator:
             for row, verdict in self._proofs.refusals(batch, signed, origin):
                 verdicts[row] = verdict
         if origin is not Origin.SYNC and len(headers) > 1:
-            _keep_order(headers, [run.context for run in runs], verdicts)
-        settled = _charge_sums(rates, batch, runs, verdicts) if cleared and fit else 0
-        if settled < len(runs):
+            _keep_order(headers, [segment.context for segment in segments], verdicts)
+        settled = _charge_sums(rates, batch, segments, verdicts) if cleared and fit else 0
+        if settled < len(segments):
             reserved = [] if reserved is None else reserved
-            self._charge(batch, origin, runs, verdicts, reserved, settled=settled)
+            self._charge(batch, origin, segments, verdicts, reserved, settled=settled)
         return verdicts
 
-    def _runs(self, batch: Batch, origin: Origin) -> list[_LaneRun]:
-        """Return the run of each row; neighbours that are alike share one."""
+    def _segments(self, batch: Batch, origin: Origin) -> list[_LaneSegment]:
+        """Return the segment of each row; neighbours that are alike share one."""
         now_ms, known = self._clock_ms(), self._known
         rates = None if origin is Origin.SYNC else self._rates
         # This call writes nothing, so each topic and each lane is looked up once.
         histories: dict[NamespaceId, PolicyHistory] = {}
         ends: dict[NamespaceId, tuple[int, Before]] = {}
-        runs: list[_LaneRun] = []
+        segments: list[_LaneSegment] = []
         last: tuple[object, ...] = ()
         for header, parent, source in zip(batch.headers, batch.parents, batch.sources, strict=True):
             name, seq = header.namespace_id, header.seq
@@ -326,15 +326,15 @@ class Validator:
                 if rates is not None:
                     trusted = batch.trusted or bool(source and rates.trusts(source))
                     buckets = record.buckets(rates, header.sender_pub_key, trusted=trusted)
-                run, last = _LaneRun(record, context, rules, new, buckets), alike
-            runs.append(run)
-        return runs
+                segment, last = _LaneSegment(record, context, rules, new, buckets), alike
+            segments.append(segment)
+        return segments
 
     def _charge(
         self,
         batch: Batch,
         origin: Origin,
-        runs: Sequence[_LaneRun],
+        segments: Sequence[_LaneSegment],
         verdicts: list[Verdict],
         reserved: list[int],
         *,
@@ -348,14 +348,16 @@ class Validator:
         rates = None if origin is Origin.SYNC else self._rates
         confirm = self._provider.for_batch(origin, self._clock_ms()) if self._provider else None
         waiting: dict[NamespaceId, tuple[int, Verdict]] = {}
-        for row, (header, run) in enumerate(zip(batch.headers, runs, strict=True)):
+        for row, (header, segment) in enumerate(zip(batch.headers, segments, strict=True)):
             verdict, first = verdicts[row], waiting.get(header.namespace_id)
             if verdict.accepted and first is not None and header.seq > first[0]:
                 verdict = first[1]
-                if rates is not None and run.buckets:  # counts it for the limit that was reached
-                    rates.judge(run.buckets, size_of(header), charge=False)
+                if (
+                    rates is not None and segment.buckets
+                ):  # counts it for the limit that was reached
+                    rates.judge(segment.buckets, size_of(header), charge=False)
             elif verdict.accepted and row >= settled:
-                verdict = self._proven(batch, row, run, rates, reserved, confirm=confirm)
+                verdict = self._proven(batch, row, segment, rates, reserved, confirm=confirm)
             own_lane = origin is Origin.CLIENT and header.namespace_id != batch.parents[row]
             if own_lane and verdict.retry_after_ms and not self._known.has(header.content_id):
                 waiting.setdefault(header.namespace_id, (header.seq, verdict))
@@ -415,19 +417,19 @@ class Validator:
             return usual + max(0, before_seq - reached)
         return max(usual, _LANE_SEQ_MAX - reached)
 
-    def _cheap(self, batch: Batch, row: int, run: _LaneRun) -> Verdict:
+    def _cheap(self, batch: Batch, row: int, segment: _LaneSegment) -> Verdict:
         """Return the verdict on duplicates, on today's fees and writers, and on the payload."""
         header = batch.headers[row]
-        stored = not run.new and self._known.has(header.content_id)
+        stored = not segment.new and self._known.has(header.content_id)
         if stored and not self._completes(batch, row) and not self._is_swapped(header):
             return DUPLICATE
-        if not (run.record.cleared or run.rules.vouched or stored):
+        if not (segment.record.cleared or segment.rules.vouched or stored):
             if header.tfhe_sidecar is not None and not self._signs_sidecars():
                 return UNSIGNED_SIDECAR
-            context = replace(run.context, fees=FREE_ONLY) if batch.own else run.context
+            context = replace(segment.context, fees=FREE_ONLY) if batch.own else segment.context
             if not (verdict := check_context(header, context, ADMISSION_RULES)).accepted:
                 return verdict
-        return self._around(batch, row, run.context.now_ms)
+        return self._around(batch, row, segment.context.now_ms)
 
     def policies(self, parent: NamespaceId) -> PoliciesByHash:
         """Return a namespace's policies as they stand now, the one to sign for first."""
@@ -546,20 +548,20 @@ class Validator:
         self,
         batch: Batch,
         row: int,
-        run: _LaneRun,
+        segment: _LaneSegment,
         rates: NodeRates | None,
         reserved: list[int],
         *,
         confirm: Confirm | None,
     ) -> Verdict:
         """Return the verdict on a row whose signature is verified, and charge for it."""
-        header, context = batch.headers[row], run.context
+        header, context = batch.headers[row], segment.context
         if self._is_swapped(header):
             return SWAPPED_SIDECAR
         # What is stored was admitted and paid for when it came: its blob, or sidecar, comes at no
         # further cost, also when the quota is used up by now.
-        stored = not run.new and self._known.has(header.content_id)
-        admitted = run.rules.vouched or stored
+        stored = not segment.new and self._known.has(header.content_id)
+        admitted = segment.rules.vouched or stored
         verdict = check_context(header, context, VALID_FEE_RULES if admitted else PROVEN_RULES)
         if not verdict.accepted or row in batch.charged:
             if rates is not None and verdict.kind is VerdictKind.REJECT:
@@ -569,15 +571,15 @@ class Validator:
         # Before the rates, or a sender that may not write could use up the namespace's.
         if confirm is not None and not admitted:
             verdict, credit_ends_ms = confirm(header, admitting_policy(header, context))
-        if verdict.accepted and rates is not None and run.buckets:
-            verdict = rates.judge(run.buckets, size_of(header), charge=True)
+        if verdict.accepted and rates is not None and segment.buckets:
+            verdict = rates.judge(segment.buckets, size_of(header), charge=True)
         if not verdict.accepted:
             return verdict
         fees = self._fees
         if fees is not None and fees.charges and not self._known.has(header.content_id):
             verdict = (
                 fees.overdraw(header, context.now_ms)
-                if run.rules.vouched
+                if segment.rules.vouched
                 else fees.reserve(header, context.now_ms, credit_ends_ms)
             )
             if verdict.accepted:
@@ -593,42 +595,47 @@ def _unsigned_history(parent: NamespaceId, hashes: frozenset[bytes], network: st
 
 
 def _sums(
-    batch: Batch, runs: Sequence[_LaneRun], verdicts: Sequence[Verdict]
-) -> dict[_LaneRun, tuple[list[int], int]]:
-    """Return the rows of each run that are still to be charged, and their bytes."""
-    sums: dict[_LaneRun, tuple[list[int], int]] = {}
-    for row, run in enumerate(runs):
+    batch: Batch, segments: Sequence[_LaneSegment], verdicts: Sequence[Verdict]
+) -> dict[_LaneSegment, tuple[list[int], int]]:
+    """Return the rows of each segment that are still to be charged, and their bytes."""
+    sums: dict[_LaneSegment, tuple[list[int], int]] = {}
+    for row, segment in enumerate(segments):
         # Only those that the rules accept: a look resizes a bucket for the policy that is named.
         if verdicts[row].accepted and row not in batch.charged:
-            rows, size = sums.get(run) or ([], 0)
+            rows, size = sums.get(segment) or ([], 0)
             rows.append(row)
-            sums[run] = rows, size + size_of(batch.headers[row])
+            sums[segment] = rows, size + size_of(batch.headers[row])
     return sums
 
 
 def _look_at_rates(
-    rates: NodeRates, batch: Batch, runs: Sequence[_LaneRun], verdicts: list[Verdict]
+    rates: NodeRates, batch: Batch, segments: Sequence[_LaneSegment], verdicts: list[Verdict]
 ) -> bool:
-    """Refuse the rows that are over a rate, and charge nothing; True if every run fits."""
+    """Refuse the rows that are over a rate, and charge nothing; True if every segment fits."""
     all_fit = True
-    for run, (rows, size) in _sums(batch, runs, verdicts).items():
-        if run.buckets and not rates.fits(run.buckets, len(rows), size):
+    for segment, (rows, size) in _sums(batch, segments, verdicts).items():
+        if segment.buckets and not rates.fits(segment.buckets, len(rows), size):
             all_fit = False
             for row in rows:
-                verdicts[row] = rates.judge(run.buckets, size_of(batch.headers[row]), charge=False)
+                verdicts[row] = rates.judge(
+                    segment.buckets, size_of(batch.headers[row]), charge=False
+                )
     return all_fit
 
 
 def _charge_sums(
-    rates: NodeRates | None, batch: Batch, runs: Sequence[_LaneRun], verdicts: Sequence[Verdict]
+    rates: NodeRates | None,
+    batch: Batch,
+    segments: Sequence[_LaneSegment],
+    verdicts: Sequence[Verdict],
 ) -> int:
-    """Charge run after run; return the first row of one that does not fit, or the row count."""
+    """Charge each segment; return the first row of one that does not fit, or the row count."""
     if rates is None:
-        return len(runs)
-    for run, (rows, size) in _sums(batch, runs, verdicts).items():
-        if run.buckets and not rates.charge_all(run.buckets, len(rows), size):
+        return len(segments)
+    for segment, (rows, size) in _sums(batch, segments, verdicts).items():
+        if segment.buckets and not rates.charge_all(segment.buckets, len(rows), size):
             return rows[0]
-    return len(runs)
+    return len(segments)
 
 
 def _ascends(headers: Iterable[MsgHeader]) -> bool:

@@ -7,13 +7,13 @@ Theory of operation
 
 *Does not know* threads, clocks or messages.
 
-*Delay*: a request is refused when a group is taken without it after it has waited ``wait_s``. No
+*Delay*: a request is refused when a batch is taken without it after it has waited ``wait_s``. No
 capacity is estimated, so the line is never empty while clients are refused. A pause of the disk
-refuses nothing that the next group has room for.
+refuses nothing that the next batch has room for.
 
 *Fairness*: start-time fair queueing by bytes, first among callers, then among the connections of
 each. A connection keeps its tag while it is away, so after a refusal it comes before all that were
-served meanwhile. A line that fits into one group is taken whole, and nothing is counted.
+served meanwhile. A line that fits into one batch is taken whole, and nothing is counted.
 
 *Retry time* grows with the bytes refused for each byte served. More clients therefore come less
 often, and refusals stay a small part of the relay's work.
@@ -44,8 +44,8 @@ _REPLICATED: Final = attrgetter("replicated")
 class LineLimits(NamedTuple):
     """The bounds of one line."""
 
-    group_bytes: int
-    """A group takes requests until it has this much."""
+    batch_bytes: int
+    """A batch takes requests until it has this much."""
     requests_max: int
     bytes_max: float
     """One request always fits."""
@@ -96,13 +96,13 @@ class WaitingLine[Request]:
     @property
     def retry_after_ms(self) -> int:
         """When the requests that were just refused should come again."""
-        ratio = self._refused_bytes / max(self._served_bytes, self._limits.group_bytes)
+        ratio = self._refused_bytes / max(self._served_bytes, self._limits.batch_bytes)
         return round(min(max(_RETRY_MS * ratio, RETRY_MIN_MS), RETRY_MAX_MS))
 
     @property
     def may_linger(self) -> bool:
-        """Whether a group has room for more, and all that wait ask for replicas."""
-        return self._bytes < self._limits.group_bytes and all(map(_REPLICATED, self.waiting))
+        """Whether a batch has room for more, and all that wait ask for replicas."""
+        return self._bytes < self._limits.batch_bytes and all(map(_REPLICATED, self.waiting))
 
     def add(self, new: LineEntry[Request]) -> list[LineEntry[Request]]:
         """Queue a request; return those that are refused for lack of room, perhaps this one."""
@@ -123,12 +123,12 @@ class WaitingLine[Request]:
     def take(
         self, now: float, *, replicated: bool = True
     ) -> tuple[list[LineEntry[Request]], list[LineEntry[Request]]]:
-        """Return the next group, and the requests that are refused for their delay.
+        """Return the next batch, and the requests that are refused for their delay.
 
         Without ``replicated``, those that ask for replicas are passed over.
         """
         limits = self._limits
-        if replicated and (self._bytes <= limits.group_bytes or len(self.waiting) == 1):
+        if replicated and (self._bytes <= limits.batch_bytes or len(self.waiting) == 1):
             self._count(self._bytes, 0, now)
             taken, self.waiting, self._bytes = self.waiting, [], 0
             return taken, []
@@ -136,7 +136,7 @@ class WaitingLine[Request]:
         taken_bytes = refused_bytes = 0
         for each in ordered:
             size = each.size_bytes
-            if taken_bytes < limits.group_bytes and (replicated or not each.replicated):
+            if taken_bytes < limits.batch_bytes and (replicated or not each.replicated):
                 self._root.charge(each.caller, size).charge(each.connection, size)
                 taken.append(each)
                 taken_bytes += size

@@ -43,7 +43,7 @@ from luxrelay.node.core.groups.values import (
     GroupRecord,
     GroupSettings,
     GroupStatus,
-    RetriedRun,
+    RetriedRange,
     is_visitor,
 )
 from luxrelay.node.core.limits.refusals import busy_refusal
@@ -427,7 +427,7 @@ class Groups:
 
     # Dead letters that were put back.
 
-    def retried_in(self, caller: Caller, topic: str) -> list[RetriedRun]:
+    def retried_in(self, caller: Caller, topic: str) -> list[RetriedRange]:
         """Return those of a dead-letter topic; raises `GatewayError` unless it may be read."""
         name = topic_namespace(topic)
         authorize(self._with_topics(caller, [topic]), Scope.READ, topics=[name])
@@ -560,7 +560,7 @@ async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
 
 def _load(
     folder: Path,
-) -> tuple[list[SavedGroup], dict[GroupKey, Generation], frozenset[RetriedRun]]:
+) -> tuple[list[SavedGroup], dict[GroupKey, Generation], frozenset[RetriedRange]]:
     groups = _read_all(folder, f"*{SUFFIX}", read_group)
     deleted = _read_all(folder, DELETED_FILE, read_deleted)
     retried = _read_all(folder, RETRIED_FILE, read_retried)

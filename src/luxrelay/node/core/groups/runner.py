@@ -183,7 +183,7 @@ class GroupRunner:
         self._expiry_at = now + EXPIRY_CHECK_S
         self.failure = "", -math.inf
         """The code of the store's last error, and until when members are refused for it."""
-        self._lost_mark = 0
+        self._lost_revision = 0
         """How far the list of displaced messages has been searched for losses."""
         self.scope = trio.CancelScope()
         """Ends `run`."""
@@ -562,7 +562,7 @@ class GroupRunner:
         """Report what has left the store unhandled, and drop the lanes that are idle."""
         state, now_ms, began = self._state, self._parts.clock_ms(), trio.current_time()
         self._expiry_at, losers = began + EXPIRY_CHECK_S, self._parts.store.losers
-        self._lost_mark, records = losers.since(self._lost_mark, now_ms, self._topic)
+        self._lost_revision, records = losers.since(self._lost_revision, now_ms, self._topic)
         if lost := [each.gap for each in records if isinstance(each, DisplacedLoss)]:
             state.reports.tell(lost)
             self.warnings.warn("displaced messages were dropped; their group may not have had them")

@@ -123,7 +123,7 @@ class GroupMachine:
         """Add a member whose window is 0, with the messages that it still works on."""
         jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
         self.dispatcher.join(member, jobs, now)
-        self.returning.claim(member.name, member.claims, self._timeout(now))
+        self.returning.reserve(member.name, member.reservations, self._timeout(now))
 
     def _timeout(self, now: float) -> float:
         return now + self.dispatcher.settings.ack_wait_ms / 1000
@@ -142,12 +142,14 @@ class GroupMachine:
         """Apply a member's report."""
         dispatcher = self.dispatcher
         member.takes_records |= report.records
-        if member.claims:
-            for content_id in member.claims.intersection((*report.nak, *report.reject)):
+        if member.reservations:
+            for content_id in member.reservations.intersection((*report.nak, *report.reject)):
                 delay_ms = report.nak.get(content_id)
                 due = None if delay_ms is None else now + delay_ms / 1000
                 dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
-            dispatcher.unclaim(member, (*report.ack, *report.nak, *report.reject, *report.release))
+            dispatcher.unreserve(
+                member, (*report.ack, *report.nak, *report.reject, *report.release)
+            )
         one_timer = not member.job_timers
         self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
         for content_id in report.ack:

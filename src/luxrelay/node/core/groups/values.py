@@ -9,7 +9,7 @@ from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.model.groups import Blocked, id_of_job
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.node.store import NamespaceHead, StoredMessage
-from luxrelay.node.store.runs import ReleasedRun, spans
+from luxrelay.node.store.ranges import ReleasedRange, spans
 
 ID_KEY_BYTES: Final = 16
 TIME_MS_MAX: Final = 2**53
@@ -306,7 +306,7 @@ class JobId(NamedTuple):
     """The timestamp of its message."""
 
 
-class JobMarks(NamedTuple):
+class JobMetadata(NamedTuple):
     """The id and the delay of a message, with what the group's table has of that id."""
 
     job_id: JobId | None
@@ -511,7 +511,7 @@ class Deleted(NamedTuple):
     """Of the message at ``seq``; empty if the word is only good for not counting a loss."""
     since_ms: int = 0
     """With the hash, it holds for the messages that are dated later."""
-    runs: Sequence[ReleasedRun] = ()
+    runs: Sequence[ReleasedRange] = ()
     """What its queue has deleted behind unfinished messages."""
 
     @property
@@ -520,7 +520,7 @@ class Deleted(NamedTuple):
         return union([(1, self.seq)] if self.seq else (), spans(self.runs))
 
 
-class RetriedRun(NamedTuple):
+class RetriedRange(NamedTuple):
     """Consecutive dead letters of one lane that were put back."""
 
     topic: NamespaceId
@@ -577,11 +577,11 @@ class GroupPage(NamedTuple):
     """The read ended among expired rows."""
     displaced: frozenset[ContentId] = frozenset()
     """Those of the messages that have lost their slot."""
-    released: Sequence[ReleasedRun] = ()
+    released: Sequence[ReleasedRange] = ()
     """What a queue has deleted above the floor."""
     is_queue: bool = False
     """The queue waits for this group, which has therefore finished what was released."""
-    marks: Mapping[ContentId, JobMarks] = {}
+    metadata: Mapping[ContentId, JobMetadata] = {}
     """Of those that have an id or a delay."""
 
     @property

@@ -54,21 +54,23 @@ class PositionBudget:
         """All positions, including those that `total` leaves out as free."""
         self._untrusted_total = 0
         self._untrusted: Counter[Owner] = Counter()
-        self._claims: OrderedDict[PositionClaim, None] = OrderedDict()
-        """The counted claims of untrusted owners, the oldest first."""
+        self._reservations: OrderedDict[PositionReservation, None] = OrderedDict()
+        """The counted reservations of untrusted owners, the oldest first."""
         self._queues: WeakValueDictionary[Owner, trio.Lock] = WeakValueDictionary()
 
-    def set(self, claim: PositionClaim, count: int) -> None:
-        """Set the number of positions that a claim holds.
+    def set(self, reservation: PositionReservation, count: int) -> None:
+        """Set the number of positions that a reservation holds.
 
         Raises:
             GatewayError: more would exceed a limit (``gateway.busy``); nothing is changed.
 
         """
-        if count > claim.count and (full := self._make_room(claim, count, waiting=False)):
+        if count > reservation.count and (
+            full := self._make_room(reservation, count, waiting=False)
+        ):
             raise _refusal(full)
-        more, owner = count - claim.count, claim.owner
-        claim.count, self.total = count, self.total + more
+        more, owner = count - reservation.count, reservation.owner
+        reservation.count, self.total = count, self.total + more
         if owner.trusted:
             return
         self._untrusted_total += more
@@ -76,29 +78,31 @@ class PositionBudget:
         if not self._untrusted[owner]:
             del self._untrusted[owner]
         if not count:
-            self._claims.pop(claim, None)
-        elif claim not in self._claims:
-            self._claims[claim], claim.since = None, trio.current_time()
+            self._reservations.pop(reservation, None)
+        elif reservation not in self._reservations:
+            self._reservations[reservation], reservation.since = None, trio.current_time()
 
-    async def wait_and_set(self, claim: PositionClaim, count: int) -> None:
-        """Like `set`, after a wait for room; an owner's claims wait in line."""
-        if self._make_room(claim, count, waiting=False):
+    async def wait_and_set(self, reservation: PositionReservation, count: int) -> None:
+        """Like `set`, after a wait for room; an owner's reservations wait in line."""
+        if self._make_room(reservation, count, waiting=False):
             with trio.move_on_after(WAIT_S):
-                async with self._queues.setdefault(claim.owner, trio.Lock()):
-                    while self._make_room(claim, count, waiting=True):  # noqa: ASYNC110 - turns end with time
+                async with self._queues.setdefault(reservation.owner, trio.Lock()):
+                    while self._make_room(reservation, count, waiting=True):  # noqa: ASYNC110 - turns end with time
                         await trio.sleep(_POLL_S)
-        self.set(claim, count)
+        self.set(reservation, count)
 
-    def _make_room(self, claim: PositionClaim, count: int, *, waiting: bool) -> str:
+    def _make_room(self, reservation: PositionReservation, count: int, *, waiting: bool) -> str:
         """End other subscriptions to make room; return who has too many even so, if anyone."""
-        most, owner, more = self._positions_max, claim.owner, count - claim.count
+        most, owner, more = self._positions_max, reservation.owner, count - reservation.count
         if count > self._each_max:
             return "this stream"
         if not owner.trusted:
             own = self._untrusted[owner] + more
             while own > max(most // _ONE_USER_PART, count):
                 # An application may open all its subscriptions before it reads any.
-                oldest = next(x for x in self._claims if x.owner == owner and x is not claim)
+                oldest = next(
+                    x for x in self._reservations if x.owner == owner and x is not reservation
+                )
                 if not (waiting and oldest.overdue):
                     return "this caller"
                 own -= oldest.count
@@ -109,15 +113,15 @@ class PositionBudget:
                 victim.end(_refusal("callers without an operator's token"))
         return "the relay" if self.total + more > max(most, count) else ""
 
-    def _victim(self, owner: Owner, own: int, *, waiting: bool) -> PositionClaim | None:
+    def _victim(self, owner: Owner, own: int, *, waiting: bool) -> PositionReservation | None:
         ((largest, count),) = self._untrusted.most_common(1)
         if largest != owner and count > 2 * own:
-            return next(each for each in self._claims if each.owner == largest)
-        oldest = next((each for each in self._claims if each.owner != owner), None)
+            return next(each for each in self._reservations if each.owner == largest)
+        oldest = next((each for each in self._reservations if each.owner != owner), None)
         return oldest if waiting and oldest is not None and oldest.overdue else None
 
 
-class PositionClaim:
+class PositionReservation:
     """One subscription's part of a budget."""
 
     __slots__ = ("_budget", "_free", "_kept", "_scope", "count", "owner", "refusal", "since")
@@ -147,7 +151,7 @@ class PositionClaim:
             raise self.refusal
 
     def set(self, count: int) -> None:
-        """Set the claim's number of positions; if they do not fit, `end` it."""
+        """Set the reservation's number of positions; if they do not fit, `end` it."""
         self._budget.kept += count - self._kept
         self._kept = count
         count = count if count > self._free else 0
@@ -158,7 +162,7 @@ class PositionClaim:
                 self.end(error)
 
     async def reserve(self, count: int) -> None:
-        """Wait until ``count`` positions fit, and claim them; `GatewayError` after `WAIT_S`."""
+        """Wait until ``count`` positions fit, and reserve them; `GatewayError` after `WAIT_S`."""
         if count > max(self._free, self.count):
             await self._budget.wait_and_set(self, count)
 

@@ -70,12 +70,12 @@ class ContestedCursor:
         self._handled = request.handled or frozenset()
         self.starts: dict[NamespaceId, int] = {}
         """Where the relay has started lanes that the request has no position of."""
-        self._started_mark = store.losers.mark
+        self._started_revision = store.losers.revision
         self._started_ms = now_ms
         from_now = request.after is None and not request.positions
         topics: Sequence[NamespaceId | None] = request.namespaces if selects is None else [None]
-        first = self._started_mark if from_now else 0
-        self._marks = dict.fromkeys(() if request.ordered else topics, first)
+        first = self._started_revision if from_now else 0
+        self._revisions = dict.fromkeys(() if request.ordered else topics, first)
         self._numbers = count()
         self.owed: dict[NamespaceId, list[_Owed]] = {}
         """A heap for each lane. The entries are the store's own, whose limit so bounds them."""
@@ -89,21 +89,23 @@ class ContestedCursor:
     def due(self) -> bool:
         """Whether `collect` may find something."""
         losers = self._store.losers
-        marks = list(self._marks.items())  # a worker may be in `collect`
-        return bool(self._added) or any(losers.has_changed(topic, mark) for topic, mark in marks)
+        revisions = list(self._revisions.items())  # a worker may be in `collect`
+        return bool(self._added) or any(
+            losers.has_changed(topic, revision) for topic, revision in revisions
+        )
 
     def collect(self, now_ms: int) -> tuple[list[Displacement], list[DisplacedLoss]]:
         """Add the store's news to ``owed``; return each lane's last contest, and the losses."""
         latest: dict[NamespaceId, Displacement] = {}
         losses: list[DisplacedLoss] = []
-        while self._added:  # `add` runs on the loop meanwhile, so it leaves the marks alone
-            self._marks[self._added.popleft()] = 0
+        while self._added:  # `add` runs on the loop meanwhile, so it leaves the revisions alone
+            self._revisions[self._added.popleft()] = 0
         losers = self._store.losers
-        for topic in list(self._marks):
+        for topic in list(self._revisions):
             added = self._selects is not None and topic is not None
-            while losers.has_changed(topic, self._marks[topic]):
-                mark, records = losers.since(self._marks[topic], now_ms, topic, limit=1)
-                self._marks[topic], earlier = mark, mark <= self._started_mark
+            while losers.has_changed(topic, self._revisions[topic]):
+                revision, records = losers.since(self._revisions[topic], now_ms, topic, limit=1)
+                self._revisions[topic], earlier = revision, revision <= self._started_revision
                 for record in records:
                     if not (added or self._applies(record, earlier=earlier)):
                         continue
@@ -115,7 +117,7 @@ class ContestedCursor:
                     if not (earlier or added):
                         latest[record.namespace_id] = record
             if added:
-                del self._marks[topic]
+                del self._revisions[topic]
         return list(latest.values()), losses
 
     def owes(self, lane: NamespaceId, last: int) -> bool:

@@ -33,7 +33,7 @@ class DisplacementCursor:
         self._store = store
         self._request = request
         self._senders = wanted.senders
-        self._mark = store.displacement_mark
+        self._revision = store.displacement_revision
         self._pending: deque[Displacement] = deque()
 
     @property
@@ -41,14 +41,14 @@ class DisplacementCursor:
         """Whether `read` may return something."""
         if not self._request.displaced:
             return False
-        return bool(self._pending) or self._mark != self._store.displacement_mark
+        return bool(self._pending) or self._revision != self._store.displacement_revision
 
     def resume(self, now_ms: int) -> None:
         """Add what was displaced below the positions while the client was away; blocks."""
         positions, timestamps = self._request.positions, self._request.timestamps
         if not (self._request.displaced and any(positions.values())):
             return
-        self._mark, kept = self._store.displacements_since(0)
+        self._revision, kept = self._store.displacements_since(0)
         # The client was still connected when it received its newest message.
         self._pending.extend(
             each
@@ -61,7 +61,7 @@ class DisplacementCursor:
     def read(self, now_ms: int) -> list[Displaced]:
         """Return the next events of the subscribed lanes and senders; blocks."""
         if not self._pending:
-            self._mark, new = self._store.displacements_since(self._mark)
+            self._revision, new = self._store.displacements_since(self._revision)
             self._pending.extend(filter(self._is_subscribed, new))
         events = []
         for _ in range(min(len(self._pending), READ_MAX)):

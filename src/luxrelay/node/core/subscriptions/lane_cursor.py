@@ -9,7 +9,7 @@ from luxrelay.node.core.subscriptions.gaps import ReportedGaps
 from luxrelay.node.core.subscriptions.lane_table import LaneHead
 from luxrelay.node.core.subscriptions.values import ReadPage
 from luxrelay.node.store import NamespaceHead
-from luxrelay.node.store.runs import ReleasedRun
+from luxrelay.node.store.ranges import ReleasedRange
 
 
 @dataclass(slots=True)
@@ -90,16 +90,16 @@ class LaneCursor:
     def skip_deleted(self, page: ReadPage, last: int) -> list[Gap]:
         """Move the position past what was deleted, to ``last`` at most; return the events."""
         gaps = self._skip_to_floor(page, last)
-        run = self.next_released(page)
-        if run is not None and run.first <= self.position + 1 <= last:
-            after, gap = self.position, self.skip_to(min(run.last, last), "evicted")
-            self.newest_ms = max(self.newest_ms, run.newest_ms)
-            gaps += page.head.deleted(after, gap.last, run.newest_ms) if page.head else [gap]
+        span = self.next_released(page)
+        if span is not None and span.first <= self.position + 1 <= last:
+            after, gap = self.position, self.skip_to(min(span.last, last), "evicted")
+            self.newest_ms = max(self.newest_ms, span.newest_ms)
+            gaps += page.head.deleted(after, gap.last, span.newest_ms) if page.head else [gap]
         return gaps
 
-    def next_released(self, page: ReadPage) -> ReleasedRun | None:
-        """Return the first released run that ends above the position."""
-        at = bisect_right(page.released, self.position, key=lambda run: run.last)
+    def next_released(self, page: ReadPage) -> ReleasedRange | None:
+        """Return the first released range that ends above the position."""
+        at = bisect_right(page.released, self.position, key=lambda span: span.last)
         return page.released[at] if at < len(page.released) else None
 
     def _skip_to_floor(self, page: ReadPage, last: int) -> list[Gap]:

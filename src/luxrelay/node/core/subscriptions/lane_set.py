@@ -18,7 +18,7 @@ from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.node.core.subscriptions.backlog import UnreadLanes
 from luxrelay.node.core.subscriptions.lane_cursor import LaneCursor
 from luxrelay.node.core.subscriptions.lane_table import LaneHead, SharedLanes
-from luxrelay.node.core.subscriptions.live_runs import LiveBatch
+from luxrelay.node.core.subscriptions.live_chunks import LiveBatch
 from luxrelay.node.core.subscriptions.losses import Losses
 from luxrelay.node.core.subscriptions.values import LaneRead, Reads
 
@@ -280,14 +280,14 @@ class LaneSet:
     # The live feed.
 
     def continues_with(self, batch: LiveBatch, *, late: bool) -> bool:
-        """Whether each run of a batch starts right after its lane's position.
+        """Whether each chunk of a batch starts right after its lane's position.
 
         ``late`` says that late messages are unread. Like unread lanes, they must be sent first.
         """
         if not (self.cursors or self.named or late):
             return True
-        for run, parent in batch.events:
-            name, first, _ = run.slots[0]
+        for chunk, parent in batch.events:
+            name, first, _ = chunk.slots[0]
             if (lane := self.cursors.get(name)) is None:
                 if name in self.named:
                     return False
@@ -297,12 +297,12 @@ class LaneSet:
 
     def advance(self, batch: LiveBatch) -> None:
         """Move the cursors past a batch that the live feed has written to the socket."""
-        for run, _ in batch.events if self.cursors else ():
-            name, last, _ = run.slots[-1]
+        for chunk, _ in batch.events if self.cursors else ():
+            name, last, _ = chunk.slots[-1]
             if (lane := self.cursors.get(name)) is not None:
                 self._touched.add(name)
                 lane.position, lane.partial = last, 0
-                lane.newest_ms = max(lane.newest_ms, run.messages[-1].timestamp)
+                lane.newest_ms = max(lane.newest_ms, chunk.messages[-1].timestamp)
 
     def sent_by_feed(self, name: NamespaceId, seq: int) -> ContentId | None:
         """Return the content id that the live feed sent for a slot, if it is remembered."""

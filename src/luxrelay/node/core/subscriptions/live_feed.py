@@ -26,7 +26,7 @@ from luxrelay.node.core.limits.cpu_account import CpuAccount
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.subscriptions.horizon import interval_s
 from luxrelay.node.core.subscriptions.lane_table import HeadsDifference, LaneHead, LanePositions
-from luxrelay.node.core.subscriptions.live_runs import LiveBatch, LiveRun, RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, LiveBatch, LiveChunk
 from luxrelay.node.core.subscriptions.reading import READ_BYTES, read_pages, topic_heads
 from luxrelay.node.core.subscriptions.values import LaneRead
 from luxrelay.node.net.guarded import Faults
@@ -213,16 +213,21 @@ class LiveFeed:
         if not wanted:
             self._notify([queue.popleft()], None)
             return
-        runs = self._read_memory(wanted)
-        from_memory = bool(runs)
-        runs = runs or await self._read_in_worker(wanted)
-        if not runs:
+        chunks = self._read_memory(wanted)
+        from_memory = bool(chunks)
+        chunks = chunks or await self._read_in_worker(wanted)
+        if not chunks:
             self._notify(wanted, None)
             return
-        sent = [notices[: len(run.messages)] for notices, run in zip(wanted, runs, strict=False)]
-        rest = [wanted[len(runs) - 1][len(sent[-1]) :], *wanted[len(runs) :]]
+        sent = [
+            notices[: len(chunk.messages)] for notices, chunk in zip(wanted, chunks, strict=False)
+        ]
+        rest = [wanted[len(chunks) - 1][len(sent[-1]) :], *wanted[len(chunks) :]]
         queue.extendleft(filter(None, reversed(rest)))
-        events = [RunEvent(run, notices[0].parent) for notices, run in zip(sent, runs, strict=True)]
+        events = [
+            ChunkEvent(chunk, notices[0].parent)
+            for notices, chunk in zip(sent, chunks, strict=True)
+        ]
         began = trio.current_time()
         self._notify(sent, LiveBatch(self._namespace_id, events, from_memory=from_memory))
         if (took_s := trio.current_time() - began) > LONG_WRITE_S:
@@ -249,15 +254,15 @@ class LiveFeed:
             return False
         return first.seq == 1 if head is None else head[:2] == (first.parent, first.seq - 1)
 
-    async def _read_in_worker(self, wanted: Sequence[Notices]) -> list[LiveRun]:
-        """Return the messages of the first notices; only the last run may be cut short."""
-        mark = self._store.displacement_mark
-        runs = await self._work.wait_and_run(partial(self._read_disk, wanted))
+    async def _read_in_worker(self, wanted: Sequence[Notices]) -> list[LiveChunk]:
+        """Return the messages of the first notices; only the last chunk may be cut short."""
+        revision = self._store.displacement_revision
+        chunks = await self._work.wait_and_run(partial(self._read_disk, wanted))
         # A subscriber may have passed over the displacement of a message that it had not got yet.
-        return runs if mark == self._store.displacement_mark else []
+        return chunks if revision == self._store.displacement_revision else []
 
-    def _read_memory(self, wanted: Sequence[Notices]) -> list[LiveRun]:
-        runs: list[LiveRun] = []
+    def _read_memory(self, wanted: Sequence[Notices]) -> list[LiveChunk]:
+        chunks: list[LiveChunk] = []
         room, now_ms = READ_BYTES, self._clock_ms()
         for notices in wanted:
             lane, after = notices[0].namespace_id, notices[0].seq - 1
@@ -265,33 +270,33 @@ class LiveFeed:
             # A page has all of a lane that mixes large and small blobs, and needs one write.
             if found is None or len(found[0]) < len(notices) or not _match(found[0], notices):
                 break
-            runs.append(LiveRun(found[0], more=False))
-            if (room := room - runs[-1].size_bytes) <= 0:
+            chunks.append(LiveChunk(found[0], more=False))
+            if (room := room - chunks[-1].size_bytes) <= 0:
                 break
-        return runs
+        return chunks
 
-    def _read_disk(self, wanted: Sequence[Notices]) -> list[LiveRun]:
+    def _read_disk(self, wanted: Sequence[Notices]) -> list[LiveChunk]:
         """Read large blobs, or a lane whose last message has left the memory; blocks."""
         reads = [
             LaneRead(namespace_id=x[0].namespace_id, after=x[0].seq - 1, to=x[-1].seq, cursor=b"")
             for x in wanted
         ]
         pages = read_pages(self._store, reads, self._messages_max, self._clock_ms())
-        runs = []
+        chunks = []
         for notices, found in zip(wanted, pages, strict=False):
             if not _match(found.page.messages, notices):
                 break
-            runs.append(LiveRun(list(found.page.messages), more=False))
+            chunks.append(LiveChunk(list(found.page.messages), more=False))
             if len(found.page.messages) < len(notices):
                 break
-        return runs
+        return chunks
 
     def _notify(self, lanes: Sequence[Notices], batch: LiveBatch | None) -> None:
         """Give each subscriber the batch or else the notices, then move the table."""
         for account, members in self.members.items():
             self._notify_payer(account, members, lanes, batch)
         for event in batch.events if batch else ():
-            self.table.record_sent(event.run.slots)
+            self.table.record_sent(event.chunk.slots)
         for notices in lanes:
             if not ((last := notices[-1]).blob or last.lacking):
                 self.table.advance(last.namespace_id, last.parent, last.seq, last.timestamp)

@@ -9,7 +9,7 @@ from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.records.stored_records import has_prefix
 from luxrelay.node.core.subscriptions.lane_table import RECENT_MAX
 from luxrelay.node.core.subscriptions.late import LateMessages
-from luxrelay.node.core.subscriptions.live_runs import LiveRun, RunEvent, lacks_something
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, LiveChunk, lacks_something
 from luxrelay.node.core.subscriptions.values import Event, Filter, MessageEvent
 from luxrelay.node.store import StoredMessage
 
@@ -31,9 +31,9 @@ class RecentSlots:
         """Record that a message was sent."""
         self._log.append((header.namespace_id, header.seq, header.content_id))
 
-    def add_run(self, run: LiveRun) -> None:
-        """Record that the messages of a run were sent."""
-        self._log.extend(run.slots)
+    def add_chunk(self, chunk: LiveChunk) -> None:
+        """Record that the messages of a chunk were sent."""
+        self._log.extend(chunk.slots)
 
     def of(self, namespace_id: NamespaceId, seq: int) -> tuple[ContentId, ...]:
         """Return the content ids that were sent for a slot; none if it is not remembered."""
@@ -54,7 +54,7 @@ class SubscriberOutbox:
     """The events that wait to be drained, and the token bucket of ``max_rate``."""
 
     def __init__(self, wanted: Filter, late: LateMessages) -> None:
-        self.events: list[Event | RunEvent] = []
+        self.events: list[Event | ChunkEvent] = []
         self.recent = RecentSlots()
         self._late = late
         self._senders, self._prefix = wanted.senders, wanted.payload_prefix
@@ -62,7 +62,7 @@ class SubscriberOutbox:
         self._rate = wanted.max_rate
         self._bucket = TokenBucket.full(wanted.max_rate, wanted.max_rate)
 
-    def take(self) -> list[Event | RunEvent]:
+    def take(self) -> list[Event | ChunkEvent]:
         """Remove and return the events."""
         events, self.events = self.events, []
         return events

@@ -11,15 +11,15 @@ from luxrelay.node.core.subscriptions.lane_table import LaneHead
 from luxrelay.node.core.subscriptions.resume import rewind_to
 from luxrelay.node.core.subscriptions.values import LaneRead, MergedPages, ReadPage, Reads
 from luxrelay.node.store import NamespaceHead, NamespaceQuery, QueryPage, RelayStore, StoredMessage
+from luxrelay.node.store.ranges import ReleasedRange
 from luxrelay.node.store.reading.merge import LaneFrom, MergedPage
-from luxrelay.node.store.runs import ReleasedRun
 
 READ_BYTES: Final = 1024 * 1024
 """Bytes of messages read for a subscriber at once; one message always fits."""
 _ROWS_MIN: Final = 8
 """No further page is begun with room for fewer rows: it could split the candidates of a slot."""
-_SPARE_RUNS: Final = 1024
-"""A page has one run below each message, and more only where runs alternate with holes."""
+_SPARE_RANGES: Final = 1024
+"""A page has one range below each message, and more only where ranges alternate with holes."""
 
 
 class QueriedPage(NamedTuple):
@@ -93,18 +93,20 @@ def read_merged(
 
 def released_in(
     store: RelayStore, lanes: Iterable[LaneFrom], page: MergedPage
-) -> dict[NamespaceId, list[ReleasedRun]]:
-    """Return the released runs in the holes of a page, by lane; call it before reading heads."""
+) -> dict[NamespaceId, list[ReleasedRange]]:
+    """Return the released ranges in the holes of a page, by lane; call it before reading heads."""
     found, seqs = {}, dict[NamespaceId, list[int]]()
     for lane in lanes:
         name, first = lane.lane, lane.after + 1
-        if (end := page.ends.get(name)) is None or not store.released_runs(name, first, MAX_U64, 1):
+        if (end := page.ends.get(name)) is None or not store.released_ranges(
+            name, first, MAX_U64, 1
+        ):
             continue
         for message in () if seqs else page.messages:
             seqs.setdefault(message.namespace_id, []).append(message.seq)
         own = seqs.get(name, [])
         last = (lane.to or MAX_U64) if end.next_ms is None else max([end.first_seq, *own])
-        found[name] = store.released_runs(name, first, last, len(own) + _SPARE_RUNS)
+        found[name] = store.released_ranges(name, first, last, len(own) + _SPARE_RANGES)
     return found
 
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.node.core.subscriptions.horizon import StartTimes
-from luxrelay.node.core.subscriptions.live_runs import EncodingCache, LiveBatch, RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, EncodingCache, LiveBatch
 from luxrelay.node.core.subscriptions.values import Event
 
 
@@ -66,7 +66,7 @@ class Sink:
 
     @abstractmethod
     async def send(
-        self, events: Sequence[Event | RunEvent], cache: EncodingCache, *, last: bool
+        self, events: Sequence[Event | ChunkEvent], cache: EncodingCache, *, last: bool
     ) -> None:
         """Send events, and return when the client has room for more.
 

@@ -4,21 +4,21 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from luxrelay.bus import NamespaceId
-from luxrelay.node.core.subscriptions.live_runs import RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent
 from luxrelay.node.core.subscriptions.values import Event, MessageEvent
 
-_Events = list[Event | RunEvent]
+_Events = list[Event | ChunkEvent]
 
 
-def _singly(events: Iterable[Event | RunEvent]) -> Iterator[Event]:
+def _singly(events: Iterable[Event | ChunkEvent]) -> Iterator[Event]:
     for event in events:
-        if isinstance(event, RunEvent):
-            yield from (MessageEvent(each, event.parent) for each in event.run.messages)
+        if isinstance(event, ChunkEvent):
+            yield from (MessageEvent(each, event.parent) for each in event.chunk.messages)
         else:
             yield event
 
 
-def last_slots(events: Iterable[Event | RunEvent]) -> list[tuple[NamespaceId, int]]:
+def last_slots(events: Iterable[Event | ChunkEvent]) -> list[tuple[NamespaceId, int]]:
     """Return the highest sequence of each lane, in the order of the lanes' first messages."""
     found: dict[NamespaceId, int] = {}
     for event in _singly(events):
@@ -28,7 +28,7 @@ def last_slots(events: Iterable[Event | RunEvent]) -> list[tuple[NamespaceId, in
     return list(found.items())
 
 
-def merged(events: Iterable[Event | RunEvent], contents: Iterable[Event | RunEvent]) -> _Events:
+def merged(events: Iterable[Event | ChunkEvent], contents: Iterable[Event | ChunkEvent]) -> _Events:
     """Return the events with each content ahead of the first higher sequence of its lane."""
     lanes: dict[NamespaceId, deque[MessageEvent]] = {}
     for each in contents:
@@ -45,7 +45,7 @@ def merged(events: Iterable[Event | RunEvent], contents: Iterable[Event | RunEve
 
 
 def split(
-    events: Sequence[Event | RunEvent], owes: Callable[[NamespaceId, int], bool]
+    events: Sequence[Event | ChunkEvent], owes: Callable[[NamespaceId, int], bool]
 ) -> tuple[_Events, _Events]:
     """Cut the events at the first message below which a content is owed."""
     single: _Events = list(_singly(events))

@@ -61,7 +61,7 @@ from luxrelay.node.core.subscriptions.lane_cursor import LaneCursor
 from luxrelay.node.core.subscriptions.lane_set import LaneSet
 from luxrelay.node.core.subscriptions.lane_table import SharedLanes
 from luxrelay.node.core.subscriptions.late import LateMessages
-from luxrelay.node.core.subscriptions.live_runs import LiveBatch, LiveRun, RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, LiveBatch, LiveChunk
 from luxrelay.node.core.subscriptions.losses import Losses
 from luxrelay.node.core.subscriptions.ordered_view import OrderedView, too_late
 from luxrelay.node.core.subscriptions.outbox import SubscriberOutbox
@@ -232,7 +232,7 @@ class SubscriptionMachine:
         """Return each lane that has messages to send, with their highest sequence."""
         return slot_order.last_slots(self._outbox.events)
 
-    def drain_ahead(self, owes: Callable[[NamespaceId, int], bool]) -> list[Event | RunEvent]:
+    def drain_ahead(self, owes: Callable[[NamespaceId, int], bool]) -> list[Event | ChunkEvent]:
         """Remove and return the events ahead of the first message that has to wait for a slot."""
         ahead, self._outbox.events = slot_order.split(self._outbox.take(), owes)
         return ahead
@@ -279,7 +279,7 @@ class SubscriptionMachine:
     def may_read(self, now: float) -> bool:
         """Whether a lane or a reported gap is unread, and the rate allows a message now.
 
-        Before the next `drain`, pass each of `LaneSet.next_reads` to `merged`, `runs` or
+        Before the next `drain`, pass each of `LaneSet.next_reads` to `merged`, `chunks` or
         `LaneSet.postpone`.
         """
         return bool(self.lanes.backlog or self.lanes.dirty_gaps) and not self._outbox.must_wait(now)
@@ -293,8 +293,8 @@ class SubscriptionMachine:
         """Return the content ids to read: late candidates, and messages whose blobs arrived."""
         return self._late.take()
 
-    def takes_runs(self, turn: Reads) -> bool:
-        """Whether `runs` may answer: no read has a cursor or a check, and there is no rate."""
+    def takes_chunks(self, turn: Reads) -> bool:
+        """Whether `chunks` may answer: no read has a cursor or a check, and there is no rate."""
         plain = self._view is None and not self.allowance
         return plain and not any(each.cursor or each.check for each in turn.reads)
 
@@ -333,30 +333,30 @@ class SubscriptionMachine:
         self._late.queue.extendleft(each for each in reversed(wanted) if each not in answered)
         return bool(answered) and bool(self._late.queue)
 
-    def runs(self, turn: Reads, runs: Sequence[LiveRun]) -> bool:
-        """Send the run behind each position; False if they do not show which message is next."""
+    def chunks(self, turn: Reads, chunks: Sequence[LiveChunk]) -> bool:
+        """Send the chunk behind each position; False if they do not show which message is next."""
         lanes = [self.lanes.cursors[each.namespace_id] for each in turn.reads]
-        found = [(run, lane) for run, lane in zip(runs, lanes, strict=True) if run.messages]
+        found = [(chunk, lane) for chunk, lane in zip(chunks, lanes, strict=True) if chunk.messages]
         if len(lanes) > 1 or turn.until:
-            newest = (max(map(_key, run.messages)) for run, _ in found)
-            if any(run.more for run in runs) or (
+            newest = (max(map(_key, chunk.messages)) for chunk, _ in found)
+            if any(chunk.more for chunk in chunks) or (
                 turn.until and any(x > turn.until for x in newest)
             ):
                 return False
             found.sort(key=lambda each: _key(each[0].messages[0]))
         apart = (_key(a.messages[-1]) < _key(b.messages[0]) for (a, _), (b, _) in pairwise(found))
         if self._wants_all and all(apart):
-            for run, lane in found:
-                self._outbox.events.append(RunEvent(run, lane.parent))
-                self._outbox.recent.add_run(run)
-                lane.position, lane.partial = run.slots[-1][1], 0
-                lane.newest_ms = max(lane.newest_ms, run.messages[-1].timestamp)
+            for chunk, lane in found:
+                self._outbox.events.append(ChunkEvent(chunk, lane.parent))
+                self._outbox.recent.add_chunk(chunk)
+                lane.position, lane.partial = chunk.slots[-1][1], 0
+                lane.newest_ms = max(lane.newest_ms, chunk.messages[-1].timestamp)
         else:
-            for message in merge(*(run.messages for run, _ in found), key=_key):
+            for message in merge(*(chunk.messages for chunk, _ in found), key=_key):
                 self._send_next(self.lanes.cursors[message.namespace_id], message, whole=True)
-        for run, lane in zip(runs, lanes, strict=True):
+        for chunk, lane in zip(chunks, lanes, strict=True):
             lane.waits_until = None
-            if run.more:
+            if chunk.more:
                 self.lanes.queue(lane)
         return True
 
@@ -494,8 +494,8 @@ class SubscriptionMachine:
             lane.gap_end = last
             return False
         while lane.position < last:
-            run = lane.next_released(page)
-            self._skip_missing(lane, min(last, run.first - 1) if run else last, above, now)
+            span = lane.next_released(page)
+            self._skip_missing(lane, min(last, span.first - 1) if span else last, above, now)
             self._outbox.events += lane.skip_deleted(page, last)
         return True
 
@@ -533,7 +533,7 @@ class SubscriptionMachine:
             if lane.waits_until is not None and lane.waits_until <= now:
                 self.lanes.queue(lane)
 
-    def drain(self) -> list[Event | RunEvent]:
+    def drain(self) -> list[Event | ChunkEvent]:
         """Remove and return the events to send, in order. Never call it during a read."""
         lanes, events = self.lanes, self._outbox.events
         behind = bool(lanes.backlog) or self.searching

@@ -32,13 +32,13 @@ from luxrelay.node.core.limits.cpu_account import CpuAccount
 from luxrelay.node.core.limits.work import SharedReads, WorkerPool
 from luxrelay.node.core.resolved.notices import Followed, LossNotices, Told
 from luxrelay.node.core.subscriptions.archived import send_archived
-from luxrelay.node.core.subscriptions.budget import PositionBudget, PositionClaim
+from luxrelay.node.core.subscriptions.budget import PositionBudget, PositionReservation
 from luxrelay.node.core.subscriptions.contested import ContestedCursor
 from luxrelay.node.core.subscriptions.displacements import DisplacementCursor
 from luxrelay.node.core.subscriptions.horizon import INTERVAL_S, Horizon, StartTimes, interval_s
 from luxrelay.node.core.subscriptions.lane_table import Heads, SharedLanes
+from luxrelay.node.core.subscriptions.live_chunks import EncodingCache, LiveChunks
 from luxrelay.node.core.subscriptions.live_feed import Notices
-from luxrelay.node.core.subscriptions.live_runs import EncodingCache, LiveRuns
 from luxrelay.node.core.subscriptions.reading import (
     READ_BYTES,
     lane_head,
@@ -116,7 +116,7 @@ class SubscriptionContext:
         self.in_order = in_order
         self.hosts = hosts
         self.history = history
-        self.runs = LiveRuns(store, messages_max=limits.page_messages, bytes_max=READ_BYTES)
+        self.chunks = LiveChunks(store, messages_max=limits.page_messages, bytes_max=READ_BYTES)
         self.reads: SharedReads[tuple[list[MergedPages], EncodingCache]] = SharedReads()
         self.positions_max = positions_max(store.config.listed_heads_max())
         """Most positions in a request, and cursors in a subscription; a quarter more may wait."""
@@ -131,7 +131,7 @@ class SubscriptionDriver:
         shared: Of the listener.
         request: What it wants.
         sink: Gets its events.
-        claim: Counts its positions.
+        reservation: Counts its positions.
         confined: It may learn nothing of other topics than its own.
         tables: The positions that it shares with others.
         selects: Which topics are subscribed, if the request does not name them.
@@ -144,7 +144,7 @@ class SubscriptionDriver:
         shared: SubscriptionContext,
         request: SubscribeRequest,
         sink: Sink,
-        claim: PositionClaim,
+        reservation: PositionReservation,
         *,
         confined: bool,
         tables: SharedLanes | None = None,
@@ -158,7 +158,7 @@ class SubscriptionDriver:
             earlier = unheard(shared.losses.earlier(self._followed), request.missed_since_ms)
             self._missed = {each.source: each for each in earlier}
         self._shared, self._request, self._sink = shared, request, sink
-        self._claim, self._confined = claim, confined
+        self._reservation, self._confined = reservation, confined
         store, payer = shared.store, PAYER.get()
         self._account = CpuAccount(shared.work.meter, payer)
         self._anonymous = payer is not None and not payer.known
@@ -256,7 +256,7 @@ class SubscriptionDriver:
         self._count()
 
     def _count(self) -> None:
-        self._claim.set(max(len(self._state), self._start_size))
+        self._reservation.set(max(len(self._state), self._start_size))
 
     def _release_start(self) -> None:
         """Drop what only the start and the replay of contested slots have needed."""
@@ -394,7 +394,7 @@ class SubscriptionDriver:
         """Handle the commit notices of one lane."""
         del topic
         first = notices[0]
-        if self._claim.refusal is not None:  # it is ending
+        if self._reservation.refusal is not None:  # it is ending
             return
         if first.blob and self._contested.due:
             self._wake_up()
@@ -438,7 +438,7 @@ class SubscriptionDriver:
             await self._account.charge(advance_us)
             if turns := state.lanes.next_reads(self._width):
                 size_max = self._sink.page_bytes() if self._sink.page_bytes else READ_BYTES
-                if not await self._send_runs(turns, advance_us, size_max):
+                if not await self._send_chunks(turns, advance_us, size_max):
                     await self._send_merged(turns, advance_us, size_max)
             elif (read := state.lanes.next_gap_read(state.allowance)) is not None:
                 await self._send_gap(read, advance_us)
@@ -446,24 +446,24 @@ class SubscriptionDriver:
                 self._account.settle(-advance_us)
         return True
 
-    async def _send_runs(self, turns: Sequence[Reads], advance_us: float, size_max: int) -> bool:
+    async def _send_chunks(self, turns: Sequence[Reads], advance_us: float, size_max: int) -> bool:
         """Send the first topics from the store's memory; False when the very first is not there."""
         shared, state = self._shared, self._state
-        if self._merging and len(turns[0].reads) > 1:  # long runs cannot be merged
+        if self._merging and len(turns[0].reads) > 1:  # long chunks cannot be merged
             return False
-        plain = takewhile(state.takes_runs, turns)
+        plain = takewhile(state.takes_chunks, turns)
         positions = ((x.namespace_id, x.after) for turn in plain for x in turn.reads)
-        found = shared.runs.behind(positions, shared.feed.turns, shared.clock_ms())
-        if size_max < READ_BYTES and sum([run.size_bytes for run in found]) > size_max:
+        found = shared.chunks.behind(positions, shared.feed.turns, shared.clock_ms())
+        if size_max < READ_BYTES and sum([chunk.size_bytes for chunk in found]) > size_max:
             return False
-        runs = iter(found)
+        chunks = iter(found)
         done = lanes = rows = 0
         for turn in turns:
-            own = list(islice(runs, len(turn.reads)))
-            if len(own) < len(turn.reads) or not state.runs(turn, own):
+            own = list(islice(chunks, len(turn.reads)))
+            if len(own) < len(turn.reads) or not state.chunks(turn, own):
                 break
             done, lanes = done + 1, lanes + len(own)
-            rows += sum([len(run.messages) for run in own])
+            rows += sum([len(chunk.messages) for chunk in own])
         if not done:
             return False
         self._end_read(turns[done:], lanes)
@@ -471,7 +471,7 @@ class SubscriptionDriver:
         # No thread has measured this read, so it has a fixed price.
         self._account.settle((lanes + 2 * rows) * Price.ROW - advance_us)
         self._merging = False
-        if not await self._send(shared.runs.encoded):
+        if not await self._send(shared.chunks.encoded):
             await trio.lowlevel.checkpoint()  # or a filter that matches nothing blocks the loop
         return True
 
@@ -538,7 +538,7 @@ class SubscriptionDriver:
             async with self._sink.turn():
                 now_ms = self._shared.clock_ms()
                 if events := await self._read(partial(self._displacements.read, now_ms)):
-                    self._shared.runs.clear()  # or a displaced message could follow its event
+                    self._shared.chunks.clear()  # or a displaced message could follow its event
                     self._state.displaced(events)
                     await self._send()
 

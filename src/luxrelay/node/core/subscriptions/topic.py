@@ -25,11 +25,11 @@ from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.node.core.feed import CommitNotice
 from luxrelay.node.core.limits.cpu_account import CpuAccount
 from luxrelay.node.core.limits.work import SharedReads
-from luxrelay.node.core.subscriptions.budget import Owner, PositionClaim
+from luxrelay.node.core.subscriptions.budget import Owner, PositionReservation
 from luxrelay.node.core.subscriptions.horizon import StartTimes
 from luxrelay.node.core.subscriptions.lane_table import Heads, LaneHead, SharedLanes
+from luxrelay.node.core.subscriptions.live_chunks import LiveBatch
 from luxrelay.node.core.subscriptions.live_feed import LiveFeed, Notices
-from luxrelay.node.core.subscriptions.live_runs import LiveBatch
 from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.core.subscriptions.start import CLOCK_MARGIN_MS
 from luxrelay.node.core.subscriptions.subscriber import SubscriptionContext, SubscriptionDriver
@@ -72,12 +72,14 @@ class TopicSubscriptions:
         shared, payer = self._shared, PAYER.get()
         account = CpuAccount(shared.work.meter, payer)
         owner = owner or Owner(payer and payer.name, trusted=payer is None or payer.known)
-        claim = PositionClaim(shared.budget, owner)
+        reservation = PositionReservation(shared.budget, owner)
         # Listen before the first read, or a commit between the two would be missed.
         feeds = {each: self._live_feed(each, lanes=request.lanes) for each in request.namespaces}
         try:
-            with claim.held():
-                subscriber = TopicSubscriber(shared, request, sink, claim, feeds, confined=confined)
+            with reservation.held():
+                subscriber = TopicSubscriber(
+                    shared, request, sink, reservation, feeds, confined=confined
+                )
                 for feed in feeds.values():
                     feed.join(subscriber, account)
                 try:
@@ -117,14 +119,14 @@ class TopicSubscriber(SubscriptionDriver):
         shared: SubscriptionContext,
         request: SubscribeRequest,
         sink: Sink,
-        claim: PositionClaim,
+        reservation: PositionReservation,
         feeds: Mapping[NamespaceId, LiveFeed],
         *,
         confined: bool,
     ) -> None:
         self._feeds = feeds
         self._tables = SharedLanes({k: v.table for k, v in feeds.items()}, lanes=request.lanes)
-        super().__init__(shared, request, sink, claim, confined=confined, tables=self._tables)
+        super().__init__(shared, request, sink, reservation, confined=confined, tables=self._tables)
         self._started = False
         """Before that, the tables take the notices of messages in its place."""
 
@@ -143,7 +145,7 @@ class TopicSubscriber(SubscriptionDriver):
         if request.progress or not shares_start:
             # One that waited while it kept many positions could wait for another that does.
             if not isinstance(request.positions, BulkPositions):
-                await self._claim.reserve(self._tables.size)
+                await self._reservation.reserve(self._tables.size)
             self._hold(self._tables.size)
         progress = await self._next_progress()
         await self._settle_feeds()
@@ -271,7 +273,7 @@ class TopicSubscriber(SubscriptionDriver):
         """Handle a head of the store that no notice announced."""
         if (
             self._started
-            and self._claim.refusal is None
+            and self._reservation.refusal is None
             and self._tables.applies(topic, head.parent)
         ):
             self._state.lanes.found(lane, head)

@@ -9,10 +9,10 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.model.events import Missed, Notice, Progress
 from luxrelay.bus.model.requests import SubscribeRequest
 from luxrelay.errors import BusArgumentError, KeyFormatError
-from luxrelay.node.core.subscriptions.live_runs import RunEvent
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent
 from luxrelay.node.store import NamespaceHead, QueryPage, StoredMessage
+from luxrelay.node.store.ranges import ReleasedRange
 from luxrelay.node.store.reading.merge import MergeKey
-from luxrelay.node.store.runs import ReleasedRun
 
 
 def sender_of_any(value: bytes) -> bytes:
@@ -73,11 +73,11 @@ class MessageEvent:
 Event = MessageEvent | Notice | Progress | Missed
 
 
-def singly(events: Iterable[Event | RunEvent]) -> Iterator[Event]:
+def singly(events: Iterable[Event | ChunkEvent]) -> Iterator[Event]:
     """Yield the events, with each run expanded into one event for each message."""
     for event in events:
-        if isinstance(event, RunEvent):
-            yield from (MessageEvent(message, event.parent) for message in event.run.messages)
+        if isinstance(event, ChunkEvent):
+            yield from (MessageEvent(message, event.parent) for message in event.chunk.messages)
         else:
             yield event
 
@@ -135,14 +135,14 @@ class ReadPage(NamedTuple):
     """In a merged read: the lowest served sequence above the position; 0 if unknown."""
     expired_seq: int = 0
     """In a merged read: the highest sequence that was skipped as expired."""
-    released: Sequence[ReleasedRun] = ()
+    released: Sequence[ReleasedRange] = ()
     """What was erased, and in a merged read what a queue has deleted, above the floor."""
 
     @classmethod
     def of(cls, page: QueryPage, head: NamespaceHead) -> ReadPage:
         """Convert a page of the store; ``head`` must have been read after it."""
         latest_seq = max(head.latest_seq, head.floor)
-        erased = [ReleasedRun(*each, 0) for each in head.erased]
+        erased = [ReleasedRange(*each, 0) for each in head.erased]
         fields = page.messages, page.next_cursor, head.floor
         return cls(*fields, latest_seq=latest_seq, head=head, released=erased)
 

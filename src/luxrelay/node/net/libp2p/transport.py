@@ -50,8 +50,8 @@ _INFO_MSS: Final = 16
 _INFO_RTTS: Final = (68, 148)
 _INFO_CLOSED: Final = 7
 """The layout of struct tcp_info: its size, the round trips' offsets, and the state TCP_CLOSE."""
-_MARK_S: Final = 0.05
-_MARKS_MAX: Final = 64
+_NOTE_S: Final = 0.05
+_NOTES_MAX: Final = 64
 """The resolution in seconds, and the number, of the remembered times of writes."""
 _ACCEPT_PAUSE_S: Final = 0.1
 """Seconds that a listener pauses after a failed accept."""
@@ -105,7 +105,7 @@ class RelayTcpStream(ReadWriteCloser):
         self._unsent = b""
         self._window = TcpSendWindow()
         self._sent, self._sending, self._granted = 0, 0, FLOOR
-        self._marks: deque[tuple[int, float]] = deque(maxlen=_MARKS_MAX)
+        self._sent_at: deque[tuple[int, float]] = deque(maxlen=_NOTES_MAX)
         """Bytes that had been sent before a write, and its time."""
         self._write_lock = trio.Lock()
         self._reads = 0
@@ -200,7 +200,7 @@ class RelayTcpStream(ReadWriteCloser):
 
     def write_now(self, data: bytes) -> bool:
         """Whether the system took all of it; the rest, and a failure, are the next `write`'s."""
-        self._mark()
+        self._note_sent()
         try:
             sent = os.write(self._stream.socket.fileno(), data)
         except OSError:
@@ -210,14 +210,14 @@ class RelayTcpStream(ReadWriteCloser):
         self._unsent = data[sent:]
         return not self._unsent
 
-    def _mark(self) -> None:
+    def _note_sent(self) -> None:
         now = trio.current_time()
-        if not self._marks or now - self._marks[-1][1] > _MARK_S:
-            self._marks.append((self._sent, now))
+        if not self._sent_at or now - self._sent_at[-1][1] > _NOTE_S:
+            self._sent_at.append((self._sent, now))
 
     async def _send(self, chunk: bytes) -> int:
         """Hand bytes to the system; return how many it took."""
-        self._mark()
+        self._note_sent()
         # Other tasks run between the system's call and its return. One that looks must not take
         # these bytes for older ones.
         self._sending = len(chunk)
@@ -257,10 +257,10 @@ class RelayTcpStream(ReadWriteCloser):
         sample = _sample(self._stream.socket)
         if sample is None or sample.closed:
             return None
-        acknowledged, marks = self._sent + self._sending - sample.in_flight, self._marks
-        while len(marks) > 1 and marks[1][0] <= acknowledged:
-            marks.popleft()
-        still_s = now - marks[0][1] if sample.in_flight and marks else 0.0
+        acknowledged, sent_at = self._sent + self._sending - sample.in_flight, self._sent_at
+        while len(sent_at) > 1 and sent_at[1][0] <= acknowledged:
+            sent_at.popleft()
+        still_s = now - sent_at[0][1] if sample.in_flight and sent_at else 0.0
         return max(sample.rtt_s, still_s) - sample.shortest_s
 
     async def close(self) -> None:

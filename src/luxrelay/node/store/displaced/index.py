@@ -1,8 +1,8 @@
 """`DisplacedIndex`: what the rows of displaced messages hold, in memory and in order of change.
 
-Every change of a message or a loss gets the next number, its *mark*. Readers keep the last mark
-that they have seen, so the index is their queue and a slow one costs no memory. Marks are not
-stored: after a restart readers begin again, and tell messages apart by content id.
+Every change of a message or a loss gets the next number, its *revision*. Readers keep the last
+revision that they have seen, so the index is their queue and a slow one costs no memory. Revisions
+are not stored: after a restart readers begin again, and tell messages apart by content id.
 """
 
 import threading
@@ -26,7 +26,7 @@ def key_of(record: Record) -> bytes:
 
 
 class _Log:
-    """Marks with their keys, ascending; one whose key has a later mark, or none, is stale."""
+    """Revisions with their keys, ascending; one whose key has a later one, or none, is stale."""
 
     __slots__ = ("items", "stale")
 
@@ -39,7 +39,7 @@ class DisplacedIndex:
     """Changed under the writer's lock; any thread may call its methods."""
 
     def __init__(self) -> None:
-        self.mark = 0
+        self.revision = 0
         """The number of the latest change."""
         self._records: dict[bytes, tuple[int, Record]] = {}
         self._logs: dict[NamespaceId | None, _Log] = {}
@@ -97,31 +97,31 @@ class DisplacedIndex:
             own = self.message(ContentId(name))
             return [own] if own else list(self._slots.get(name, {}).values())
 
-    def last_mark(self, scope: NamespaceId | None) -> int:
-        """Return the mark of the latest change of a topic or lane; 0 if it has no records."""
+    def last_revision(self, scope: NamespaceId | None) -> int:
+        """Return the revision of the latest change of a topic or lane; 0 if it has no records."""
         with self.lock:
             log = self._logs.get(scope)
             return log.items[-1][0] if log else 0
 
     def since(
-        self, mark: int, scope: NamespaceId | None = None, limit: int | None = None
+        self, revision: int, scope: NamespaceId | None = None, limit: int | None = None
     ) -> tuple[int, list[Record]]:
-        """Return the mark to resume from, and the records of a topic or lane after ``mark``.
+        """Return where to resume, and the records of a topic or lane after ``revision``.
 
-        If there are ``limit`` of them, the mark is that of the last.
+        If there are ``limit`` of them, the revision is that of the last.
         """
         found: list[Record] = []
         with self.lock:
             items = self._logs[scope].items if scope in self._logs else []
-            for at in range(bisect_right(items, mark, key=itemgetter(0)), len(items)):
+            for at in range(bisect_right(items, revision, key=itemgetter(0)), len(items)):
                 if self._is_current(items[at]):
                     found.append(self._records[items[at][1]][1])
                     if len(found) == limit:
                         return items[at][0], found
-            return self.mark, found
+            return self.revision, found
 
     def messages(self, scope: NamespaceId | None = None) -> list[Displacement]:
-        """Return the entries of a topic or lane, or all, in order of their marks."""
+        """Return the entries of a topic or lane, or all, in order of their revisions."""
         return [each for each in self.since(0, scope)[1] if isinstance(each, Displacement)]
 
     def apply(self, gone: Iterable[bytes], new: Iterable[Record]) -> None:
@@ -131,10 +131,10 @@ class DisplacedIndex:
                 self._remove(key)
             for record in new:
                 self._remove(key := key_of(record))
-                self.mark += 1
-                self._records[key] = self.mark, record
+                self.revision += 1
+                self._records[key] = self.revision, record
                 for scope in _scopes(record):
-                    self._logs.setdefault(scope, _Log()).items.append((self.mark, key))
+                    self._logs.setdefault(scope, _Log()).items.append((self.revision, key))
                 if isinstance(record, Displacement):
                     self._digests[record.digest] = record
                     for commitment in record.payloads:

@@ -16,7 +16,7 @@ class DisplacedMessages:
         database: The store's.
         barrier: Keeps the database open during a read.
         index: Returns the current index; a store that reopens its database has another.
-        opened_ms: When the store was opened; marks mean nothing at another opening.
+        opened_ms: When the store was opened; revisions mean nothing at another opening.
 
     """
 
@@ -33,20 +33,20 @@ class DisplacedMessages:
         self._index = index
 
     @property
-    def mark(self) -> int:
-        """The mark of the latest change."""
-        return self._index().mark
+    def revision(self) -> int:
+        """The revision of the latest change."""
+        return self._index().revision
 
-    def has_changed(self, scope: NamespaceId | None, mark: int) -> bool:
+    def has_changed(self, scope: NamespaceId | None, revision: int) -> bool:
         """Return whether `since` may have something."""
-        return self._index().last_mark(scope) > mark
+        return self._index().last_revision(scope) > revision
 
     def since(
-        self, mark: int, now_ms: int, scope: NamespaceId | None = None, limit: int | None = None
+        self, revision: int, now_ms: int, scope: NamespaceId | None = None, limit: int | None = None
     ) -> tuple[int, list[Record]]:
-        """Return the mark to resume from, and the changes of a topic or lane after ``mark``."""
-        mark, records = self._index().since(mark, scope, limit)
-        return mark, [each for each in records if each.expires_at > now_ms]
+        """Return where to resume, and the changes of a topic or lane after ``revision``."""
+        revision, records = self._index().since(revision, scope, limit)
+        return revision, [each for each in records if each.expires_at > now_ms]
 
     def entries(self, now_ms: int, scope: NamespaceId | None = None) -> list[Displacement]:
         """Return the messages of a topic or lane, or all; the one that changed last comes last."""

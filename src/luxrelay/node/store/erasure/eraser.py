@@ -44,10 +44,10 @@ class StoreEraser:
         self.changes = 0
         """Grows with each `enforce` and `sweep`: copies in memory must then be checked."""
 
-    def mark(self) -> bytes:
-        """Return the last mark of `purge`; empty without one, or if a repair came since."""
+    def checkpoint(self) -> bytes:
+        """Return the last checkpoint of `purge`; empty without one, or if a repair came since."""
         with self._gate.passage():
-            return self._parts()[1].letters.mark() or b""
+            return self._parts()[1].letters.checkpoint() or b""
 
     def name_relays(self, keys: Iterable[bytes]) -> None:
         """Set the key fields of the cluster's relays, whose messages are dead letters."""
@@ -89,8 +89,8 @@ class StoreEraser:
             raise StoreError("erased messages are still stored", where="erasure", code="store.io")
         return count + len(losers)
 
-    def purge(self, mark: bytes = b"") -> None:
-        """Take the payloads that were deleted until now out of all files, then keep a mark."""
+    def purge(self, checkpoint: bytes = b"") -> None:
+        """Take the payloads that were deleted so far out of all files, then keep a checkpoint."""
         ledger, writer = self._parts()
         database = ledger.slices.database
         with self._gate.passage(), self._require(writer).lock:
@@ -109,7 +109,7 @@ class StoreEraser:
         files.wait_until_deleted(files.written_files(database, ".sst"), self._live_files)
         with self._gate.passage():
             with self._require(writer).lock:
-                writer.letters.set_mark(mark)
+                writer.letters.set_checkpoint(checkpoint)
             database.sync()
 
     def _live_files(self) -> set[str]:

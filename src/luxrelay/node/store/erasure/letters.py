@@ -6,9 +6,9 @@ A row is a target by which an order can name the original, followed by the lette
 is written before the letter and deleted some time after it, so it may lead to nothing.
 
 The rows are in the table `layout.LETTERS`, whose absence shows that the index must be built. It
-also has the store's *mark*, so a store without the table is checked for erased messages again. A
-new store gets the table on demand. A full disk can delay the building, so whatever relies on the
-index or changes it calls `LetterIndex.complete` first.
+also has the store's *checkpoint*, so a store without the table is checked for erased messages
+again. A new store gets the table on demand. A full disk can delay the building, so whatever relies
+on the index or changes it calls `LetterIndex.complete` first.
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,9 +18,9 @@ from typing import Final
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.erasure.orders import (
-    COPY_MARKS,
+    COPY_MARKERS,
     LETTER_BYTES_READ,
-    LETTER_MARK,
+    LETTER_MARKER,
     original_targets,
     originals,
 )
@@ -31,7 +31,7 @@ from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.messages import IncomingMessage
 
 _ROWS: Final = b"l"
-_MARK: Final = b"z"
+_CHECKPOINT: Final = b"z"
 """Its row exists once the index is complete."""
 _BATCH_LETTERS: Final = 100
 _OF_0_4_0: Final = "slice-letters"
@@ -75,32 +75,32 @@ class LetterIndex:
         if letters := [
             (_key_of(x.header), x.parent, x.blob)
             for x in messages
-            if x.blob and x.blob.startswith(COPY_MARKS)
+            if x.blob and x.blob.startswith(COPY_MARKERS)
         ]:
             self.complete()
             if layout.LETTERS not in self._database.names:
-                self.set_mark(b"")
+                self.set_checkpoint(b"")
             self._add(letters)
 
-    def mark(self) -> bytes | None:
-        """Return what `set_mark` has kept; None without the index."""
+    def checkpoint(self) -> bytes | None:
+        """Return what `set_checkpoint` has kept; None without the index."""
         exists = layout.LETTERS in self._database.names
-        return self._database.get(layout.LETTERS, _MARK) if exists else None
+        return self._database.get(layout.LETTERS, _CHECKPOINT) if exists else None
 
-    def set_mark(self, mark: bytes) -> None:
+    def set_checkpoint(self, checkpoint: bytes) -> None:
         """Keep a value; not yet durable."""
         self.complete()
         self._create()
-        self._write_mark(mark)
+        self._write_checkpoint(checkpoint)
 
     def complete(self) -> None:
         """Build the index of a store that has none; raises `StoreError`, and may be repeated."""
-        if self._may_lack and self.mark() is None:
+        if self._may_lack and self.checkpoint() is None:
             self._create()
             stored = self._stored()
             while letters := list(islice(stored, _BATCH_LETTERS)):
                 self._add(letters)
-            self._write_mark(b"")
+            self._write_checkpoint(b"")
         self._may_lack = False
 
     def payload(self, row: MessageRow) -> bytes | None:
@@ -109,9 +109,9 @@ class LetterIndex:
             return blobs.read_blob(self._slices, row.commitment, 0)
         return None if row.excerpt else row.inline_blob
 
-    def _write_mark(self, mark: bytes) -> None:
+    def _write_checkpoint(self, checkpoint: bytes) -> None:
         batch = self._database.batch()
-        batch.put(layout.LETTERS, _MARK, mark)
+        batch.put(layout.LETTERS, _CHECKPOINT, checkpoint)
         self._database.write(batch)
 
     def _create(self) -> None:
@@ -126,13 +126,13 @@ class LetterIndex:
         states, queues = [x for x in self._ledger.states.values() if x.messages], set[bytes]()
         for state in states:
             for key, payload in self._payloads(state.namespace_id):
-                if not payload.startswith(LETTER_MARK):
+                if not payload.startswith(LETTER_MARKER):
                     break
                 queues.update(topic for _, topic in originals(payload, state.parent))
                 yield key, state.parent, payload
         for state in (each for each in states if each.parent in queues):
             found = self._payloads(state.namespace_id)
-            yield from ((key, state.parent, x) for key, x in found if x.startswith(COPY_MARKS))
+            yield from ((key, state.parent, x) for key, x in found if x.startswith(COPY_MARKERS))
         for entry in self._ledger.displaced.messages():
             if (row := read_row(self._database, entry)) and row.message.blob:
                 yield _key_of(row.message.header), row.parent, row.message.blob[:LETTER_BYTES_READ]

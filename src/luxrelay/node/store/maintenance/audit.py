@@ -92,11 +92,11 @@ def _without_messages(ledger: Ledger, namespace: NamespaceId) -> NamespaceState:
     """Return a state that holds only the sequences which were deleted on purpose."""
     counted = NamespaceState(namespace_id=namespace, parent=namespace)
     for slot in ledger.slices.keys(layout.THINNED, namespace, layout.after(namespace)):
-        counted.runs.add(layout.split_slot(slot)[1])
+        counted.ranges.add(layout.split_slot(slot)[1])
     if (known := ledger.states.get(namespace)) is not None:
         counted.raise_floor(known.floor)
         for run in ledger.released.within(namespace, known.floor + 1, known.latest):
-            counted.runs.add_run(run.first, run.last)
+            counted.ranges.add_range(run.first, run.last)
     return counted
 
 
@@ -140,9 +140,9 @@ def _sums(counted: NamespaceState, ledger: Ledger) -> Iterator[str]:
             )
     if state.latest < counted.latest:
         yield f"{name}: latest says {state.latest}, the rows say {counted.latest}"
-    counted.contiguous = counted.runs.take_from(counted.contiguous)
+    counted.contiguous = counted.ranges.take_from(counted.contiguous)
     # The head never goes back, so rows that have gone may lie below it; none may lie just above.
-    if state.contiguous < counted.contiguous or state.runs.runs() != counted.runs.runs():
+    if state.contiguous < counted.contiguous or state.ranges.ranges() != counted.ranges.ranges():
         yield f"{name}: the contiguous head says {state.contiguous}, the rows go on"
 
 

@@ -45,10 +45,10 @@ from luxrelay.node.store.maintenance.topic_index import complete_topic_index
 from luxrelay.node.store.maintenance.upgrade import bring_up_to_date
 from luxrelay.node.store.messages import IncomingMessage
 from luxrelay.node.store.namespaces import NamespaceState
-from luxrelay.node.store.released import salvage_runs
+from luxrelay.node.store.released import salvage_ranges
 from luxrelay.node.store.rocks import Database, RocksTable, rebuild
 from luxrelay.node.store.writing.batch import PendingWrite
-from luxrelay.node.store.writing.releasing import ReleaseGroup
+from luxrelay.node.store.writing.releasing import ReleaseWrite
 
 ROWS_PER_BATCH: Final = 1_000
 _COPY: Final = "salvage"
@@ -296,10 +296,10 @@ def _put(
     fresh: Database, ledger: Ledger, config: RelayStoreConfig, messages: list[IncomingMessage]
 ) -> None:
     """Write messages to the new database, each with its original expiry."""
-    group = PendingWrite(fresh, ledger, config)
+    pending = PendingWrite(fresh, ledger, config)
     for message in messages:
-        group.place(message, 0)
-    group.commit()
+        pending.place(message, 0)
+    pending.commit()
 
 
 def _restore_heads(
@@ -311,10 +311,10 @@ def _restore_heads(
 ) -> None:
     """Raise heads and archive watermarks to their old values, and keep what queues released."""
     for namespace, old in states.items():
-        group = ReleaseGroup(fresh, ledger, config)
-        group.resume(namespace, old)
-        group.record(namespace, salvage_runs(database, namespace))
-        group.commit()
+        pending = ReleaseWrite(fresh, ledger, config)
+        pending.resume(namespace, old)
+        pending.record(namespace, salvage_ranges(database, namespace))
+        pending.commit()
 
 
 def _copy_documents(database: Database, fresh: Database) -> None:

@@ -227,8 +227,8 @@ class _Mover:
 
     def _commit_if_full(self) -> None:
         config = self._config
-        many = len(self._slots) >= config.group_messages_max
-        if many or self._size_bytes >= config.group_bytes_max:
+        many = len(self._slots) >= config.batch_messages_max
+        if many or self._size_bytes >= config.batch_bytes_max:
             self._commit()
 
     def _commit(self) -> None:

@@ -23,10 +23,10 @@ from luxrelay.node.store.hot_cache import HotCache
 from luxrelay.node.store.layout import BlobLocation, MessageRow, RowParts
 from luxrelay.node.store.messages import StoredMessage, require_ms
 from luxrelay.node.store.namespaces import NamespaceState
-from luxrelay.node.store.released import ReleasedRuns
-from luxrelay.node.store.runs import spans
+from luxrelay.node.store.ranges import spans
+from luxrelay.node.store.released import ReleasedRanges
 from luxrelay.node.store.slices import Slices
-from luxrelay.node.store.writing.thinning import thinned_runs
+from luxrelay.node.store.writing.thinning import thinned_ranges
 
 CURSOR_BYTES: Final = 8 + c.HASH_BYTES
 """Sequence and content id of the last message seen."""
@@ -350,7 +350,7 @@ def _scan_plain(
 
 def read_gaps(
     slices: Slices,
-    released: ReleasedRuns,
+    released: ReleasedRanges,
     state: NamespaceState,
     config: RelayStoreConfig,
     limit: int,
@@ -391,7 +391,9 @@ def _gone(
             gaps.append((reached + 1, state.floor))
     # Fewer rows than sequences can mean thinning under an earlier configuration.
     if config.thin_ratios or state.messages < state.latest - min(state.floor, state.earliest - 1):
-        gaps += thinned_runs(slices, name, min(state.floor + 1, c.MAX_U64), state.contiguous, most)
+        gaps += thinned_ranges(
+            slices, name, min(state.floor + 1, c.MAX_U64), state.contiguous, most
+        )
     return union(gaps)
 
 

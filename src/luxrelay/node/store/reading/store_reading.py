@@ -34,6 +34,7 @@ from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.messages import Fate, MessageTrace, StoredMessage, require_ms
 from luxrelay.node.store.namespaces import NamespaceHead
 from luxrelay.node.store.quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, WARN_BYTES_PERCENT
+from luxrelay.node.store.ranges import ReleasedRange
 from luxrelay.node.store.reading.descending import read_descending
 from luxrelay.node.store.reading.indexes import (
     BucketQuery,
@@ -67,7 +68,6 @@ from luxrelay.node.store.reading.topic_order import TopicQuery, keys_from, newes
 from luxrelay.node.store.record_counts import further_records_of
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.routes import OWN, LaneRoute, spare_of
-from luxrelay.node.store.runs import ReleasedRun
 from luxrelay.node.store.slices import expiry_of
 
 
@@ -766,9 +766,9 @@ class StoreReading:
                 return []
             return read_gaps(ledger.slices, ledger.released, state, self.config, bound)
 
-    def released_runs(
+    def released_ranges(
         self, lane: NamespaceId, first: int, last: int, limit: int
-    ) -> list[ReleasedRun]:
+    ) -> list[ReleasedRange]:
         """Return the lowest runs that a queue has deleted above the floor and that meet a range.
 
         Read them after a page and before the head: a run is deleted when the floor passes it.

@@ -17,7 +17,7 @@ from typing import Final
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.bus.records.envelope import RETRY_MARKS
+from luxrelay.bus.records.envelope import RETRY_MARKERS
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.bus.seals.erased import DatedErasure
 from luxrelay.bus.seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, SealPeriod, chained
@@ -92,7 +92,7 @@ class SealedWrite:
             return
         kind = _RIVAL if rival else 0
         if (
-            blob and blob.startswith(RETRY_MARKS) and is_private_retry(blob)
+            blob and blob.startswith(RETRY_MARKERS) and is_private_retry(blob)
         ):  # mostly saves the call
             kind |= _RETRY
         series = (is_foreign, timestamp // DAY_MS), topic, lane, kind

@@ -1,9 +1,9 @@
 """`PendingWrite`: one atomic write batch under construction.
 
-A group decides each message's outcome, its slot, and the rows to write and delete. It works on
+A batch decides each message's outcome, its slot, and the rows to write and delete. It works on
 copies of the namespace states and slots that it touches, so nothing is visible in the ledger or on
-disk before `commit`, and a group that is dropped or fails to write has changed nothing. The writer
-builds one group at a time and limits its size. Rows are put and deleted in the order decided, and
+disk before `commit`, and a batch that is dropped or fails to write has changed nothing. The writer
+builds one batch at a time and limits its size. Rows are put and deleted in the order decided, and
 later ones win; emptied slots, unneeded blobs, sums and state rows come last.
 
 `TouchedSlots` reads a slot when it is first needed, and neighbours in one scan, which takes a tenth
@@ -42,9 +42,9 @@ from luxrelay.node.store.messages import (
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.queues import QueueReleases
 from luxrelay.node.store.quotas import Lack, Shortage
-from luxrelay.node.store.released import RunChanges
+from luxrelay.node.store.released import RangeChanges
 from luxrelay.node.store.rocks import Database
-from luxrelay.node.store.room import RoomClaim, crowds_bytes, overflow_bytes
+from luxrelay.node.store.room import RoomPriority, crowds_bytes, overflow_bytes
 from luxrelay.node.store.routes import accepted_by
 from luxrelay.node.store.sealing.table import SealCoverage
 from luxrelay.node.store.sealing.writing import SealedWrite
@@ -210,7 +210,7 @@ class PendingWrite:
         self.changed: set[NamespaceId] = set()
         """Namespaces whose state changes."""
         self._lanes = ledger.quotas.lanes
-        """Namespaces that have messages once the group is committed."""
+        """Namespaces that have messages once the batch is committed."""
         self._revived: dict[NamespaceId, NamespaceState] = {}
         """Unlisted namespaces that are loaded again, as they were."""
         self._unlisted: list[NamespaceId] = []
@@ -221,14 +221,14 @@ class PendingWrite:
         self._touched = TouchedSlots(ledger.slices)
         self._added: dict[NamespaceId, dict[int, int]] = {}
         """The timestamps of the new messages, by lane and sequence."""
-        self._released = RunChanges(ledger.released, self._batch)
+        self._released = RangeChanges(ledger.released, self._batch)
         self._runs = SealedWrite(ledger.runs, ledger.quotas)
         self._messages = 0
         self._size_bytes = 0
         self._accounts: dict[NamespaceId, NamespaceId] = {}
         self._growth: dict[NamespaceId, int] = {}
         self._quota_free: dict[NamespaceId, int] = {}
-        """Bytes by which an account may have grown once the group is committed."""
+        """Bytes by which an account may have grown once the batch is committed."""
         self._store_free = config.max_storage_bytes - ledger.counted_bytes
         """The same for the store."""
         self._slice: Slice | None = None
@@ -285,7 +285,7 @@ class PendingWrite:
         freed = sum([layout.charge_bytes(layout.decode_row(rows[gone])) for gone in leaving])
         standing = self._standing(message)
         # A queue first deletes its finished jobs.
-        has_receipt = message.replicated or standing is RoomClaim.ACKNOWLEDGED
+        has_receipt = message.replicated or standing is RoomPriority.ACKNOWLEDGED
         exempt = has_receipt and state.parent in self.overfull
         if not self._fits(state, charge - freed, standing, exempt=exempt):
             self.equivocations = known_equivocations  # the message may come again and fit
@@ -645,7 +645,7 @@ class PendingWrite:
 
     @property
     def size_bytes(self) -> int:
-        """Logical bytes of the store once the group is committed."""
+        """Logical bytes of the store once the batch is committed."""
         return self._ledger.size_bytes + self._size_bytes
 
     def _state(self, namespace: NamespaceId, parent: NamespaceId) -> NamespaceState:
@@ -760,17 +760,25 @@ class PendingWrite:
     def _is_thinned(self, slot: bytes) -> bool:
         return self._slices.get(layout.THINNED, slot) is not None
 
-    def _standing(self, message: IncomingMessage) -> RoomClaim:
+    def _standing(self, message: IncomingMessage) -> RoomPriority:
         if not self._config.closed_network:
-            return RoomClaim.PLAIN
+            return RoomPriority.PLAIN
         if isinstance(message, ClientMessage):
-            return RoomClaim.ACKNOWLEDGED if isinstance(message, OwnMessage) else RoomClaim.CLIENT
+            return (
+                RoomPriority.ACKNOWLEDGED
+                if isinstance(message, OwnMessage)
+                else RoomPriority.CLIENT
+            )
         # A partner has a share of the room, and keeps what does not fit.
         is_partners = message.header.namespace_id in self._ledger.quotas.foreign
-        return RoomClaim.ACKNOWLEDGED if message.replicated and not is_partners else RoomClaim.PLAIN
+        return (
+            RoomPriority.ACKNOWLEDGED
+            if message.replicated and not is_partners
+            else RoomPriority.PLAIN
+        )
 
     def _fits(
-        self, state: NamespaceState, growth: int, standing: RoomClaim, *, exempt: bool
+        self, state: NamespaceState, growth: int, standing: RoomPriority, *, exempt: bool
     ) -> bool:
         """Return True if ``growth`` more bytes fit; otherwise `shortage` names the limit.
 
@@ -791,27 +799,27 @@ class PendingWrite:
         self.shortage = None if lack is None else Shortage(lack, account)
         return lack is None
 
-    def _has_lane(self, account: NamespaceId, standing: RoomClaim) -> bool:
+    def _has_lane(self, account: NamespaceId, standing: RoomPriority) -> bool:
         free = self._config.namespaces_max - self._lanes
-        if standing is RoomClaim.CLIENT and self._ledger.quotas.crowds_lanes(account, free):
+        if standing is RoomPriority.CLIENT and self._ledger.quotas.crowds_lanes(account, free):
             return False
         return free > 0
 
     def _fits_quota(
-        self, state: NamespaceState, account: NamespaceId, growth: int, standing: RoomClaim
+        self, state: NamespaceState, account: NamespaceId, growth: int, standing: RoomPriority
     ) -> bool:
         free = self._free_bytes_of(account) - self._growth.get(account, 0)
-        if standing is RoomClaim.PLAIN or self._ledger.quotas.evicts(account):
+        if standing is RoomPriority.PLAIN or self._ledger.quotas.evicts(account):
             return growth <= free
-        if standing is RoomClaim.CLIENT:
+        if standing is RoomPriority.CLIENT:
             return growth <= free and not crowds_bytes(state.size_bytes, free)
         return growth <= free or account not in self._config.queues
 
-    def _fits_store(self, state: NamespaceState, growth: int, standing: RoomClaim) -> bool:
+    def _fits_store(self, state: NamespaceState, growth: int, standing: RoomPriority) -> bool:
         free = self._store_free - self._size_bytes
-        if standing is RoomClaim.PLAIN or self._config.when_full is WhenFull.EVICT:
+        if standing is RoomPriority.PLAIN or self._config.when_full is WhenFull.EVICT:
             return growth <= free
-        if standing is RoomClaim.CLIENT:
+        if standing is RoomPriority.CLIENT:
             return growth <= free and not crowds_bytes(state.size_bytes, free)
         return growth <= free + overflow_bytes(self._config.max_storage_bytes)
 

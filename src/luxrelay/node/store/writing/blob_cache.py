@@ -24,7 +24,7 @@ from luxrelay.node.store.messages import IncomingMessage
 from luxrelay.node.store.writing.batch import PendingWrite
 
 
-class BlobGroup(PendingWrite):
+class BlobWrite(PendingWrite):
     """Takes blobs from messages; `commit` makes all of it true at once."""
 
     def strip(self, key: bytes) -> int:
@@ -86,18 +86,18 @@ class BlobCapacity:
         return too_many or any(self._too_old(now_ms))
 
     def trim(
-        self, group: BlobGroup, now_ms: int | None, limit: int
+        self, pending: BlobWrite, now_ms: int | None, limit: int
     ) -> tuple[int, tuple[bytes, bytes], bool]:
         """Blobs of the oldest messages go, ``limit`` messages looked at.
 
         Returns:
-            Blobs taken; where to go on (`Ledger.blob_hint` and `Ledger.cache_hint`) once the group
+            Blobs taken; where to go on (`Ledger.blob_hint` and `Ledger.cache_hint`) once the batch
             is committed; whether nothing more is due.
 
         """
         ledger, excess = self._ledger, self.excess()
         if old := list(islice(self._too_old(now_ms), limit)):
-            taken, end = sum(group.strip(each[8:]) > 0 for each in old), old[-1] + b"\x00"
+            taken, end = sum(pending.strip(each[8:]) > 0 for each in old), old[-1] + b"\x00"
             return taken, (end, max(end, ledger.cache_hint)), len(old) < limit and not excess
         position, taken = ledger.cache_hint, 0
         keys = list(islice(self._keys(position), limit)) if excess else []
@@ -105,7 +105,7 @@ class BlobCapacity:
             if excess <= 0:
                 break
             if not (self._bound and ledger.quotas.is_partners(layout.split_slot(index_key[8:])[0])):
-                freed = group.strip(index_key[8:])
+                freed = pending.strip(index_key[8:])
                 excess -= freed
                 taken += freed > 0
             position = index_key + b"\x00"

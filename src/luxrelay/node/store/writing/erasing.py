@@ -1,7 +1,7 @@
-"""`EraseGroup`: a batch that deletes erased messages, and records their sequences.
+"""`EraseWrite`: a batch that deletes erased messages, and records their sequences.
 
-An erased sequence becomes a released run (`luxrelay.node.store.released`), so that nobody waits for
-it and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
+An erased sequence becomes a released range (`luxrelay.node.store.released`), so that nobody waits
+for it and the lane keeps its head. `NamespaceState.erased` tells readers why it is gone.
 
 A pack of which only some records are erased keeps its rows, with an excerpt in place of its blob.
 """
@@ -16,14 +16,14 @@ from luxrelay.node.store import blobs, layout
 from luxrelay.node.store.config import RelayStoreConfig
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.messages import IncomingMessage
+from luxrelay.node.store.ranges import ReleasedRange
 from luxrelay.node.store.rocks import Database
-from luxrelay.node.store.runs import ReleasedRun
 from luxrelay.node.store.sealing.table import SealCoverage
 from luxrelay.node.store.writing.batch import with_excerpt
-from luxrelay.node.store.writing.releasing import ReleaseGroup
+from luxrelay.node.store.writing.releasing import ReleaseWrite
 
 
-class EraseGroup(ReleaseGroup):
+class EraseWrite(ReleaseWrite):
     """Each method is called once for a batch."""
 
     _EXPIRES = False
@@ -43,7 +43,7 @@ class EraseGroup(ReleaseGroup):
     def erase(self, keys: Sequence[bytes]) -> None:
         """Delete those of some messages that are still in their slots."""
         self.prefetch(keys)
-        emptied: dict[NamespaceId, list[ReleasedRun]] = {}
+        emptied: dict[NamespaceId, list[ReleasedRange]] = {}
         for key in keys:
             slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
             if content in (rows := self._touched.rows[slot]):
@@ -56,9 +56,9 @@ class EraseGroup(ReleaseGroup):
                 self._note_erased(state.parent, (lane, seq), timestamp, row.received_at)
                 self.changed.add(lane)
                 if not rows:
-                    emptied.setdefault(lane, []).append(ReleasedRun(seq, seq, timestamp))
-        for lane, runs in emptied.items():
-            self._record_erased(lane, runs)
+                    emptied.setdefault(lane, []).append(ReleasedRange(seq, seq, timestamp))
+        for lane, ranges in emptied.items():
+            self._record_erased(lane, ranges)
 
     def erase_records(self, keys: Sequence[bytes]) -> None:
         """Take the records that orders name out of some packs, and delete the emptied ones."""
@@ -115,7 +115,7 @@ class EraseGroup(ReleaseGroup):
             self._note_erased(state.parent, place, header.timestamp, message.received_at)
         slots = [layout.slot_key(x.header.namespace_id, x.header.seq) for x in messages]
         self.erase([x + y.header.content_id for x, y in zip(slots, messages, strict=True)])
-        empty: dict[NamespaceId, list[ReleasedRun]] = {}
+        empty: dict[NamespaceId, list[ReleasedRange]] = {}
         for slot, message in zip(slots, messages, strict=True):
             header, seq = message.header, message.header.seq
             state = self._state(header.namespace_id, message.parent)
@@ -125,22 +125,26 @@ class EraseGroup(ReleaseGroup):
                 state.latest, state.latest_hash = seq, header.header_hash
                 state.latest_timestamp = header.timestamp
             state.saw(seq, header.timestamp, message.received_at)
-            empty.setdefault(state.namespace_id, []).append(ReleasedRun(seq, seq, header.timestamp))
-        for lane, runs in empty.items():
-            self._record_erased(lane, runs)
+            empty.setdefault(state.namespace_id, []).append(
+                ReleasedRange(seq, seq, header.timestamp)
+            )
+        for lane, ranges in empty.items():
+            self._record_erased(lane, ranges)
 
     def close_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
         """Stop expecting the holes of a lane that a peer has erased."""
         if (state := self._ledger.states.get(lane)) is not None:
             holes = state.gaps(1, state.latest, self._config.gaps_max)
             if closed := minus(holes, minus(holes, erased)):
-                self._record_erased(lane, [ReleasedRun(*each, 0) for each in closed])
+                self._record_erased(lane, [ReleasedRange(*each, 0) for each in closed])
                 self._runs.add_erased_unseen(state, closed)
 
-    def _record_erased(self, lane: NamespaceId, runs: Iterable[ReleasedRun]) -> None:
-        joined: list[ReleasedRun] = []
-        for run in sorted(runs):
-            before = joined.pop() if joined and joined[-1].last + 1 >= run.first else run
-            joined.append(ReleasedRun(before.first, run.last, max(before.newest_ms, run.newest_ms)))
-        self._known(lane).mark_erased(run[:2] for run in joined)
+    def _record_erased(self, lane: NamespaceId, ranges: Iterable[ReleasedRange]) -> None:
+        joined: list[ReleasedRange] = []
+        for span in sorted(ranges):
+            before = joined.pop() if joined and joined[-1].last + 1 >= span.first else span
+            joined.append(
+                ReleasedRange(before.first, span.last, max(before.newest_ms, span.newest_ms))
+            )
+        self._known(lane).mark_erased(span[:2] for span in joined)
         self.record(lane, joined)

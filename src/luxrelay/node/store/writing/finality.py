@@ -1,4 +1,4 @@
-"""`FinalGroup`: a batch that applies finality statements to messages.
+"""`FinalWrite`: a batch that applies finality statements to messages.
 
 Every candidate of a slot is marked with the state that a statement gave it. Once one is FINALIZED,
 the others are deleted in the same batch and no new one is accepted, however low its content id;
@@ -17,7 +17,7 @@ from luxrelay.node.store import layout
 from luxrelay.node.store.writing.batch import PendingWrite, set_head_content
 
 
-class FinalGroup(PendingWrite):
+class FinalWrite(PendingWrite):
     """Takes statements one by one; `commit` makes all of it true at once."""
 
     superseded = 0

@@ -1,4 +1,4 @@
-"""`LoserGroup`: a batch that keeps messages which arrive after their slot is decided."""
+"""`LoserWrite`: a batch that keeps messages which arrive after their slot is decided."""
 
 from luxrelay.node.store import layout
 from luxrelay.node.store.displaced.rows import DisplacedRow
@@ -7,7 +7,7 @@ from luxrelay.node.store.slices import expiry_of
 from luxrelay.node.store.writing.batch import PendingWrite, is_final
 
 
-class LoserGroup(PendingWrite):
+class LoserWrite(PendingWrite):
     """Can also add to the displaced messages, which changes no slot."""
 
     def keep(self, message: IncomingMessage, now_ms: int) -> bool:

@@ -25,7 +25,7 @@ from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.queues import QueueReleases, Releasable
 from luxrelay.node.store.quotas import RELEASE_LANES_PERCENT, Lack, Shortage, low_water
-from luxrelay.node.store.runs import ReleasedRun, spans
+from luxrelay.node.store.ranges import ReleasedRange, spans
 from luxrelay.node.store.writing.batch import PendingWrite
 
 _SEARCH_AGAIN_MS_PER_LANE: Final = 0.05
@@ -45,34 +45,38 @@ class Victims(NamedTuple):
     """They lie behind unfinished messages."""
 
 
-class ReleaseGroup(PendingWrite):
+class ReleaseWrite(PendingWrite):
     """A batch that releases messages of queues."""
 
     _KEEPS_FINGERPRINTS = True
 
     def release(self, victims: Victims) -> None:
-        """Delete messages, and raise the floor or record their runs."""
+        """Delete messages, and raise the floor or record their ranges."""
         self.prefetch(victims.keys)
         if not victims.behind:
             for key in victims.keys:
                 self.forget(key, evicted=True)
             return
         for lane, keys in groupby(victims.keys, lambda key: layout.split_slot(key)[0]):
-            state, runs = self._known(lane), list[ReleasedRun]()
+            state, ranges = self._known(lane), list[ReleasedRange]()
             for key in keys:
                 slot, seq = key[: layout.SLOT_BYTES], layout.split_slot(key)[1]
                 rows = self._touched.read(state, slot, seq)
                 time_ms = self._erase(state, slot, rows, ContentId(key[layout.SLOT_BYTES :]))
-                run = runs.pop() if runs and runs[-1].last + 1 >= seq else ReleasedRun(seq, seq, 0)
-                runs.append(ReleasedRun(run.first, seq, max(run.newest_ms, time_ms)))
-            self.record(lane, runs)
+                span = (
+                    ranges.pop()
+                    if ranges and ranges[-1].last + 1 >= seq
+                    else ReleasedRange(seq, seq, 0)
+                )
+                ranges.append(ReleasedRange(span.first, seq, max(span.newest_ms, time_ms)))
+            self.record(lane, ranges)
 
-    def record(self, lane: NamespaceId, runs: Iterable[ReleasedRun]) -> None:
+    def record(self, lane: NamespaceId, ranges: Iterable[ReleasedRange]) -> None:
         """Record sequences without messages as released, so that they are no longer expected."""
         state = self._known(lane)
-        for run in runs:
-            self._released.add(lane, run)
-            state.stop_expecting(run.first, run.last)
+        for span in ranges:
+            self._released.add(lane, span)
+            state.stop_expecting(span.first, span.last)
             self._change(state)
 
 
@@ -140,7 +144,7 @@ class Releaser:
     def _keys(self, lane: NamespaceId) -> Iterator[bytes]:
         return self._ledger.slices.keys(layout.HEADERS, lane, layout.after(lane))
 
-    def finished_holes(self, lane: NamespaceId) -> list[ReleasedRun]:
+    def finished_holes(self, lane: NamespaceId) -> list[ReleasedRange]:
         """Return the holes of a lane that the groups have finished at peers, and none will fill."""
         state = self._ledger.states.get(lane)
         if state is None or state.parent == lane or state.parent not in self._config.queues:
@@ -153,7 +157,7 @@ class Releaser:
             above = ((row.received_at, row.timestamp) for row in rows)
             arrived_ms, timestamp = next(above, (state.arrived_ms, state.newest_ms))
             if arrived_ms < free.settled_ms:
-                found.append(ReleasedRun(first, last, timestamp))
+                found.append(ReleasedRange(first, last, timestamp))
         return found
 
     def finished(self, lane: NamespaceId) -> SeqRanges:
@@ -210,7 +214,7 @@ class Releaser:
     def _rows(self, parts: Iterable[_Part]) -> Iterator[tuple[bytes, layout.MessageRow]]:
         for lane, ranges, known_ms in parts:
             for span in ranges:
-                # Scanning a run would read the tombstones of all its messages.
+                # Scanning a range would read the tombstones of all its messages.
                 for first, last in minus([span], spans(self._ledger.released.within(lane, *span))):
                     rows = ((key, layout.decode_row(x)) for key, x in self._scan(lane, first, last))
                     yield from (each for each in rows if each[1].received_at <= known_ms)

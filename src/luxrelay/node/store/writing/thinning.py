@@ -34,7 +34,7 @@ ROWS_PER_MESSAGE: Final = 8
 """Most rows that a step scans for each message that it may delete."""
 
 
-class ThinGroup(PendingWrite):
+class ThinWrite(PendingWrite):
     """Takes messages out of the middle; `commit` makes all of it true at once."""
 
     _KEEPS_FINGERPRINTS = True
@@ -133,18 +133,18 @@ class Thinner:
         return self._ledger.slices.scan(layout.HEADERS, start, layout.after(stop))
 
 
-def thinned_runs(
+def thinned_ranges(
     slices: Slices, namespace: NamespaceId, first: int, last: int, limit: int
 ) -> list[tuple[int, int]]:
-    """Return the lowest runs ``[first, last]`` of thinned sequences, ``limit`` at most."""
-    runs: list[tuple[int, int]] = []
+    """Return the lowest ranges ``[first, last]`` of thinned sequences, ``limit`` at most."""
+    ranges: list[tuple[int, int]] = []
     stop = layout.after(layout.slot_key(namespace, last))
     for slot in slices.keys(layout.THINNED, layout.slot_key(namespace, first), stop):
         seq = layout.split_slot(slot)[1]
-        if runs and runs[-1][1] == seq - 1:
-            runs[-1] = (runs[-1][0], seq)
-        elif len(runs) == limit:
+        if ranges and ranges[-1][1] == seq - 1:
+            ranges[-1] = (ranges[-1][0], seq)
+        elif len(ranges) == limit:
             break
         else:
-            runs.append((seq, seq))
-    return runs
+            ranges.append((seq, seq))
+    return ranges

@@ -5,7 +5,7 @@ other does to its slot, and `Durable` decides when a write is safe.
 *Locking*: one lock covers all changes. Each public method builds its writes under it and
 commits them, so the states on disk, in the ledger and in the counters change together.
 *Timers*: none; the node calls `expire` by its clock.
-*Bounds*: a put waits for at most one other group, or for one piece of the deletion cycle: a chunk
+*Bounds*: a put waits for at most one other batch, or for one piece of the deletion cycle: a chunk
 is deleted in pieces of PIECE_MAX messages and ends early if another thread waits. A put that must
 evict does so one chunk at a time. `FairLock` ensures that the waiter goes next.
 *Related*: `batch`, the documentation of durability, tests/chaos.
@@ -29,7 +29,7 @@ from luxrelay.bus.rules.slots import Equivocation
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.node.store.config import RelayStoreConfig
-from luxrelay.node.store.durability.marks import HEADS_MAX, HighWaterMark
+from luxrelay.node.store.durability.high_water import HEADS_MAX, HighWaterMark
 from luxrelay.node.store.durability.sync import Durable
 from luxrelay.node.store.erasure.letters import LetterIndex
 from luxrelay.node.store.layout import split_slot
@@ -43,15 +43,15 @@ from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.routes import LaneRoute, Provenance
 from luxrelay.node.store.writing.append import Append
 from luxrelay.node.store.writing.batch import PendingWrite
-from luxrelay.node.store.writing.blob_cache import BlobCapacity, BlobGroup
+from luxrelay.node.store.writing.blob_cache import BlobCapacity, BlobWrite
 from luxrelay.node.store.writing.empty_heads import EmptyHeads
-from luxrelay.node.store.writing.erasing import EraseGroup
+from luxrelay.node.store.writing.erasing import EraseWrite
 from luxrelay.node.store.writing.eviction import Evictor, Sweep
-from luxrelay.node.store.writing.finality import FinalGroup
-from luxrelay.node.store.writing.losers import LoserGroup
-from luxrelay.node.store.writing.releasing import ReleaseGroup, Releaser, Victims
+from luxrelay.node.store.writing.finality import FinalWrite
+from luxrelay.node.store.writing.losers import LoserWrite
+from luxrelay.node.store.writing.releasing import Releaser, ReleaseWrite, Victims
 from luxrelay.node.store.writing.routed import RoutedWrites
-from luxrelay.node.store.writing.thinning import ThinGroup, Thinner
+from luxrelay.node.store.writing.thinning import Thinner, ThinWrite
 
 PIECE_MAX: Final = 100
 """Messages that a deletion cycle removes between checks for a waiting thread."""
@@ -80,7 +80,9 @@ class Recent:
         while len(self._names) > HEADS_MAX:
             self._names.popitem(last=False)
 
-    def mark(self, sequence: int, ledger: Ledger, *, clean: bool = False) -> HighWaterMark:
+    def high_water_mark(
+        self, sequence: int, ledger: Ledger, *, clean: bool = False
+    ) -> HighWaterMark:
         """Return a mark of the current state."""
         states = ledger.states  # this runs under the writer's lock, so avoid building heads
         heads = {
@@ -96,7 +98,7 @@ class Recent:
         )
 
 
-class WriterRun(NamedTuple):
+class CycleStep(NamedTuple):
     """What one chunk of a deletion cycle did."""
 
     looked_at: int
@@ -168,7 +170,7 @@ class StoreWriter:
         self.evidence: deque[Equivocation] = deque(maxlen=config.equivocations_max)
         """The newest equivocations: two messages that one sender has signed for one slot."""
         self.recent = Recent()
-        """The namespaces written last (`marks`)."""
+        """The namespaces written last (`high_water`)."""
         self.erasures = Erasures()
         """The messages that are refused."""
         self.relay_keys: frozenset[bytes] = frozenset()
@@ -197,8 +199,8 @@ class StoreWriter:
         stopped: _Stopped = set()
         if self._bounds_blobs:
             messages = self._blobs.admit(messages, now_ms)
-        for part in split_groups(
-            messages, self._config.group_messages_max, self._config.group_bytes_max
+        for part in split_batches(
+            messages, self._config.batch_messages_max, self._config.batch_bytes_max
         ):
             with self.lock:
                 put = self._put_unless_erased if self.erasures.count else self._put
@@ -241,9 +243,9 @@ class StoreWriter:
             return self._put(now_ms, stopped, part)
         # A refused client signs its next message with the same sequence, so that stays free.
         if copies := [each for each in compress(part, erased) if each.replicated]:
-            group = self._begin_erase()
-            group.pass_over(copies)
-            self._commit(group)
+            pending = self._begin_erase()
+            pending.pass_over(copies)
+            self._commit(pending)
             self._limit_listing()
         self.counters.outcomes[PutOutcome.ERASED] += sum(erased)
         rest = [x for x, gone in zip(part, erased, strict=True) if not gone]
@@ -281,44 +283,44 @@ class StoreWriter:
     def _place(
         self, messages: Sequence[IncomingMessage], now_ms: int, stopped: _Stopped
     ) -> list[PutOutcome]:
-        group, decided = self._begin(), []
+        pending, decided = self._begin(), []
         for message in messages:
             run = message.request, message.header.namespace_id
-            outcome = PutOutcome.LOST_SLOT if run in stopped else group.place(message, now_ms)
+            outcome = PutOutcome.LOST_SLOT if run in stopped else pending.place(message, now_ms)
             if outcome is PutOutcome.FULL:
-                group, outcome = self._evict_and_place(group, message, now_ms)
+                pending, outcome = self._evict_and_place(pending, message, now_ms)
             if outcome is PutOutcome.LOST_SLOT and message.request:
                 stopped.add(run)
             elif outcome is PutOutcome.LOST_SLOT and isinstance(message, PeerMessage):
-                group.keep(message, now_ms)
+                pending.keep(message, now_ms)
             decided.append(outcome)
-        self._commit(group)
+        self._commit(pending)
         self._limit_listing()
         return decided
 
     def skip_to(self, namespace: NamespaceId, parent: NamespaceId, seq: int) -> None:
         """Raise the floor of ``namespace`` to at least ``seq``; not yet durable."""
         with self.lock:
-            group = self._begin()
-            group.skip_to(namespace, parent, seq)
-            self._commit(group)
+            pending = self._begin()
+            pending.skip_to(namespace, parent, seq)
+            self._commit(pending)
             self._limit_listing()
 
     def resume(self, states: Sequence[NamespaceState]) -> None:
         """Raise heads, floors and watermarks to those of ``states``; not yet durable."""
         with self.lock:
-            group = self._begin()
+            pending = self._begin()
             for state in states:
-                group.resume(state.namespace_id, state)
-            self._commit(group)
+                pending.resume(state.namespace_id, state)
+            self._commit(pending)
             self._limit_listing()
 
     def hand_off(self, namespace: NamespaceId, parent: NamespaceId, seq: int | None) -> None:
         """Set the archive's watermark to ``seq``, or remove it with None; not yet durable."""
         with self.lock:
-            group = self._begin()
-            group.hand_off(namespace, parent, seq)
-            self._commit(group)
+            pending = self._begin()
+            pending.hand_off(namespace, parent, seq)
+            self._commit(pending)
             self._limit_listing()
 
     def apply_finality(
@@ -329,11 +331,11 @@ class StoreWriter:
         for start in range(0, len(rows), self._config.gc_chunk_size):
             with self.lock:
                 self._require_changeable()
-                group = FinalGroup(self._database, self._ledger, self._config)
+                pending = FinalWrite(self._database, self._ledger, self._config)
                 part = rows[start : start + self._config.gc_chunk_size]
-                waiting += [row for row in part if not group.take(row, heads)]
-                self._commit(group)
-                self.counters.superseded += group.superseded
+                waiting += [row for row in part if not pending.take(row, heads)]
+                self._commit(pending)
+                self.counters.superseded += pending.superseded
         return waiting
 
     def drop_displaced(self, now_ms: int) -> None:
@@ -344,9 +346,9 @@ class StoreWriter:
             return None if state is None else self._ledger.watermark(state)
 
         with self.lock:
-            group = self._begin()
-            group.displaced.expire(now_ms, watermark)
-            self._commit(group)
+            pending = self._begin()
+            pending.displaced.expire(now_ms, watermark)
+            self._commit(pending)
 
     def keep_losers(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[bool]:
         """Keep messages as displaced; return for each whether it was new; not yet durable."""
@@ -355,52 +357,52 @@ class StoreWriter:
         with self.lock:
             self._require_changeable()
             self.letters.note(messages)
-            group = LoserGroup(self._database, self._ledger, self._config)
+            pending = LoserWrite(self._database, self._ledger, self._config)
             messages, erased = self._apply_orders(messages)
             pairs = zip(messages, erased, strict=True)
-            kept = [not gone and group.keep(each, now_ms) for each, gone in pairs]
-            self._commit(group)
+            kept = [not gone and pending.keep(each, now_ms) for each, gone in pairs]
+            self._commit(pending)
         return kept
 
     def record_losses(self, losses: Sequence[DisplacedLoss]) -> list[bool]:
         """Put lost displaced messages on record; return which were new; not yet durable."""
         with self.lock:
-            group = self._begin()
-            new = [group.displaced.lose(each) for each in losses]
-            self._commit(group)
+            pending = self._begin()
+            new = [pending.displaced.lose(each) for each in losses]
+            self._commit(pending)
         return new
 
-    def drop_past(self, now_ms: int, cutoff_ms: int) -> WriterRun:
+    def drop_past(self, now_ms: int, cutoff_ms: int) -> CycleStep:
         """Drop the first slice that has expired completely, with all its messages.
 
         A slice that the archive has not finished reading stays until it is past the cut-off.
         """
         with self.lock:
             self._ledger.hot.forget_old(now_ms)
-            group = self._begin()
+            pending = self._begin()
             past = self._evictor.past(now_ms)
-            gone = next((each for each in past if group.may_drop(each, cutoff_ms)), None)
+            gone = next((each for each in past if pending.may_drop(each, cutoff_ms)), None)
             if gone is None:
-                return WriterRun(0, 0, frozenset(), done=True)
-            self.counters.unread += group.drop_slice(gone)
-            self._commit(group)
+                return CycleStep(0, 0, frozenset(), done=True)
+            self.counters.unread += pending.drop_slice(gone)
+            self._commit(pending)
             self.counters.removed += gone.messages
         # Drop the table only after the batch that removes its records is durable.
         self._durable.sync()
         self._ledger.slices.drop(gone)
-        return WriterRun(gone.messages, gone.messages, frozenset(gone.shares), done=False)
+        return CycleStep(gone.messages, gone.messages, frozenset(gone.shares), done=False)
 
-    def remove_expired(self, now_ms: int, limit: int) -> WriterRun:
+    def remove_expired(self, now_ms: int, limit: int) -> CycleStep:
         """Delete up to ``limit`` expired messages, or set them aside for the archive."""
         return self._in_pieces(lambda some: self._remove_expired(now_ms, some), limit)
 
-    def remove_aged(self, cutoff_ms: int, limit: int) -> WriterRun:
+    def remove_aged(self, cutoff_ms: int, limit: int) -> CycleStep:
         """Delete up to ``limit`` messages older than the cut-off, even if not yet archived.
 
         Source: retention document, "Rule".
         """
 
-        def remove(some: int) -> WriterRun:
+        def remove(some: int) -> CycleStep:
             keys = list(islice(self._evictor.aged(cutoff_ms), some))
             run = self._forget([key[8:] for key in keys], done=len(keys) < some)
             self.counters.removed += len(keys)
@@ -410,68 +412,68 @@ class StoreWriter:
 
         return self._in_pieces(remove, limit)
 
-    def remove_released(self, limit: int) -> WriterRun:
+    def remove_released(self, limit: int) -> CycleStep:
         """Delete up to ``limit`` expired messages that the archive has now read."""
 
-        def remove(some: int) -> WriterRun:
+        def remove(some: int) -> CycleStep:
             keys = list(islice(self._evictor.released(), some))
             self.counters.removed += len(keys)
             return self._forget(keys, done=len(keys) < some)
 
         return self._in_pieces(remove, limit)
 
-    def relieve(self, limit: int) -> WriterRun:
+    def relieve(self, limit: int) -> CycleStep:
         """Evict up to ``limit`` messages from whatever is above its low-water mark.
 
         Source: P13.
         """
 
-        def evict(some: int) -> WriterRun:
+        def evict(some: int) -> CycleStep:
             victims, lack = self._evictor.victims_of_pressure(some)
             # Each run evicts from one namespace, so only an empty run means that it is done.
             return self._evict(victims, lack)
 
         return self._in_pieces(evict, limit)
 
-    def trim_blobs(self, now_ms: int | None, limit: int) -> WriterRun:
+    def trim_blobs(self, now_ms: int | None, limit: int) -> CycleStep:
         """Drop up to ``limit`` blobs that exceed their limits; with None, only the size limit."""
         return self._in_pieces(lambda some: self._trim_blobs(now_ms, some), limit)
 
-    def _trim_blobs(self, now_ms: int | None, limit: int) -> WriterRun:
+    def _trim_blobs(self, now_ms: int | None, limit: int) -> CycleStep:
         self._require_changeable()
-        group = BlobGroup(self._database, self._ledger, self._config)
-        taken, hints, done = self._blobs.trim(group, now_ms, limit)
-        self._commit(group)
+        pending = BlobWrite(self._database, self._ledger, self._config)
+        taken, hints, done = self._blobs.trim(pending, now_ms, limit)
+        self._commit(pending)
         self._ledger.blob_hint, self._ledger.cache_hint = hints
         self.counters.blobs_dropped += taken
-        return WriterRun(taken, 0, frozenset(), done)
+        return CycleStep(taken, 0, frozenset(), done)
 
-    def thin(self, now_ms: int, limit: int) -> WriterRun:
+    def thin(self, now_ms: int, limit: int) -> CycleStep:
         """Delete up to ``limit`` messages of thinned namespaces, and remember their slots."""
         return self._in_pieces(lambda some: self._thin(now_ms, some), limit)
 
-    def _thin(self, now_ms: int, limit: int) -> WriterRun:
+    def _thin(self, now_ms: int, limit: int) -> CycleStep:
         self._require_changeable()
         keys, done = self._thinner.victims(now_ms, limit)
-        group = ThinGroup(self._database, self._ledger, self._config)
-        group.prefetch(keys)
+        pending = ThinWrite(self._database, self._ledger, self._config)
+        pending.prefetch(keys)
         for key in keys:
-            group.thin(key)
+            pending.thin(key)
         try:
-            self._commit(group)
+            self._commit(pending)
         except StoreError:
             # The scan has moved past these keys, but they were not deleted.
             self._thinner.restart()
             raise
         self.counters.thinned += len(keys)
-        return WriterRun(len(keys), len(keys), frozenset(group.changed), done)
+        return CycleStep(len(keys), len(keys), frozenset(pending.changed), done)
 
-    def release_lanes(self, limit: int) -> WriterRun:
+    def release_lanes(self, limit: int) -> CycleStep:
         """Delete up to ``limit`` messages in finished lanes of queues, if lanes are short."""
         with self.lock:
             return self._release(self._releaser.for_lanes(limit))
 
-    def release_finished(self) -> WriterRun:
+    def release_finished(self) -> CycleStep:
         """Delete one chunk of the queue messages that no consumer group still needs."""
         with self.lock:
             return self._release(self._releaser.for_disk(self._config.gc_chunk_size))
@@ -485,53 +487,53 @@ class StoreWriter:
         """Stop expecting what a queue's groups have finished at peers; not yet durable."""
         with self.lock:
             if runs := self._releaser.finished_holes(lane):
-                group = self._begin_release()
-                group.record(lane, runs)
-                self._commit(group)
+                pending = self._begin_release()
+                pending.record(lane, runs)
+                self._commit(pending)
 
     def erase(self, keys: Sequence[bytes]) -> None:
         """Delete up to PIECE_MAX erased messages; not yet durable."""
         with self.lock:
-            group = self._begin_erase()
-            group.erase(keys)
-            self._commit(group)
+            pending = self._begin_erase()
+            pending.erase(keys)
+            self._commit(pending)
 
     def erase_records(self, keys: Sequence[bytes]) -> None:
         """Take the erased records out of up to PIECE_MAX packs; not yet durable."""
         with self.lock:
-            group = self._begin_erase()
-            group.erase_records(keys)
-            self._commit(group)
+            pending = self._begin_erase()
+            pending.erase_records(keys)
+            self._commit(pending)
 
     def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:
         """Delete what is erased of messages that have lost their slots; not yet durable."""
         with self.lock:
-            group = self._begin_erase()
-            group.erase_displaced(content_ids)
-            self._commit(group)
+            pending = self._begin_erase()
+            pending.erase_displaced(content_ids)
+            self._commit(pending)
 
     def close_erased_holes(self, lane: NamespaceId, erased: SeqRanges) -> None:
         """Stop expecting what a peer has erased; not yet durable."""
         with self.lock:
-            group = self._begin_erase()
-            group.close_holes(lane, erased)
-            self._commit(group)
+            pending = self._begin_erase()
+            pending.close_holes(lane, erased)
+            self._commit(pending)
 
-    def unlist_heads(self, now_ms: int | None, limit: int) -> WriterRun:
+    def unlist_heads(self, now_ms: int | None, limit: int) -> CycleStep:
         """Move up to ``limit`` empty heads to the disk; with None, only those above the limit."""
         with self.lock:
-            return WriterRun(0, 0, frozenset(), done=not self._unlist(now_ms, limit))
+            return CycleStep(0, 0, frozenset(), done=not self._unlist(now_ms, limit))
 
-    def drop_heads(self, now_ms: int, limit: int) -> WriterRun:
+    def drop_heads(self, now_ms: int, limit: int) -> CycleStep:
         """Read up to ``limit`` unlisted heads, and delete those that the cache does not keep."""
         with self.lock:
-            group = self._begin()
+            pending = self._begin()
             names, more = self._empty_heads.to_drop(now_ms, limit)
             for name in names:
-                group.drop_head(name)
-            self._commit(group)
+                pending.drop_head(name)
+            self._commit(pending)
             self._ledger.forgotten -= len(names)
-        return WriterRun(len(names), 0, frozenset(), done=not more)
+        return CycleStep(len(names), 0, frozenset(), done=not more)
 
     def survey_lanes(self) -> None:
         """Let the horizons advance past the lanes that have become empty."""
@@ -543,10 +545,10 @@ class StoreWriter:
             pass
 
     def _unlist(self, now_ms: int | None, limit: int) -> int:
-        group, states = self._begin(), self._empty_heads.to_unlist(now_ms, limit)
+        pending, states = self._begin(), self._empty_heads.to_unlist(now_ms, limit)
         for state in states:
-            group.unlist(state)
-        self._commit(group)
+            pending.unlist(state)
+        self._commit(pending)
         return len(states)
 
     def has_due(self, now_ms: int) -> bool:
@@ -562,7 +564,7 @@ class StoreWriter:
                     return True
             return any(True for _ in due) or bool(self._evictor.victims_of_pressure(1)[0])
 
-    def _in_pieces(self, step: Callable[[int], WriterRun], limit: int) -> WriterRun:
+    def _in_pieces(self, step: Callable[[int], CycleStep], limit: int) -> CycleStep:
         """Run ``step`` on up to ``limit`` messages under the lock; stop if another thread waits."""
         looked_at = removed = 0
         namespaces: set[NamespaceId] = set()
@@ -576,31 +578,31 @@ class StoreWriter:
                     break
             if removed:
                 self._ledger.raise_time_hint()
-        return WriterRun(looked_at, removed, frozenset(namespaces), run.done)
+        return CycleStep(looked_at, removed, frozenset(namespaces), run.done)
 
-    def _begin(self) -> LoserGroup:
+    def _begin(self) -> LoserWrite:
         self._require_changeable()
-        return LoserGroup(self._database, self._ledger, self._config, self._queues)
+        return LoserWrite(self._database, self._ledger, self._config, self._queues)
 
-    def _begin_release(self) -> ReleaseGroup:
+    def _begin_release(self) -> ReleaseWrite:
         self._require_changeable()
-        return ReleaseGroup(self._database, self._ledger, self._config)
+        return ReleaseWrite(self._database, self._ledger, self._config)
 
-    def _begin_erase(self) -> EraseGroup:
+    def _begin_erase(self) -> EraseWrite:
         self._require_changeable()
-        return EraseGroup(self._database, self._ledger, self._config, self.erasures)
+        return EraseWrite(self._database, self._ledger, self._config, self.erasures)
 
     def _require_changeable(self) -> None:
         if self.read_only:
             raise StoreArgumentError("the store was opened for reading only", where="RelayStore")
         self._durable.check()
 
-    def _commit(self, group: PendingWrite) -> None:
-        if group.commit():
-            self._wrote(group.changed)
-        self.counters.displaced += group.displaced.added
-        self.counters.equivocations += group.equivocations
-        self.evidence.extend(group.evidence)
+    def _commit(self, pending: PendingWrite) -> None:
+        if pending.commit():
+            self._wrote(pending.changed)
+        self.counters.displaced += pending.displaced.added
+        self.counters.equivocations += pending.equivocations
+        self.evidence.extend(pending.evidence)
 
     def _wrote(self, changed: Iterable[NamespaceId]) -> None:
         self._durable.wrote()
@@ -608,36 +610,40 @@ class StoreWriter:
         self.recent.wrote(changed)
 
     def _evict_and_place(
-        self, group: LoserGroup, message: IncomingMessage, now_ms: int
-    ) -> tuple[LoserGroup, PutOutcome]:
+        self, pending: LoserWrite, message: IncomingMessage, now_ms: int
+    ) -> tuple[LoserWrite, PutOutcome]:
         """Evict for a message that did not fit, and place it again.
 
         Earlier decisions are committed first, because an eviction must not depend on them.
         """
         outcome = PutOutcome.FULL
-        shortage = group.shortage
+        shortage = pending.shortage
         while outcome is PutOutcome.FULL and shortage is not None:
             queue = shortage.lack in _QUOTA and shortage.account in self._config.queues
             evicts = self._ledger.quotas.may_evict_for(shortage)
-            if shortage.account in group.overfull if queue else not (evicts or self._config.queues):
+            if (
+                shortage.account in pending.overfull
+                if queue
+                else not (evicts or self._config.queues)
+            ):
                 break
-            self._commit(group)
+            self._commit(pending)
             relieved = self._release(self._releaser.for_put(shortage, now_ms)).removed or (
                 evicts and self._evict_for(shortage, message, now_ms)
             )
-            group, overfull = self._begin(), group.overfull
-            group.overfull = overfull
+            pending, overfull = self._begin(), pending.overfull
+            pending.overfull = overfull
             if queue and not relieved:
                 # A queue keeps its unfinished messages. Place the message once more: a replicated
                 # one may now exceed the quota.
                 overfull.add(shortage.account)
             elif not relieved:
                 break
-            outcome = group.place(message, now_ms)
-            shortage = group.shortage
+            outcome = pending.place(message, now_ms)
+            shortage = pending.shortage
         if outcome is PutOutcome.FULL and shortage is not None:
             self.counters.refused[shortage.lack] += 1
-        return group, outcome
+        return pending, outcome
 
     def _trim_partners(self, size_bytes: int) -> None:
         while self._evict(self._evictor.of_partners(None, size_bytes), Lack.STORE).removed:
@@ -646,12 +652,12 @@ class StoreWriter:
     def _release_for_share(self, queue: NamespaceId) -> int:
         return self._release(self._releaser.for_share(queue)).removed
 
-    def _release(self, victims: Victims) -> WriterRun:
-        group, count = self._begin_release(), len(victims.keys)
-        group.release(victims)
-        self._commit(group)
+    def _release(self, victims: Victims) -> CycleStep:
+        pending, count = self._begin_release(), len(victims.keys)
+        pending.release(victims)
+        self._commit(pending)
         self.counters.removed += count
-        return WriterRun(count, count, frozenset(group.changed), done=not count)
+        return CycleStep(count, count, frozenset(pending.changed), done=not count)
 
     def _evict_for(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
         """Evict one run of messages; return False if nothing can be evicted for this message."""
@@ -667,29 +673,29 @@ class StoreWriter:
         victims = self._evictor.victims_for(shortage, message.header)
         return bool(self._evict(victims, shortage.lack).removed)
 
-    def _remove_expired(self, now_ms: int, limit: int) -> WriterRun:
+    def _remove_expired(self, now_ms: int, limit: int) -> CycleStep:
         """Delete one chunk of expired messages from the first slice that has any."""
         where = self._evictor.due(now_ms)
         if where is None:
-            return WriterRun(0, 0, frozenset(), done=True)
-        group = self._begin()
+            return CycleStep(0, 0, frozenset(), done=True)
+        pending = self._begin()
         sweep = Sweep(where, now_ms, limit)
         due = sweep.chunk()
-        group.prefetch([key for key in due if not group.is_unread(key)])
+        pending.prefetch([key for key in due if not pending.is_unread(key)])
         removed = looked_at = 0
         namespaces: set[NamespaceId] = set()
         for key in due:
-            if group.is_unread(key):
-                looked_at += group.set_aside(where, key)
+            if pending.is_unread(key):
+                looked_at += pending.set_aside(where, key)
             else:
-                namespaces.add(group.forget(key))
+                namespaces.add(pending.forget(key))
                 removed += 1
-        self._commit(group)
+        self._commit(pending)
         sweep.passed()
         self.counters.removed += removed
-        return WriterRun(looked_at + removed, removed, frozenset(namespaces), done=False)
+        return CycleStep(looked_at + removed, removed, frozenset(namespaces), done=False)
 
-    def _evict(self, keys: list[bytes], lack: Lack) -> WriterRun:
+    def _evict(self, keys: list[bytes], lack: Lack) -> CycleStep:
         if keys:
             lane, _ = split_slot(keys[0])
             self.counters.last_evicted = lack, self._ledger.states[lane].parent
@@ -697,20 +703,20 @@ class StoreWriter:
         self.counters.evicted[lack] += len(keys)
         return run
 
-    def _forget(self, keys: list[bytes], *, done: bool, evicted: bool = False) -> WriterRun:
-        group = self._begin()
+    def _forget(self, keys: list[bytes], *, done: bool, evicted: bool = False) -> CycleStep:
+        pending = self._begin()
         unread = 0
         namespaces: set[NamespaceId] = set()
-        group.prefetch(keys)
+        pending.prefetch(keys)
         for key in keys:
-            unread += group.is_unread(key)
-            namespaces.add(group.forget(key, evicted=evicted))
-        self._commit(group)
+            unread += pending.is_unread(key)
+            namespaces.add(pending.forget(key, evicted=evicted))
+        self._commit(pending)
         self.counters.unread += unread
-        return WriterRun(len(keys), len(keys), frozenset(namespaces), done)
+        return CycleStep(len(keys), len(keys), frozenset(namespaces), done)
 
 
-def split_groups(
+def split_batches(
     messages: Sequence[IncomingMessage], messages_max: int, bytes_max: int
 ) -> Iterator[Sequence[IncomingMessage]]:
     """Yield ``messages`` in runs within both bounds, at least one message each."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.base.os.files import write_whole
-from luxrelay.client.state.lane_mark import state_folder
+from luxrelay.client.state.saved_sequence import state_folder
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.offsets import Offsets, beside, described

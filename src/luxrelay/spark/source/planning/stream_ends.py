@@ -37,8 +37,8 @@ from luxrelay.spark.source.planning.evidence import (
     facts_of,
     without_hidden,
 )
+from luxrelay.spark.source.planning.execution import StreamExecution
 from luxrelay.spark.source.planning.reporting import backlog
-from luxrelay.spark.source.planning.run import StreamRun
 from luxrelay.spark.source.planning.selection import (
     has_other_relays,
     refuse_other_source,
@@ -126,11 +126,11 @@ class EndPlanner:
         """The relays that list heads but fail to show messages, also in a planning that failed."""
         return self._unreadable
 
-    def first_position(self, run: StreamRun) -> tuple[Position, frozenset[str]]:
+    def first_position(self, execution: StreamExecution) -> tuple[Position, frozenset[str]]:
         """Return where a new query begins, and the relays that are down."""
         options, view = self._options, self._view
-        survey = view.survey() if run.fixed else view.resolved_survey()
-        if not survey.reach and (run.fixed or options.fail_on_unknown):
+        survey = view.survey() if execution.fixed else view.resolved_survey()
+        if not survey.reach and (execution.fixed or options.fail_on_unknown):
             view.surveyor.refuse_stalled(survey.down, {})
         require_refilled(options, survey)
         require_known(options, survey.stated, by_default=False)
@@ -144,7 +144,7 @@ class EndPlanner:
         first = replace(first, owed=tuple(unseen), began=began)
         return past_hidden(options, survey, first), down
 
-    def latest(self, run: StreamRun) -> Planning:
+    def latest(self, execution: StreamExecution) -> Planning:
         """Plan the empty first batch of ``startingOffsets=latest``."""
         options, view = self._options, self._view
         survey = view.survey()
@@ -162,23 +162,33 @@ class EndPlanner:
         if horizon := view.surveyor.horizon:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
         view.reporter.unserved(newest, survey)
-        newest = self._with_contests(newest, newest, survey, run)
+        newest = self._with_contests(newest, newest, survey, execution)
         return Planning(self._with_lanes(newest, survey), survey)
 
     def next_end(
-        self, start: Position, limit: ReadLimit | None, run: StreamRun, *, keeps_owed: bool
+        self,
+        start: Position,
+        limit: ReadLimit | None,
+        execution: StreamExecution,
+        *,
+        keeps_owed: bool,
     ) -> Planning:
         """Plan the next batch; with ``keeps_owed`` it leaves owed messages to a later one."""
         view = self._view
-        listed = run.fixed or view.resolved_survey()
-        if view.recall(start, listed, self._known_ms(start)) and not run.fixed:
+        listed = execution.fixed or view.resolved_survey()
+        if view.recall(start, listed, self._known_ms(start)) and not execution.fixed:
             listed = view.survey()
-        view.watch(listed, start, once=bool(run.fixed))
+        view.watch(listed, start, once=bool(execution.fixed))
         idle = self._idle
-        if idle and idle.start is start and idle.listed is listed and self._stays_idle(idle, run):
+        if (
+            idle
+            and idle.start is start
+            and idle.listed is listed
+            and self._stays_idle(idle, execution)
+        ):
             return idle.planning
         with carried():
-            return self._plan(start, listed, limit, run, keeps_owed=keeps_owed)
+            return self._plan(start, listed, limit, execution, keeps_owed=keeps_owed)
 
     def _known_ms(self, start: Position) -> int:
         return max(start.complete_ms, self._complete_ms)
@@ -195,23 +205,27 @@ class EndPlanner:
             found += [(relay, time_ms) for time_ms in times if time_ms > known_ms]
         return found
 
-    def _stays_idle(self, idle: _Idle, run: StreamRun) -> bool:
+    def _stays_idle(self, idle: _Idle, execution: StreamExecution) -> bool:
         """Return whether nothing but the time has changed since a planning that found nothing."""
         start, now_ms = idle.start, self._view.surveyor.now_ms
-        if self._news(start) != idle.news or self._is_stale(start, now_ms, idle.retention_ms, run):
+        if self._news(start) != idle.news or self._is_stale(
+            start, now_ms, idle.retention_ms, execution
+        ):
             return False
         if (
             now_ms >= idle.until_ms
-            or self._with_contests(start, start, idle.planning.survey, run) != start
+            or self._with_contests(start, start, idle.planning.survey, execution) != start
         ):
             return False
         if start.complete_ms and not idle.news:
             self._complete_ms = now_ms
         return True
 
-    def _is_stale(self, start: Position, now_ms: int, retention_ms: int, run: StreamRun) -> bool:
+    def _is_stale(
+        self, start: Position, now_ms: int, retention_ms: int, execution: StreamExecution
+    ) -> bool:
         # A run that is to end makes no second empty batch, however slow the first one was.
-        is_done = self._view.surveyor.horizon is None or (run.fixed and run.has_batch)
+        is_done = self._view.surveyor.horizon is None or (execution.fixed and execution.has_batch)
         return not is_done and is_stale(start, now_ms, retention_ms)
 
     def _with_lanes(self, end: Position, survey: Survey) -> Position:
@@ -229,23 +243,27 @@ class EndPlanner:
         start: Position,
         listed: Survey,
         limit: ReadLimit | None,
-        run: StreamRun,
+        execution: StreamExecution,
         *,
         keeps_owed: bool,
     ) -> Planning:
         options, view, began = self._options, self._view, self._view.monotonic()
-        begin, survey = self._continued(start, view.survey() if run.fixed else listed)
-        begin, survey, facts = view.facts(start, begin, survey, self._known_ms(start), run.first)
-        if run.first is None and options.deliver == "rows":
+        begin, survey = self._continued(start, view.survey() if execution.fixed else listed)
+        begin, survey, facts = view.facts(
+            start, begin, survey, self._known_ms(start), execution.first
+        )
+        if execution.first is None and options.deliver == "rows":
             is_moved = has_other_relays(options, start)
             is_renumbered = is_moved and view.forks.is_other_numbering(start, survey)
             refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
         ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
-        if run.fixed:  # what came later, or is only at a relay that is down, waits for a later run
-            fixed = run.fixed.reach
+        if (
+            execution.fixed
+        ):  # what came later, or is only at a relay that is down, waits for a later run
+            fixed = execution.fixed.reach
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
-        retry = not keeps_owed and (bool(run.fixed or view.bound) or began >= self._retry_at)
+        retry = not keeps_owed and (bool(execution.fixed or view.bound) or began >= self._retry_at)
         finder = view.finder(survey)
         if retry:
             # The finder adds to this dictionary below, also if the planning then fails.
@@ -268,9 +286,11 @@ class EndPlanner:
         # No pause while late messages come: the limits may have left some for the next batch.
         if retry and took_s > _QUICK_S and not planner.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
-        batch = self._finished(start, JudgedBatch(begin, step, facts, survey, finder.copies), run)
+        batch = self._finished(
+            start, JudgedBatch(begin, step, facts, survey, finder.copies), execution
+        )
         end = batch.step.end if batch else None
-        behind = self._behind(begin, end or start, facts, run)
+        behind = self._behind(begin, end or start, facts, execution)
         planning = Planning(end, survey, batch, target, behind, [*finder.faults, *survey.down])
         is_idle = batch is None and not spans_between(start.lasts, target)
         is_idle &= not start.owed or (retry and _heads_will_show(step, proposal.findings))
@@ -293,30 +313,36 @@ class EndPlanner:
             return view_of(options, view.forks.applied(start, survey), survey)
         return found
 
-    def _behind(self, start: Position, end: Position, facts: Facts, run: StreamRun) -> int:
+    def _behind(
+        self, start: Position, end: Position, facts: Facts, execution: StreamExecution
+    ) -> int:
         """Return the lag after a batch."""
         if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
             return 0
         behind = backlog(facts.reach, end.lasts, self.weights)
         # A job can be slower than its senders although every batch takes the whole backlog. So what
         # has arrived during a slow batch counts as lag too.
-        is_slow = run.running and self._view.monotonic() - run.running.since >= _SLOW_BATCH_S
-        if is_slow and self._available and not run.fixed:
+        is_slow = (
+            execution.running and self._view.monotonic() - execution.running.since >= _SLOW_BATCH_S
+        )
+        if is_slow and self._available and not execution.fixed:
             return max(
                 behind, backlog(facts.reach, {**start.lasts, **self._available}, self.weights)
             )
         return behind
 
-    def _finished(self, start: Position, batch: JudgedBatch, run: StreamRun) -> JudgedBatch | None:
+    def _finished(
+        self, start: Position, batch: JudgedBatch, execution: StreamExecution
+    ) -> JudgedBatch | None:
         """Return a batch with its complete offset, checked; None if that is not worth saving."""
         options, view = self._options, self._view
         begin, step, facts, survey, *_ = batch
-        end = self._after_last_batch(step.end, survey, facts, run)
-        end = self._with_contests(start, end, survey, run)
-        end, now_ms = self._with_unseen_lanes(begin, end, facts, run)
+        end = self._after_last_batch(step.end, survey, facts, execution)
+        end = self._with_contests(start, end, survey, execution)
+        end, now_ms = self._with_unseen_lanes(begin, end, facts, execution)
         has_news = end != start or end.status.disputed != start.status.disputed
         retention_ms = facts.now_ms - facts.latest_horizon_ms
-        if not (has_news or self._is_stale(start, now_ms, retention_ms, run)):
+        if not (has_news or self._is_stale(start, now_ms, retention_ms, execution)):
             self._complete_ms = now_ms if start.complete_ms else 0
             return None
         given = frozenset(() if isinstance(options.starting, str) else options.starting)
@@ -327,7 +353,7 @@ class EndPlanner:
         warn_of(step, facts)
         if step.end.missed and step.end.missed != start.missed:
             _LOG.warning("source luxrelay: %s", missed_text(step.end.missed))
-        if run.first is None and options.deliver == "rows":
+        if execution.first is None and options.deliver == "rows":
             view.warn_once("changes", warning_of_changes(options, start, facts))
             view.warn_once("repeats", warning_of_repeats(start, step, facts))
         end = self._with_lanes(step.end, survey)
@@ -335,10 +361,10 @@ class EndPlanner:
         return batch._replace(step=step._replace(end=end))
 
     def _after_last_batch(
-        self, end: Position, survey: Survey, facts: Facts, run: StreamRun
+        self, end: Position, survey: Survey, facts: Facts, execution: StreamExecution
     ) -> Position:
         """Return an end with a missed period if the last batch's tasks may have lacked rows."""
-        options, ran = self._options, run.running and run.running.batch
+        options, ran = self._options, execution.running and execution.running.batch
         if not ran or options.fail_on_data_loss or options.deliver != "rows":
             return end
         # A task gets its first chunk at once, so what that lacks precedes the first row.
@@ -363,14 +389,14 @@ class EndPlanner:
         return with_missed(end, since_ms, ran.facts.now_ms + SKEW_MS)
 
     def _with_unseen_lanes(
-        self, start: Position, end: Position, facts: Facts, run: StreamRun
+        self, start: Position, end: Position, facts: Facts, execution: StreamExecution
     ) -> tuple[Position, int]:
         """Return an end with a missed period if lanes may have come and gone, and its new time."""
         if self._view.surveyor.horizon is None:
             return end, end.complete_ms
         known_ms = self._known_ms(start)
         now_ms = max(known_ms, complete_ms(end, facts))
-        if run.first is not None and not known_ms:
+        if execution.first is not None and not known_ms:
             return end, now_ms
         blind = blind_relays(start, known_ms, facts, holds=self._options.handoff)
         if until_ms := missed_until(blind, facts.listed, start.status.servers):
@@ -396,7 +422,7 @@ class EndPlanner:
         return self._view.bound.limit(start, target, survey, listed.down, self._view.now_ms())
 
     def _with_contests(
-        self, start: Position, end: Position, survey: Survey, run: StreamRun
+        self, start: Position, end: Position, survey: Survey, execution: StreamExecution
     ) -> Position:
         # `ingest` removes duplicates by content, and needs no record of contests.
         if self._options.deliver == "tasks":
@@ -411,7 +437,7 @@ class EndPlanner:
             survey.down,
             now_ms=self._view.now_ms(),
             patience_ms=self._options.hole_patience_ms,
-            first=run.first is not None,
+            first=execution.first is not None,
         )
 
 

@@ -38,8 +38,8 @@ from luxrelay.spark.source.outage import Outage
 from luxrelay.spark.source.planning.bounds import LATEST
 from luxrelay.spark.source.planning.corrections import Corrections
 from luxrelay.spark.source.planning.evidence import stream_reader
+from luxrelay.spark.source.planning.execution import Running, StreamExecution
 from luxrelay.spark.source.planning.reporting import backlog
-from luxrelay.spark.source.planning.run import Running, StreamRun
 from luxrelay.spark.source.planning.selection import require_same_rows, warning_of_rows
 from luxrelay.spark.source.planning.stream_ends import EndPlanner, Planning
 from luxrelay.spark.source.planning.stream_tasks import JudgedBatch, TaskPlanner
@@ -77,7 +77,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             options = replace(options, outage_ms=OUTAGE_MS)
         self._options = options
         self._columns = offered_columns(options) if columns is None else columns
-        self._run = StreamRun()
+        self._execution = StreamExecution()
         self._make_planners()
         self._corrections = Corrections(options.relays)
         self._initial: Offsets | None = None
@@ -104,10 +104,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if self._initial is None:
             offset, down = LATEST, frozenset[str]()
             if self._options.starting != "latest":
-                position, down = self._view.outlast(lambda: self._ends.first_position(self._run))
+                position, down = self._view.outlast(
+                    lambda: self._ends.first_position(self._execution)
+                )
                 offset = position.offset()
             first = None if self._options.continues else down
-            self._initial, self._run = offset, replace(self._run, first=first, has_batch=False)
+            self._initial, self._execution = (
+                offset,
+                replace(self._execution, first=first, has_batch=False),
+            )
         return dict(self._initial)
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802  # PySpark's name
@@ -119,12 +124,12 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._view.outlast(self._fix_end)
 
     def _fix_end(self) -> None:
-        self._run = replace(self._run, fixed=self._view.resolved_survey())
+        self._execution = replace(self._execution, fixed=self._view.resolved_survey())
 
     def latestOffset(self, start: Offsets, limit: ReadLimit | None) -> Offsets:  # noqa: N802
         """Return the end of the next micro-batch: ``start`` itself when nothing is new."""
-        if self._run.has_batch:
-            self._initial, self._run = None, replace(self._run, first=None)
+        if self._execution.has_batch:
+            self._initial, self._execution = None, replace(self._execution, first=None)
         if start == LATEST:
             planning = self._view.outlast(lambda: self._with_forks(self._plan_latest))
             newest = self._with_status(Position(), planning) or Position()
@@ -132,7 +137,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start != self._start.offset:
             self._start = _Proposed(dict(start), self._position(start))
         end, batch = self._next_end(self._start, limit)
-        self._run = replace(self._run, has_planned=True)
+        self._execution = replace(self._execution, has_planned=True)
         saved: Offsets = {}
         if start == self._initial:
             end = end or self._start.position
@@ -145,7 +150,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return dict(self._end.offset)
 
     def _plan_latest(self) -> Planning:
-        return self._ends.latest(self._run)
+        return self._ends.latest(self._execution)
 
     def _position(self, offset: Offsets) -> Position:
         """Return an offset's position; Spark hands the last two back several times."""
@@ -164,7 +169,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return the end of the next batch, if there is one, and that batch if it has entries."""
         right = self._corrections.of(logged.offset)
         # Spark drops the limit for a run of one batch, as with the trigger `once`.
-        is_first = not (self._run.has_planned or self._run.fixed)
+        is_first = not (self._execution.has_planned or self._execution.fixed)
         is_only = is_first and isinstance(limit, ReadAllAvailable)
         if right and not is_only:
             return right, None  # an empty batch saves the correction in the checkpoint at once
@@ -172,9 +177,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         # While a correction is pending, no batch may read owed ranges. The start that Spark has
         # logged lacks the correction's ranges, so a repeated batch would differ.
         plan = partial(self._plan, start, limit, keeps_owed=right is not None)
-        if self._run.fixed or is_only:  # "nothing is new" would end such a run as a success
+        if self._execution.fixed or is_only:  # "nothing is new" would end such a run as a success
             attempts = count()
-            end = self._view.outlast(lambda: self._next_of_run(start, plan, next(attempts)))
+            end = self._view.outlast(lambda: self._next_of_execution(start, plan, next(attempts)))
             if end is None or is_only:
                 self._warn_of_rest(end or start)
         else:
@@ -187,14 +192,14 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _plan(self, start: Position, limit: ReadLimit | None, *, keeps_owed: bool) -> Planning:
         def attempt() -> Planning:
             # The end may have been fixed before Spark passed the start, which selects more topics.
-            if self._view.follow(start) and self._run.fixed:
+            if self._view.follow(start) and self._execution.fixed:
                 self._fix_end()
-            return self._ends.next_end(start, limit, self._run, keeps_owed=keeps_owed)
+            return self._ends.next_end(start, limit, self._execution, keeps_owed=keeps_owed)
 
         if start is not self._planned_from:
             self._use_forks(start.forks)
         self._planned_from, self._last = start, self._with_forks(attempt)
-        self._run = replace(self._run, running=None)
+        self._execution = replace(self._execution, running=None)
         return self._last
 
     def _with_forks(self, plan: Callable[[], Planning]) -> Planning:
@@ -212,7 +217,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._options = replace(self._options, forks=forks)
         self._make_planners()
         self._view.outage.allow(self._options.outage_ms)
-        if self._run.fixed:
+        if self._execution.fixed:
             self._fix_end()
 
     def _next_of_stream(self, start: Position, plan: Callable[[], Planning]) -> Position | None:
@@ -247,17 +252,17 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         down = (*surveyor.faults, *self._view.resting)
         return Planning(None, Survey({}, down, {}, {}), behind=behind)
 
-    def _next_of_run(
+    def _next_of_execution(
         self, start: Position, plan: Callable[[], Planning], attempt: int
     ) -> Position | None:
         """Return the same in a run that is to end, which an absent relay must not cut short."""
         if attempt:
             self._view.wake()
-            if self._run.fixed:
+            if self._execution.fixed:
                 self._fix_end()
         planning = plan()
-        view, fixed, reached = self._view, self._run.fixed, planning.end or start
-        if not (self._run.has_read or reached.has_rows_since(start)):
+        view, fixed, reached = self._view, self._execution.fixed, planning.end or start
+        if not (self._execution.has_read or reached.has_rows_since(start)):
             view.surveyor.refuse_stalled(planning.left_out, reached.lasts)
         # A relay that has returned since the end was fixed has not been read either.
         unserved = view.unserved(start, fixed or planning.survey)
@@ -270,7 +275,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _warn_of_rest(self, end: Position) -> None:
         """Warn if a run ends before the messages that the relays had at its start."""
-        survey = self._run.fixed or self._view.surveyor.last
+        survey = self._execution.fixed or self._view.surveyor.last
         unread = backlog(survey.reach, end.lasts, {}) if survey else 0
         if unread and self._options.deliver == "rows":  # `ingest` reports each relay's lag
             cause = "the resolved time" if self._view.bound else "a missing message or a limit"
@@ -285,7 +290,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if self._options.deliver == "tasks":  # `ingest` reports the rest of the status itself
             servers = reporter.status(start.status, (), 0).servers
             return replace(end, status=Status(servers=servers)) if has_batch else None
-        if self._run.fixed and self._run.has_notified and not has_batch:
+        if self._execution.fixed and self._execution.has_notified and not has_batch:
             return None  # a relay that comes and goes must not keep a run from ending
         down = {*planning.survey.down, *self._ends.unreadable}
         status = replace(
@@ -295,11 +300,11 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             resolved_ms=(bound.resolved_ms or start.status.resolved_ms) if bound else 0,
         )
         # The last offset of a run is all that its user sees of it.
-        is_last = bool(self._run.fixed) and status.behind != start.status.behind
+        is_last = bool(self._execution.fixed) and status.behind != start.status.behind
         if not reporter.is_due(start.status, status, _monotonic(), has_batch=has_batch or is_last):
             return None
         if not has_batch:
-            self._run = replace(self._run, has_notified=True)
+            self._execution = replace(self._execution, has_notified=True)
         return replace(end, status=status)
 
     def reportLatestOffset(self) -> Offsets | None:  # noqa: N802  # PySpark's name
@@ -308,7 +313,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
-        self._run = replace(self._run, has_batch=True)
+        self._execution = replace(self._execution, has_batch=True)
         logged = self._position(end)
         batch = self._end.batch if end == self._end.offset else None
         # Spark names a checkpoint's newest offset by a batch from that offset to itself.
@@ -317,14 +322,14 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             before = saved.position or logged
         else:
             before = logged if start == LATEST else self._position(start)
-        if not self._tasks.has_tasks(before, logged, self._run.first):
+        if not self._tasks.has_tasks(before, logged, self._execution.first):
             return []
         if batch is None:
             again = partial(self._again, before, end, logged, saved or SavedStart())
             batch = self._view.outlast(again)
-        since = self._run.running.since if self._run.running else _monotonic()
-        self._run = replace(self._run, has_read=True, running=Running(batch, since))
-        return self._view.outlast(partial(self._tasks.tasks, before, batch, self._run.first))
+        since = self._execution.running.since if self._execution.running else _monotonic()
+        self._execution = replace(self._execution, has_read=True, running=Running(batch, since))
+        return self._view.outlast(partial(self._tasks.tasks, before, batch, self._execution.first))
 
     def _again(
         self, start: Position, offset: Offsets, logged: Position, saved: SavedStart

@@ -64,7 +64,7 @@ class _Copy(NamedTuple):
     head: PeerHead
 
 
-class _Mark(NamedTuple):
+class _Sample(NamedTuple):
     """One message of a copy; of a deleted one, only the head's word is left."""
 
     seq: int
@@ -374,13 +374,13 @@ class _Probe(ExitStack):
         low, high = sorted((ours, theirs), key=lambda each: each.seq)
         return low.date_ms > high.date_ms
 
-    def _near(self, copy: _Copy, seq: int) -> _Mark | None:
+    def _near(self, copy: _Copy, seq: int) -> _Sample | None:
         """Return a copy's valid message with a sequence or the next, or else its last one."""
         if not copy.head.earliest_seq:
-            return _Mark(copy.head.latest_seq, copy.head.latest_timestamp)
+            return _Sample(copy.head.latest_seq, copy.head.latest_timestamp)
         found = message_near(self._client(copy.relay), copy.head, min(seq, copy.head.latest_seq))
         valid = self._verifier.valid(copy.relay, copy.head.parent_id, found)
-        return next((_Mark(x.seq, timestamp_of(x), x.header) for x in valid), None)
+        return next((_Sample(x.seq, timestamp_of(x), x.header) for x in valid), None)
 
     def _first_since(self, copy: _Copy, time_ms: int) -> tuple[int, int]:
         """Return the sequence and date of a copy's first message from a time on, or of its next."""

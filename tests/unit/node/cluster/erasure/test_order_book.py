@@ -80,7 +80,7 @@ def test_a_bad_order_counts_neither_from_a_peer_nor_from_the_file(opened, path, 
     assert new == [order(1), order(2)]
     assert (state.ignored.first, why in state.ignored.why) == (3, True)
     assert book.lines(0, state.length) == lines(*new)
-    again, erased = opened(state.mark)
+    again, erased = opened(state.checkpoint)
     assert (erased, again.take()[0]) == ([order(1)], [order(2)])
     assert again.state.ignored == state.ignored
 
@@ -107,7 +107,7 @@ def test_an_order_from_the_future_counts_when_its_time_comes_and_one_for_a_messa
 def test_a_start_verifies_only_what_the_mark_does_not_cover(opened, path, monkeypatch):
     book, _ = opened()
     book.merge(lines(order(1), order(2)))
-    mark = book.state.mark
+    mark = book.state.checkpoint
     book.merge(lines(order(3)))
     verified = []
     monkeypatch.setattr(books, "is_genuine", lambda each: not verified.append(each))
@@ -194,14 +194,14 @@ def test_a_retired_key_keeps_the_listed_orders_and_no_others(opened, path):
     retired = retirement(KEY, OTHER, [kept], [forged])
     book, _ = opened()
     book.merge(lines(kept, forged))
-    book, erased = opened(book.state.mark, OTHER)
+    book, erased = opened(book.state.checkpoint, OTHER)
     assert (erased, book.state.ignored) == ([kept, forged], None)
 
     assert not book.merge(lines(retired))
 
     assert (book.orders(), book.state.withdrawn, book.state.ignored) == ([kept], 1, None)
     assert "retired without it" in book.merge(lines(backdated))
-    assert opened(book.state.mark, OTHER)[1] == [kept]
+    assert opened(book.state.checkpoint, OTHER)[1] == [kept]
     assert opened(b"", OTHER)[0].take()[0] == OrderFile(path).orders() == [kept]
     path.unlink()
     newcomer, _ = opened(key=OTHER)
@@ -224,7 +224,7 @@ def test_a_retirement_outlasts_that_of_its_signer_only_if_it_is_kept(opened, pat
     first = retirement(KEY, OTHER, [order(1)], [order(2)])
     stolen = retirement(KEY, OTHER, [order(3)], [order(1)])
     path.write_bytes(text(order(1), order(2), first))
-    mark = opened(key=OTHER)[0].state.mark
+    mark = opened(key=OTHER)[0].state.checkpoint
     assert opened(mark, THIRD)[1] == [order(1)]
 
     with path.open("ab") as file:

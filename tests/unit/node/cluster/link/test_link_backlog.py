@@ -20,7 +20,7 @@ from luxrelay.node.cluster.link.push_queue import STALE_S
 from luxrelay.node.cluster.link.pushes import TopicFraming, parts_of
 from luxrelay.node.cluster.link.selection import Selection, Share
 from luxrelay.node.core.commit.batch import Batch
-from luxrelay.node.core.commit.claims import SEED_BYTES, Claim, CommitClaims
+from luxrelay.node.core.commit.receipt_requests import SEED_BYTES, ReceiptRequest, ReceiptRequests
 
 NOW, PEER = 1_700_000_000_000, b"peer"
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
@@ -43,16 +43,18 @@ class Waiting:
         self.backlog.attach()
         assert self.backlog.take_comparison(0) == (0, 0)
 
-    def add(self, name, count=1, *, fresh=True, source=b"", now=0, blob=b"on", claims=None):
+    def add(
+        self, name, count=1, *, fresh=True, source=b"", now=0, blob=b"on", receipt_requests=None
+    ):
         """Commit the next messages of a topic's only lane."""
         parent, batch = topic_namespace(name), Batch()
         signer = self.signers.setdefault(name, LaneSigner(KEY, parent))
         for _ in range(count):
             header = MsgHeader.decode(signer.sign(blob, next(self.clock)).header)
             batch.add(header, parent, blob, source=source)
-        for claim in claims.claims if claims else ():
-            claim.ids = [each.content_id for each in batch.headers]
-        self.backlog.add(batch, claims, now, fresh=fresh)
+        for receipt_request in receipt_requests.receipt_requests if receipt_requests else ():
+            receipt_request.ids = [each.content_id for each in batch.headers]
+        self.backlog.add(batch, receipt_requests, now, fresh=fresh)
 
     def pushed(self, now=0):
         return [[x.seq for x in each.entries] for each in self.backlog.take_pushes(10**9, now)]
@@ -111,8 +113,14 @@ def test_a_commit_overtakes_only_while_a_request_waits_for_its_receipt():
     waiting = Waiting()
     waiting.add("/fleet/1")
     for over in (True, False):
-        claim = Claim(bytes(NONCE_BYTES), True, {"peer"}, lambda _: None, over=over)
-        waiting.add("/fleet/1", now=STALE_S, claims=CommitClaims([claim], bytes(SEED_BYTES)))
+        receipt_request = ReceiptRequest(
+            bytes(NONCE_BYTES), True, {"peer"}, lambda _: None, over=over
+        )
+        waiting.add(
+            "/fleet/1",
+            now=STALE_S,
+            receipt_requests=ReceiptRequests([receipt_request], bytes(SEED_BYTES)),
+        )
     assert waiting.pushed(STALE_S) == [[3]]
 
 
@@ -179,8 +187,8 @@ def test_only_its_own_lane_and_further_large_payloads_wait_behind_a_large_payloa
     waiting.add("/fleet/1", blob=LARGE), waiting.add("/fleet/1"), waiting.add("/other", 3)
     waiting.add("/other", blob=LARGE), waiting.add("/other")
     assert (waiting.pushed(), waiting.pushed()) == ([[1], [1, 2, 3]], [])
-    claim = Claim(bytes(NONCE_BYTES), True, ["peer"], lambda _: None)
-    waiting.add("/fleet/1", claims=CommitClaims([claim], bytes(SEED_BYTES)))
+    receipt_request = ReceiptRequest(bytes(NONCE_BYTES), True, ["peer"], lambda _: None)
+    waiting.add("/fleet/1", receipt_requests=ReceiptRequests([receipt_request], bytes(SEED_BYTES)))
     assert waiting.pushed() == [[3]]
     waiting.backlog.payloads_sent()
     assert waiting.pushed() == [[2], [4]]
@@ -304,6 +312,6 @@ def test_a_frame_has_one_encoding_and_any_other_is_refused(kind, fields, tail):
 
 @given(st.binary(max_size=80))
 def test_a_malformed_field_raises_only_the_error_of_frames(field):
-    for parse in (wire.topic_of, wire.loss_of, lambda x: wire.claims_of(x, [b"id"])):
+    for parse in (wire.topic_of, wire.loss_of, lambda x: wire.receipt_requests_of(x, [b"id"])):
         with suppress(FrameError):
             assert parse(field)

@@ -445,7 +445,7 @@ def test_a_message_whose_sync_has_failed_is_not_answered_as_stored(bench, monkey
 
 def test_a_repeated_message_is_answered_as_stored_only_once_it_is_synced(bench, monkeypatch):
     """A group takes two writes here. The second fails, and leaves the first without a sync."""
-    bench.store._marker.close()  # its thread syncs too
+    bench.store._high_water_writer.close()  # its thread syncs too
     bench.client_ingest.publish([item(bench, 1)])
     appended, placed = item(bench, 2), item(bench, 1, namespace_id=bench.parent)
     write, writes = Database.write, []

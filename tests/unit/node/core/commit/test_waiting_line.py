@@ -9,7 +9,7 @@ import pytest
 from luxrelay.node.core.commit import waiting_line
 from luxrelay.node.core.commit.waiting_line import LineEntry, LineLimits, WaitingLine
 
-LIMITS = LineLimits(group_bytes=100, requests_max=4096, bytes_max=10**6, wait_s=1.5)
+LIMITS = LineLimits(batch_bytes=100, requests_max=4096, bytes_max=10**6, wait_s=1.5)
 
 
 def waiting(name, size_bytes=100, since=0.0, **more):

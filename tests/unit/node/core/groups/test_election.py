@@ -16,9 +16,9 @@ from luxrelay.node.core.groups.coordination.election import (
     PAUSE_S,
     RELINK_S,
     Attendance,
+    Candidacy,
     Condition,
     Election,
-    GroupClaim,
     GroupRoute,
 )
 
@@ -301,7 +301,7 @@ def test_routes_have_limits(monkeypatch):
 
     monkeypatch.setattr(election, "ROUTES_MAX", 2)
     core = Election(b"a", 1, 0.0, 0)
-    core.hear(b"b", [((topic, "g"), GroupRoute(GroupClaim(b"b", 1))) for topic in "xyz"], 0.0)
+    core.hear(b"b", [((topic, "g"), GroupRoute(Candidacy(b"b", 1))) for topic in "xyz"], 0.0)
     assert len(core.routes()) == 2
 
 

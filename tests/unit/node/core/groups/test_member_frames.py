@@ -11,7 +11,7 @@ from luxrelay.errors import FrameError
 from luxrelay.node.core.access.auth import Caller, Scope
 from luxrelay.node.core.access.topic_limit import TopicLimit
 from luxrelay.node.core.groups.coordination import frames
-from luxrelay.node.core.groups.coordination.election import GroupClaim, GroupRoute
+from luxrelay.node.core.groups.coordination.election import Candidacy, GroupRoute
 from luxrelay.node.core.groups.jobs.dispatch import Delivery, Output
 from luxrelay.node.store import StoredMessage
 
@@ -44,7 +44,7 @@ def test_a_frame_arrives_as_it_was_sent(frame):
 
 
 def test_the_names_on_the_wire_stay():
-    route = GroupRoute(GroupClaim(b"a", 7, serving=True, support=2), (b"a",))
+    route = GroupRoute(Candidacy(b"a", 7, serving=True, support=2), (b"a",))
     assert frames.encode(frames.RoutesFrame([(("/jobs", "workers"), route)])) == ROUTE
 
 

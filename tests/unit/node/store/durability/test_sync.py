@@ -137,7 +137,7 @@ def test_receipts_of_the_other_choices(
 ) -> None:
     """With fsync waiting syncs; with os there is nothing to wait for."""
     # With os, the thread that writes the mark would sync at a moment of its own.
-    monkeypatch.setattr(RelayStore, "_sync_marked", lambda _: None)
+    monkeypatch.setattr(RelayStore, "_sync_high_water", lambda _: None)
     store = open_store(durability=durability)
     receipt = store.put([forge.message(1)], now)
 

@@ -11,7 +11,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.node.store import NamespaceQuery, RelayStore, RelayStoreConfig, layout, rocks
 from luxrelay.node.store.durability.folder import MARKER
-from luxrelay.node.store.durability.marks import MARK
+from luxrelay.node.store.durability.high_water import MARK
 from luxrelay.node.store.maintenance.beside_writer import ATTEMPTS
 
 Opener = Callable[..., RelayStore]

@@ -19,7 +19,7 @@ def opened(tmp_path, now):
 
     def open_with(ttl_ms, *, apply_ttl=True, **changes):
         config = replace(
-            RelayStoreConfig.small(), cold_store_ttl_ms=ttl_ms, group_messages_max=2, **changes
+            RelayStoreConfig.small(), cold_store_ttl_ms=ttl_ms, batch_messages_max=2, **changes
         )
         report = open_with.reports.append if apply_ttl else None
         return RelayStore.open(tmp_path / "store", config, now_ms=now, apply_ttl=report)

@@ -82,7 +82,7 @@ def test_nearly_all_messages_are_plain(
 
 
 def test_messages_that_are_appended_and_placed_in_turn_share_few_writes(forge, open_store, now):
-    store = open_store(group_messages_max=1000)
+    store = open_store(batch_messages_max=1000)
     batch = [forge.message(seq + (1 if seq % 2 else -1)) for seq in range(1, 241)]
     assert set(store.put_many(batch, now)) == {PutOutcome.STORED}
     assert store.stats().batches <= 8

@@ -43,7 +43,7 @@ class Queue:
         return [self.store.put_many([replace(x, received_at=self.now)], self.now)[0] for x in jobs]
 
     def runs(self):
-        return [run[:2] for run in self.store.released_runs(self.lane, 1, ALL, ALL)]
+        return [run[:2] for run in self.store.released_ranges(self.lane, 1, ALL, ALL)]
 
     def stored(self):
         return list(self.store.content_ids(self.lane, 1, ALL, ALL))

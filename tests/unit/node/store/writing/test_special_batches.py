@@ -9,7 +9,7 @@ from luxrelay.bus.finality import FinalityRow, FinalityState
 from luxrelay.errors import StoreArgumentError, StoreError
 from luxrelay.node.store import NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig, layout
 from luxrelay.node.store.rocks import Database
-from luxrelay.node.store.writing.thinning import thinned_runs
+from luxrelay.node.store.writing.thinning import thinned_ranges
 
 Opener = Callable[..., RelayStore]
 OLD = 5 * 60_000
@@ -231,7 +231,7 @@ def test_the_gaps_of_a_page_are_bounded(
     page = store.query(NamespaceQuery(namespace_id=parent), now)
 
     assert page.gaps == [(1, 1), (3, 3), (5, 5)]
-    assert thinned_runs(store._ledger.slices, parent, 4, 9, 100) == [(5, 5), (7, 7), (9, 9)]
+    assert thinned_ranges(store._ledger.slices, parent, 4, 9, 100) == [(5, 5), (7, 7), (9, 9)]
 
 
 def test_a_row_that_names_nothing_is_found(

@@ -9,34 +9,34 @@ import pytest
 from luxrelay.errors import StoreError
 from luxrelay.node.store import Durability, PutOutcome, RelayStore
 from luxrelay.node.store.rocks import Database
-from luxrelay.node.store.writing.writer import split_groups
+from luxrelay.node.store.writing.writer import split_batches
 
 Opener = Callable[..., RelayStore]
 
 
 def test_split_by_count(forge: Any) -> None:
-    """No group has more than group_messages_max messages; none is lost."""
+    """No group has more than batch_messages_max messages; none is lost."""
     messages = [forge.message(seq) for seq in range(1, 8)]
-    groups = list(split_groups(messages, 3, 10**9))
+    groups = list(split_batches(messages, 3, 10**9))
 
     assert [len(group) for group in groups] == [3, 3, 1]
     assert [message for group in groups for message in group] == messages
 
 
 def test_split_by_bytes(forge: Any) -> None:
-    """No group has more than group_bytes_max bytes unless it is one message."""
+    """No group has more than batch_bytes_max bytes unless it is one message."""
     messages = [forge.message(seq, blob=bytes(1000)) for seq in range(1, 5)]
     size = len(messages[0].header.encode()) + 1000
 
-    assert [len(group) for group in split_groups(messages, 99, 2 * size)] == [2, 2]
-    assert [len(group) for group in split_groups(messages, 99, 2 * size - 1)] == [1] * 4
-    assert [len(group) for group in split_groups(messages, 99, 1)] == [1] * 4
-    assert list(split_groups([], 99, 1)) == []
+    assert [len(group) for group in split_batches(messages, 99, 2 * size)] == [2, 2]
+    assert [len(group) for group in split_batches(messages, 99, 2 * size - 1)] == [1] * 4
+    assert [len(group) for group in split_batches(messages, 99, 1)] == [1] * 4
+    assert list(split_batches([], 99, 1)) == []
 
 
 def test_a_long_list_goes_in_several_batches(forge: Any, open_store: Opener, now: int) -> None:
-    """group_messages_max bounds one batch; the outcomes come back in order."""
-    store = open_store(group_messages_max=2)
+    """batch_messages_max bounds one batch; the outcomes come back in order."""
+    store = open_store(batch_messages_max=2)
     messages = [forge.message(seq) for seq in (1, 2, 3, 3, 4)]
     outcomes = store.put_many(messages, now)
 

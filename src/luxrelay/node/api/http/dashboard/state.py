@@ -26,7 +26,7 @@ from luxrelay.node.api.http.dashboard.troubles import troubles
 from luxrelay.node.api.http.group_routes import group_json
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.feed import PREVIEW_BYTES, RECENT_MAX, Preview
-from luxrelay.node.core.groups.values import GroupStatus, RetriedRun, is_visitor
+from luxrelay.node.core.groups.values import GroupStatus, RetriedRange, is_visitor
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.reports import peer_rows
 from luxrelay.node.core.topics.hosted import HostedNamespace
@@ -203,7 +203,7 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
 
 
 def groups_state(
-    statuses: Sequence[GroupStatus], store: RelayStore, retried: Collection[RetriedRun]
+    statuses: Sequence[GroupStatus], store: RelayStore, retried: Collection[RetriedRange]
 ) -> dict[str, Any]:
     """Return the consumer groups; of many, those in trouble and those furthest behind."""
 
@@ -232,10 +232,10 @@ def groups_state(
 
 
 def _open_letters(
-    store: RelayStore, topics: Collection[str], retried: Collection[RetriedRun]
+    store: RelayStore, topics: Collection[str], retried: Collection[RetriedRange]
 ) -> dict[str, int]:
     """Return how many stored messages of some dead-letter topics nobody has retried."""
-    runs_of = defaultdict[NamespaceId, list[RetriedRun]](list)
+    runs_of = defaultdict[NamespaceId, list[RetriedRange]](list)
     for run in sorted(retried) if topics else ():
         runs_of[run.lane].append(run)
     found = dict.fromkeys(topics, 0)

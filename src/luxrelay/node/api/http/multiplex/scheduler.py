@@ -31,10 +31,10 @@ from luxrelay.node.core.subscriptions.reading import READ_BYTES
 PART_BYTES_MAX: Final = 128 * 1024
 """The largest part of a message, even on a fast link, because that may turn slow."""
 FIRST_PONG_S: Final = 2.0
-"""Longest wait for a client that has not answered any mark."""
+"""Longest wait for a client that has not answered any ping."""
 _PIECES: Final = 6
 """The number of pieces into which one window is divided."""
-_MARK: Final = b"mark"
+_PACING: Final = b"mark"
 
 
 @dataclass(eq=False, slots=True)
@@ -155,14 +155,14 @@ class Scheduler:
             self._writer.notify()
 
     def on_pong(self, payload: bytes) -> None:
-        """Handle a pong; one that answers a mark advances the send window."""
-        if payload.startswith(_MARK):
+        """Handle a pong; one that answers a ping advances the send window."""
+        if payload.startswith(_PACING):
             before = self.window.last_answered
-            self.window.answered(int.from_bytes(payload[len(_MARK) :]), trio.current_time())
+            self.window.answered(int.from_bytes(payload[len(_PACING) :]), trio.current_time())
             self._paced |= self.window.last_answered > before
             self._release()
-            if self.window.wants_mark and self._paced:  # it has shrunk
-                self._writer.put(self._mark())
+            if self.window.wants_ping and self._paced:  # it has shrunk
+                self._writer.put(self._ping())
 
     def _queue(self, flow: Outflow) -> None:
         frames, most = flow.held[0], max(self.window.size_bytes // _PIECES, LEAST_BYTES)
@@ -194,7 +194,7 @@ class Scheduler:
 
     def _send(self, flow: Outflow, frames: bytes | memoryview) -> None:
         window, now, flow.begun = self.window, trio.current_time(), True
-        out: list[bytes | memoryview] = [self._mark()] if window.wants_round_trip(now) else []
+        out: list[bytes | memoryview] = [self._ping()] if window.wants_round_trip(now) else []
         cost = len(frames) * flow.metered
         out.append(framed(f'{{"type":"events","stream":{flow.number},"cost":{cost}}}'))
         part_bytes = min(max(window.size_bytes // 2, LEAST_BYTES), PART_BYTES_MAX)
@@ -202,12 +202,12 @@ class Scheduler:
         for piece in _in_parts(memoryview(frames), part_bytes) if divides else (frames,):
             out.append(piece)
             window.sent(len(piece), now)
-            if window.wants_mark and self._paced:
-                out.append(self._mark())
+            if window.wants_ping and self._paced:
+                out.append(self._ping())
         self._writer.put(*out)
 
-    def _mark(self) -> bytes:
-        return frame(PING, _MARK + self.window.mark(trio.current_time()).to_bytes(8))
+    def _ping(self) -> bytes:
+        return frame(PING, _PACING + self.window.ping(trio.current_time()).to_bytes(8))
 
 
 def _in_parts(frames: memoryview, part_bytes: int) -> Iterator[bytes | memoryview]:

@@ -1,23 +1,24 @@
 """`Election`: chooses the coordinator of each group, the relay that hands out its jobs.
 
-*Claims.* A relay whose client joins a group claims it, unless it knows of a claim. Each relay backs
-the best claim that it knows, and announces its route to that relay to all its links. A route lists
-its relays, so none runs in a circle, and peers need not form a full mesh. A relay that learns of a
-better claim drops its own.
+*Candidacies.* A relay whose client joins a group stands for election, unless it knows of a
+candidacy. Each relay backs the best candidacy that it knows, and announces its route to that relay
+to all its links. A route lists its relays, so none runs in a circle, and peers need not form a full
+mesh. A relay that learns of a better candidacy drops its own.
 
-*Agreement.* A new claim hands out nothing until all relays that can be reached have agreed (the
-echo algorithm, with extinction). A relay agrees when its links back the same claim, those behind it
-have agreed, and it has sent its progress towards the claimant. So of simultaneous claims one
-serves, and it knows what the others have finished. A peer that never agrees delays it by `AGREE_S`.
+*Agreement.* A new candidacy hands out nothing until all relays that can be reached have agreed (the
+echo algorithm, with extinction). A relay agrees when its links back the same candidacy, those
+behind it have agreed, and it has sent its progress towards the candidate. So of simultaneous
+candidacies one serves, and it knows what the others have finished. A peer that never agrees delays
+it by `AGREE_S`.
 
-*Rank.* A claim that serves beats one that does not, so a relay that returns takes nothing over.
-When a partition heals, the claim that kept more links wins, and then the older. Only fitness comes
-before all this: a fit relay with clients takes a group from one that stays impaired. One that has
-deleted unfinished jobs is not fit for that group either, and a relay that still has them takes it
-even without clients.
+*Rank.* A candidacy that serves beats one that does not, so a relay that returns takes nothing over.
+When a partition heals, the candidacy that kept more links wins, and then the older. Only fitness
+comes before all this: a fit relay with clients takes a group from one that stays impaired. One that
+has deleted unfinished jobs is not fit for that group either, and a relay that still has them takes
+it even without clients.
 
-*Pauses.* A relay that has not run for `PAUSE_S` may have been given up by its peers. Its claims
-then begin again, and need a new agreement.
+*Pauses.* A relay that has not run for `PAUSE_S` may have been given up by its peers. Its
+candidacies then begin again, and need a new agreement.
 
 This is no consensus: relays that cannot reach each other have a coordinator each.
 
@@ -35,7 +36,7 @@ from typing import Final, NamedTuple
 from luxrelay.node.core.groups.values import GroupKey
 
 AGREE_S: Final = 8.0
-"""How long a claim waits for agreement."""
+"""How long a candidacy waits for agreement."""
 PAUSE_S: Final = 2.0
 """Well below the silence after which peers end their links; `wake` must come more often."""
 ALONE_S: Final = 5.0
@@ -43,7 +44,7 @@ ALONE_S: Final = 5.0
 RELINK_S: Final = 2.0
 """The same after the loss of its last link, whose stream may only have been reset."""
 IDLE_S: Final = 15.0
-"""How long a claim outlasts its last member, whose jobs are reserved here and nowhere else."""
+"""How long a candidacy outlasts its last member, whose jobs are reserved here and nowhere else."""
 IMPAIRED_S: Final = 3.0
 """How long a coordinator may be impaired. Relays that start together recover at different times."""
 PATH_MAX: Final = 6
@@ -61,12 +62,12 @@ class Condition(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class GroupClaim:
+class Candidacy:
     """A relay's bid to coordinate a group."""
 
     relay: bytes
     since_ms: int
-    """Distinguishes the claims of one relay. Between relays it only breaks ties."""
+    """Distinguishes the candidacies of one relay. Between relays it only breaks ties."""
     fit: bool = True
     serving: bool = False
     support: int = 0
@@ -85,17 +86,18 @@ class GroupClaim:
 
 @dataclass(frozen=True, slots=True)
 class GroupRoute:
-    """The claim that a relay backs."""
+    """The candidacy that a relay backs."""
 
-    claim: GroupClaim
+    claim: Candidacy
+    """Frames between relays have the field by this name."""
     path: tuple[bytes, ...] = ()
-    """The relays after this one, up to the claimant; empty at the claimant."""
+    """The relays after this one, up to the candidate; empty at the candidate."""
     agreed: bool = False
-    """Only for a claim that does not serve yet."""
+    """Only for a candidacy that does not serve yet."""
 
     @property
     def next_hop(self) -> bytes | None:
-        """The peer to which members are passed on; None at the claimant."""
+        """The peer to which members are passed on; None at the candidate."""
         return self.path[0] if self.path else None
 
 
@@ -143,7 +145,7 @@ class _Contest:
     is_flushed: bool = False
 
     @property
-    def own(self) -> GroupClaim | None:
+    def own(self) -> Candidacy | None:
         return self.route.claim if self.route and not self.route.path else None
 
 
@@ -262,14 +264,14 @@ class Election:
             self._alone_at = now + ALONE_S
             for key, contest in self._contests.items():
                 if contest.own:
-                    self._set(key, contest, GroupRoute(self._new_claim(contest, now)))
+                    self._set(key, contest, GroupRoute(self._new_candidacy(contest, now)))
 
     def _decide(self, keys: Iterable[GroupKey], now: float) -> None:
         for key in list(keys):
             if (contest := self._contests.get(key)) is None:
                 continue
             best = self._best_heard(contest)
-            own = self._own_claim(contest, best, now)
+            own = self._own_candidacy(contest, best, now)
             if own is not None and (best is None or own.rank > best.claim.rank):
                 self._set(key, contest, GroupRoute(self._advanced(contest, own, now)))
             else:
@@ -282,7 +284,7 @@ class Election:
             contest.route = self._decisions.routes[key] = route
 
     def _best_heard(self, contest: _Contest) -> GroupRoute | None:
-        """Return a route to the best claim of another relay."""
+        """Return a route to the best candidacy of another relay."""
         current = contest.route
 
         def preference(route: GroupRoute) -> tuple[int, bool, int, bytes]:
@@ -295,15 +297,15 @@ class Election:
             GroupRoute(route.claim, (peer, *route.path))
             for peer, route in contest.heard.items()
             if self._id not in route.path and len(route.path) < PATH_MAX
-            # A linked claimant's own word is newer than any other relay's.
+            # A linked candidate's own word is newer than any other relay's.
             if route.claim.relay == peer or route.claim.relay not in self._links
         ]
-        by_claimant = {x.claim.relay: x for x in sorted(routes, key=preference, reverse=True)}
-        return max(by_claimant.values(), key=lambda each: each.claim.rank, default=None)
+        by_candidate = {x.claim.relay: x for x in sorted(routes, key=preference, reverse=True)}
+        return max(by_candidate.values(), key=lambda each: each.claim.rank, default=None)
 
-    def _own_claim(
+    def _own_candidacy(
         self, contest: _Contest, best: GroupRoute | None, now: float
-    ) -> GroupClaim | None:
+    ) -> Candidacy | None:
         clients, members, able, lacks_jobs, keeps_jobs = contest.attendance
         if self._condition is Condition.REFUSING or not able:
             return None
@@ -316,26 +318,26 @@ class Election:
         replaces = best is not None and not best.claim.fit and is_better
         if replaces and keeps_jobs:
             contest.kept_until = now + IDLE_S  # until the other relay's members have come
-            return self._new_claim(contest, now)
-        return self._new_claim(contest, now) if clients and (best is None or replaces) else None
+            return self._new_candidacy(contest, now)
+        return self._new_candidacy(contest, now) if clients and (best is None or replaces) else None
 
     def _is_fit(self, contest: _Contest, now: float) -> bool:
         return now < self._impaired_at + IMPAIRED_S and not contest.attendance.lacks_jobs
 
-    def _new_claim(self, contest: _Contest, now: float) -> GroupClaim:
+    def _new_candidacy(self, contest: _Contest, now: float) -> Candidacy:
         self._last_ms = max(self._last_ms + 1, self._epoch_ms + round(1000 * now))
         contest.agree_by = now + AGREE_S
-        return GroupClaim(self._id, self._last_ms, self._is_fit(contest, now))
+        return Candidacy(self._id, self._last_ms, self._is_fit(contest, now))
 
-    def _advanced(self, contest: _Contest, own: GroupClaim, now: float) -> GroupClaim:
-        """Return this relay's claim with what its links have said of it."""
+    def _advanced(self, contest: _Contest, own: Candidacy, now: float) -> Candidacy:
+        """Return this relay's candidacy with what its links have said of it."""
         expects = not self._links and now < self._alone_at and len(self._declining) < self._listed
         if not expects and self._is_backed(contest, own):
             return replace(own, serving=True, support=len(self._links))
         return replace(own, serving=True) if now >= contest.agree_by else own
 
-    def _is_backed(self, contest: _Contest, claim: GroupClaim) -> bool:
-        """Return whether all links back a claim, and those behind this relay have agreed."""
+    def _is_backed(self, contest: _Contest, claim: Candidacy) -> bool:
+        """Return whether all links back a candidacy, and those behind this relay have agreed."""
         return len(contest.heard) == len(self._links) and all(
             route.claim.name == claim.name
             and (claim.serving or route.agreed or route.next_hop != self._id)

@@ -115,9 +115,9 @@ class Dispatcher:
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
         self._restart_until: float | None = None
-        self._claims: dict[ContentId, MemberRecord] = {}
+        self._reservations: dict[ContentId, MemberRecord] = {}
         self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
-        """Claims that have failed before they were read: the end of each wait, and the error."""
+        """Reserved jobs that failed before they were read: the end of each wait, and the error."""
         self.failed: list[GroupJob] = []
         """The jobs that have had a failed attempt here; the driver empties it."""
         self.coordinates = True
@@ -148,7 +148,7 @@ class Dispatcher:
             job.is_early = job.is_copy = False  # a member has got it at another relay
             self.nak(job, max(0.0, (due or now) - now), now, final=due is None)
             return
-        if (member := self._claims.get(job.content_id)) is not None:
+        if (member := self._reservations.get(job.content_id)) is not None:
             self._hold(member, job, now)
             return
         if job.reserved_for and self._restore(job, now):
@@ -311,8 +311,8 @@ class Dispatcher:
             self._named[member.name] = member
         for content_id, known in holding:
             if known is None:
-                member.claims.add(content_id)
-                self._claims[content_id] = member
+                member.reservations.add(content_id)
+                self._reservations[content_id] = member
             elif content_id in member.reserved:
                 member.reserved.remove(content_id)
             elif self._is_free(known):
@@ -373,12 +373,12 @@ class Dispatcher:
         for content_id in list(member.reserved):
             self.release(member.jobs[content_id], 0.0, now)
 
-    def unclaim(self, member: MemberRecord, content_ids: Iterable[ContentId]) -> None:
+    def unreserve(self, member: MemberRecord, content_ids: Iterable[ContentId]) -> None:
         """Forget that a member works on messages that the group has not read yet."""
-        for content_id in member.claims.intersection(content_ids):
-            member.claims.remove(content_id)
-            if self._claims.get(content_id) is member:
-                del self._claims[content_id]
+        for content_id in member.reservations.intersection(content_ids):
+            member.reservations.remove(content_id)
+            if self._reservations.get(content_id) is member:
+                del self._reservations[content_id]
 
     def extend(self, job: GroupJob, member: MemberRecord, now: float) -> None:
         """Start the timer of a member's job again."""
@@ -421,7 +421,7 @@ class Dispatcher:
         self.woken.discard(member)
 
     def _disconnect(self, member: MemberRecord, now: float) -> None:
-        self.unclaim(member, member.claims)
+        self.unreserve(member, member.reservations)
         del self.members[member]
         member.left_at, member.window, member.output = now, 0, Output()
 
@@ -430,7 +430,7 @@ class Dispatcher:
             del self._named[member.name]
 
     def _revoke(self, member: MemberRecord) -> list[GroupJob]:
-        self.unclaim(member, member.claims)
+        self.unreserve(member, member.reservations)
         jobs = list(member.jobs.values())
         for job in jobs:
             job.holder = None
@@ -547,8 +547,8 @@ class Dispatcher:
     def _hold(self, member: MemberRecord, job: GroupJob, now: float) -> None:
         if not member.jobs:
             member.active_at = now
-        if member.claims:
-            self.unclaim(member, [job.content_id])
+        if member.reservations:
+            self.unreserve(member, [job.content_id])
         job.holder, job.given_at, job.due, job.reserved_for = member, now, 0.0, ""
         job.held_since, job.resumed = now, False
         job.is_early = job.is_copy = False  # a member may have got it at another relay

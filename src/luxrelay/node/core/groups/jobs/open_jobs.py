@@ -32,7 +32,7 @@ from luxrelay.node.core.groups.values import (
     FinishedMessage,
     GroupPage,
     JobId,
-    JobMarks,
+    JobMetadata,
     SavedJob,
     WaitingRow,
 )
@@ -117,7 +117,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         times: dict[ContentId, int] = {}
         for message, header in zip(messages, headers, strict=True):
             seq, content_id, only = header.seq, header.content_id, lane.only.get(header.seq)
-            contested, marks = bool(only) or seq in shared, page.marks.get(content_id)
+            contested, metadata = bool(only) or seq in shared, page.metadata.get(content_id)
             if seq in rivals:
                 times = self._order_rivals(lane, rivals.pop(seq), now_ms)
             if (only is None or content_id in only) and self.is_new(content_id):
@@ -129,12 +129,14 @@ class OpenJobs(dict[ContentId, GroupJob]):
                     time_ms = max(time_ms, min(saved.due_ms, now_ms))
                 job = GroupJob(message, (time_ms, name, seq, content_id), late, contested=contested)
                 self._add(lane, job, saved, now)
-                if (marks is None or self._mark(job, marks, now, now_ms)) and not ordered:
+                if (
+                    metadata is None or self._apply_metadata(job, metadata, now, now_ms)
+                ) and not ordered:
                     self._new.append(job)
             elif content_id not in self:
                 if contested:
                     lane.remember_contested([content_id], now)
-                self._finish_unread(FinishedMessage(name, seq, content_id), marks, now)
+                self._finish_unread(FinishedMessage(name, seq, content_id), metadata, now)
             elif seq in shared:  # its rival has come later
                 self[content_id].contested = True
         if ordered:
@@ -205,21 +207,23 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.dispatcher.keep_payload(job)
         self[job.content_id] = lane.jobs[job.content_id] = job
 
-    def _mark(self, job: GroupJob, marks: JobMarks, now: float, now_ms: int) -> bool:
+    def _apply_metadata(
+        self, job: GroupJob, metadata: JobMetadata, now: float, now_ms: int
+    ) -> bool:
         """Apply a job's id and delay; return False if that has finished it."""
-        if marks.is_foreign:
+        if metadata.is_foreign:
             self._finish_copy(job, now)
             return False
-        job.not_before_ms = marks.not_before_ms
-        if marks.not_before_ms > now_ms:
+        job.not_before_ms = metadata.not_before_ms
+        if metadata.not_before_ms > now_ms:
             job.is_early, job.due = True, self._end_of_delay(job, now)
-        if (job_id := marks.job_id) is None:
+        if (job_id := metadata.job_id) is None:
             return True
-        if marks.is_finished or self.ids.is_finished(job_id):
+        if metadata.is_finished or self.ids.is_finished(job_id):
             self._finish_copy(job, now)
             return False
         self.ids.add(job, job_id)
-        job.first_due_ms = marks.first_due_ms
+        job.first_due_ms = metadata.first_due_ms
         return True
 
     def _end_of_delay(self, job: GroupJob, now: float) -> float:
@@ -227,14 +231,14 @@ class OpenJobs(dict[ContentId, GroupJob]):
         return max(self.time_of(job.not_before_ms), now + 0.001)
 
     def supply(
-        self, job: GroupJob, message: StoredMessage, marks: JobMarks | None, now: float
+        self, job: GroupJob, message: StoredMessage, metadata: JobMetadata | None, now: float
     ) -> None:
         """Offer a job whose payload has come, and with it its id and delay."""
         if self.dispatcher.supply(job, message):
             self.packs.take(job)
             self.dispatcher.keep_payload(job)
             now_ms = math.floor(self.epoch_ms + 1000 * now) - 1
-            if marks is None or self._mark(job, marks, now, now_ms):
+            if metadata is None or self._apply_metadata(job, metadata, now, now_ms):
                 self._offer(job, now)
 
     def _offer(self, job: GroupJob, now: float) -> None:
@@ -284,12 +288,14 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self._handled(FinishedMessage(job.order[1], job.seq, job.content_id))
         self.close(job.content_id, now)
 
-    def _finish_unread(self, message: FinishedMessage, marks: JobMarks | None, now: float) -> None:
+    def _finish_unread(
+        self, message: FinishedMessage, metadata: JobMetadata | None, now: float
+    ) -> None:
         """Finish the id of a message that was acknowledged before it was read."""
-        if marks is None or message.content_id not in self.finished:
+        if metadata is None or message.content_id not in self.finished:
             return
-        job_id = marks.job_id
-        if job_id and not (marks.is_finished or self.ids.is_finished(job_id)):
+        job_id = metadata.job_id
+        if job_id and not (metadata.is_finished or self.ids.is_finished(job_id)):
             self._handled(message._replace(job_id=job_id))
             self._finish_id(job_id, message.content_id, now)
 

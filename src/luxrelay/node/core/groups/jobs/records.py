@@ -250,7 +250,7 @@ class MemberRecord:
     window: int = 0
     jobs: OrderedDict[ContentId, GroupJob] = field(default_factory=OrderedDict)
     """The one whose timer started first comes first."""
-    claims: set[ContentId] = field(default_factory=set)
+    reservations: set[ContentId] = field(default_factory=set)
     """What it works on, and the group has not read yet."""
     reserved: set[ContentId] = field(default_factory=set)
     """Those of its jobs that this connection has not said it works on."""

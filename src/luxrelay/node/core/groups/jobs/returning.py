@@ -34,7 +34,7 @@ class ReturningMembers:
         self._saved: Mapping[ContentId, Slot] = {}
         self._contested: set[Slot] = set()
         """Those that had several open jobs at the restart; the store may keep only one of them."""
-        self._claims: dict[ContentId, tuple[str, float]] = {}
+        self._reservations: dict[ContentId, tuple[str, float]] = {}
         """Unknown jobs that members run, each with its member's name and its timeout."""
         self._acknowledged: dict[ContentId, float] = {}
         self._absent: set[str] = set()
@@ -52,7 +52,7 @@ class ReturningMembers:
     @property
     def has_ids(self) -> bool:
         """Whether members have named jobs that the group does not know."""
-        return bool(self._claims or self._acknowledged)
+        return bool(self._reservations or self._acknowledged)
 
     def restore(
         self, lanes: Mapping[NamespaceId, SavedLane], slots: Mapping[ContentId, Slot], now: float
@@ -96,26 +96,26 @@ class ReturningMembers:
         for each in ids:
             self.slots.pop(each, None)
 
-    def claim(self, name: str, ids: Iterable[ContentId], until: float) -> None:
+    def reserve(self, name: str, ids: Iterable[ContentId], until: float) -> None:
         """Learn of the unknown jobs that a member has joined with."""
-        for each in islice(ids, max(0, IDS_MAX - len(self._claims))):
+        for each in islice(ids, max(0, IDS_MAX - len(self._reservations))):
             # To join again is no progress, or a job that hangs might never be reported.
-            self._claims.setdefault(each, (name, until))
+            self._reservations.setdefault(each, (name, until))
             self.has_news = True
 
     def report(self, name: str, report: MemberReport, until: float, *, one_timer: bool) -> None:
         """Follow a member's report; a job that makes progress may now run ``until`` a time."""
         if report.window is not None and name and name in self._absent:
             self._reported.add(name)
-        if not (claims := self._claims):
+        if not (reservations := self._reservations):
             return
         ended = (*report.ack, *report.nak, *report.reject, *report.release)
         for each in ended:
-            claims.pop(each, None)
+            reservations.pop(each, None)
         extended = report.progress
         if one_timer and (ended or extended):
-            extended = [each for each, (holder, _) in claims.items() if holder == name]
-        claims.update((each, (name, until)) for each in extended if each in claims)
+            extended = [each for each, (holder, _) in reservations.items() if holder == name]
+        reservations.update((each, (name, until)) for each in extended if each in reservations)
 
     def acknowledge(self, content_id: ContentId, now: float) -> None:
         """Learn that a member has finished a job that the group does not know."""
@@ -131,7 +131,7 @@ class ReturningMembers:
 
     def endings(self) -> set[bytes]:
         """Return the part of each named id that a message and its records share."""
-        return {each[INDEX_BYTES:] for each in (*self._claims, *self._acknowledged)}
+        return {each[INDEX_BYTES:] for each in (*self._reservations, *self._acknowledged)}
 
     def _named(self) -> dict[ContentId, Slot]:
         endings = self.endings()
@@ -158,12 +158,14 @@ class ReturningMembers:
     def check(
         self, now: float, held: Container[ContentId], is_lost: Callable[[Slot], bool]
     ) -> None:
-        """End the waits that are over, and forget the claims of jobs that are ``held`` again."""
+        """End the waits that are over, and forget the reservations of jobs ``held`` again."""
         if now >= self._restart_until:
             self._absent.clear()
         if now >= self._failover_until:
             self._failover_until = 0.0
-        self._claims = {x: y for x, y in self._claims.items() if now < y[1] and x not in held}
+        self._reservations = {
+            x: y for x, y in self._reservations.items() if now < y[1] and x not in held
+        }
         self._acknowledged = {x: at for x, at in self._acknowledged.items() if now < at}
         named = self._named()
         if not self.are_awaited:

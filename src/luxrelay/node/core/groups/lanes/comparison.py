@@ -124,7 +124,7 @@ def _rewound(
     # A group passes expired messages without reading them, minutes before the floor does.
     if holders and not content_id and next(_messages(store, name, seq, now_ms), None) is None:
         return None
-    if store.released_runs(name, seq, seq, 1):
+    if store.released_ranges(name, seq, seq, 1):
         return None
     if same_store and store.losers.entry(ContentId(content_id), now_ms):  # it has arrived
         return None

@@ -15,7 +15,7 @@ from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.node.core.groups.values import Checkpoint, GroupPage, GroupRead, Known, LaneExtent
 from luxrelay.node.store import NamespaceHead, StoredMessage
-from luxrelay.node.store.runs import spans
+from luxrelay.node.store.ranges import spans
 
 RANGES_MAX: Final = 256
 """The most ranges in each of a lane's lists."""
@@ -158,7 +158,7 @@ class LaneProgress:
         for message in page.messages:
             if (seq := message.seq) > reached + 1:
                 pass_gap(min(floor, seq - 1), deleted)
-                if seq > _past_run(runs, reached) + 1 and not read.to and waits(message):
+                if seq > _past_range(runs, reached) + 1 and not read.to and waits(message):
                     break
                 pass_gap(seq - 1, missing)
             taken.append(message)
@@ -168,12 +168,12 @@ class LaneProgress:
             if not (page.more and page.messages):
                 pass_gap(min(floor, read.to or floor), deleted)
             if not page.more:
-                pass_gap(read.to or _past_run(runs, reached), missing)
+                pass_gap(read.to or _past_range(runs, reached), missing)
         absent, missing, told = missing, minus(missing, runs), self.missing
         self._reach(read.after + 1, reached, taken, missing)
         if not (deleted or absent):
             return taken, []
-        passed_ms = (run.newest_ms for run in page.released if run.first <= reached)
+        passed_ms = (span.newest_ms for span in page.released if span.first <= reached)
         self.extend(0, 0, max([page.head.floor_ms, *passed_ms]))
         deleted = deleted if page.is_queue else union(deleted, minus(absent, missing))
         new = minus(missing, union(told, self.elsewhere))
@@ -195,8 +195,8 @@ class LaneProgress:
         self.checkpoint = Checkpoint(seq, content_id, newest_ms)
 
 
-def _past_run(runs: SeqRanges, seq: int) -> int:
-    """Return the end of the run that has the next sequence, or else ``seq``."""
+def _past_range(runs: SeqRanges, seq: int) -> int:
+    """Return the end of the range that has the next sequence, or else ``seq``."""
     at = bisect_right(runs, seq, key=itemgetter(1))
     return runs[at][1] if at < len(runs) and runs[at][0] <= seq + 1 else seq
 

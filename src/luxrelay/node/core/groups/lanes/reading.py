@@ -24,8 +24,8 @@ from luxrelay.node.core.groups.values import (
 )
 from luxrelay.node.core.subscriptions.reading import READ_BYTES, all_heads, released_in
 from luxrelay.node.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
+from luxrelay.node.store.ranges import ReleasedRange, spans
 from luxrelay.node.store.reading.merge import LaneFrom
-from luxrelay.node.store.runs import ReleasedRun, spans
 
 _EXPIRED_ROWS: Final = 10_000
 
@@ -48,7 +48,7 @@ def starts(
         head.namespace_id: SavedLane(
             checkpoint_at(store, head, head.latest_seq if latest else 0),
             lost=[(1, head.floor)] if head.floor else (),
-            elsewhere=spans(store.released_runs(head.namespace_id, 1, MAX_U64, RANGES_MAX)),
+            elsewhere=spans(store.released_ranges(head.namespace_id, 1, MAX_U64, RANGES_MAX)),
             extent=LaneExtent(
                 1 if head.floor else head.earliest_seq, head.latest_seq, head.newest_ms
             ),
@@ -177,18 +177,18 @@ def has_same(store: RelayStore, name: NamespaceId, deleted: Deleted, now_ms: int
     return last[0].header.header_hash == deleted.header_hash
 
 
-def has_same_run(store: RelayStore, name: NamespaceId, run: ReleasedRun, now_ms: int) -> bool:
-    """Return whether the messages here in a run are those that a peer has released.
+def has_same_range(store: RelayStore, name: NamespaceId, span: ReleasedRange, now_ms: int) -> bool:
+    """Return whether the messages here in a range are those that a peer has released.
 
-    No hash can show it, since a relay that was away has only the run's beginning. So the test is
+    No hash can show it, since a relay that was away has only the range's beginning. So the test is
     the one by which the peer refuses copies: a sender that signs a sequence again dates it later.
     """
     if store.head(name).parent == name:
         return False
-    if any(run.first <= x.seq <= run.last for x in store.losers.entries(now_ms, name)):
+    if any(span.first <= x.seq <= span.last for x in store.losers.entries(now_ms, name)):
         return False
-    last = store.predecessor(name, min(run.last + 1, MAX_U64))
-    return last is not None and last[0] >= run.first and last[1] <= run.newest_ms
+    last = store.predecessor(name, min(span.last + 1, MAX_U64))
+    return last is not None and last[0] >= span.first and last[1] <= span.newest_ms
 
 
 def pages(

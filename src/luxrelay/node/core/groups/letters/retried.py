@@ -1,8 +1,8 @@
 """`RetriedLetters`: which dead letters were put back, at whichever relay.
 
-The record is a set of runs that only grows, so relays merge theirs by a union. A run goes when its
-letters are past the horizon of their topic. It belongs to no group, since letters outlast a reset
-and a deletion.
+The record is a set of ranges that only grows, so relays merge theirs by a union. A range goes when
+its letters are past the horizon of their topic. It belongs to no group, since letters outlast a
+reset and a deletion.
 
 ``luxrelay group retry`` names the failed groups, their cluster and the original in the message's
 envelope. It warns and leaves them out if the job has no room, or if the group's last workers gave
@@ -20,12 +20,12 @@ import trio
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.errors import GatewayError
 from luxrelay.node.core.groups.storage.file import write_retried
-from luxrelay.node.core.groups.values import RetriedRun
+from luxrelay.node.core.groups.values import RetriedRange
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.store import RelayStore
 
-RUNS_MAX: Final = 65_536
+RANGES_MAX: Final = 65_536
 """Beyond so many, the oldest letters count as not retried."""
 
 
@@ -34,10 +34,10 @@ class RetriedLetters:
 
     def __init__(self, parts: RelayParts) -> None:
         self._parts = parts
-        self.runs: frozenset[RetriedRun] = frozenset()
+        self.runs: frozenset[RetriedRange] = frozenset()
         self._saving = trio.Lock()
 
-    async def add(self, runs: Iterable[RetriedRun]) -> frozenset[RetriedRun]:
+    async def add(self, runs: Iterable[RetriedRange]) -> frozenset[RetriedRange]:
         """Remember runs, durably, and return the new ones; raises `GatewayError` for the disk."""
         async with self._saving:
             if not (given := frozenset(filter(self._matters, set(runs) - self.runs))):
@@ -49,24 +49,26 @@ class RetriedLetters:
                 raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
             return given & self.runs
 
-    def _matters(self, run: RetriedRun) -> bool:
-        return run.newest_ms > self._parts.store.horizon_ms(run.topic, self._parts.clock_ms())
+    def _matters(self, span: RetriedRange) -> bool:
+        return span.newest_ms > self._parts.store.horizon_ms(span.topic, self._parts.clock_ms())
 
-    def _save(self, runs: frozenset[RetriedRun]) -> frozenset[RetriedRun]:
-        kept = heapq.nlargest(RUNS_MAX, filter(self._matters, runs), key=lambda x: (x.newest_ms, x))
+    def _save(self, runs: frozenset[RetriedRange]) -> frozenset[RetriedRange]:
+        kept = heapq.nlargest(
+            RANGES_MAX, filter(self._matters, runs), key=lambda x: (x.newest_ms, x)
+        )
         write_retried(self._parts.groups_folder, kept)
         return frozenset(kept)
 
 
 def runs_of(
     store: RelayStore, topic: NamespaceId, letters: Sequence[ContentId]
-) -> list[RetriedRun]:
-    """Return the runs of those messages that a topic has; blocks."""
+) -> list[RetriedRange]:
+    """Return the ranges of those messages that a topic has; blocks."""
     headers = map(MsgHeader.decode, filter(None, map(store.encoded_header, letters)))
-    runs: list[RetriedRun] = []
+    runs: list[RetriedRange] = []
     for lane, seq, time_ms in sorted({(x.namespace_id, x.seq, x.timestamp) for x in headers}):
         if runs and (runs[-1].lane, runs[-1].last + 1) == (lane, seq):
             runs[-1] = runs[-1]._replace(last=seq, newest_ms=max(time_ms, runs[-1].newest_ms))
         elif store.head(lane).parent == topic:
-            runs.append(RetriedRun(topic, lane, seq, seq, time_ms))
+            runs.append(RetriedRange(topic, lane, seq, seq, time_ms))
     return runs

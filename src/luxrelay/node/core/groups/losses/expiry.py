@@ -21,10 +21,10 @@ from luxrelay.node.core.groups.lanes.lane_table import HeadsSurvey
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import Checkpoint, LostJobs
 from luxrelay.node.store import NamespaceHead, RelayStore
-from luxrelay.node.store.runs import spans
+from luxrelay.node.store.ranges import spans
 
 _RUNS_MAX: Final = 4096
-"""Released runs of one lane that a check reads."""
+"""Released ranges of one lane that a check reads."""
 
 
 class Findings(NamedTuple):
@@ -76,7 +76,7 @@ class Expiry:
                 with suppress(StoreError):  # a full disk must not stop the group that empties it
                     store.close_finished_holes(name)
             if awaited := union(progress.unread, progress.missing):
-                runs = store.released_runs(name, awaited[0][0], awaited[-1][1], _RUNS_MAX)
+                runs = store.released_ranges(name, awaited[0][0], awaited[-1][1], _RUNS_MAX)
                 if minus(awaited, spans(runs)) != awaited:
                     found[name] = spans(runs)
         return found

@@ -36,11 +36,11 @@ from luxrelay.node.core.groups.values import (
     JobId,
     LostJobs,
     LostPeriod,
-    RetriedRun,
+    RetriedRange,
     Totals,
 )
 from luxrelay.node.store.horizons import DeletedMark
-from luxrelay.node.store.runs import ReleasedRun
+from luxrelay.node.store.ranges import ReleasedRange
 
 GROUPS: Final = "/lux/relay/groups/1.0.0"
 FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -48,14 +48,14 @@ LANES_MAX: Final = 64
 """Lanes in one frame, and groups."""
 RANGES_MAX: Final = 512
 """Most ranges of one lane in a frame; the lowest are sent."""
-RUNS_MAX: Final = 128
-"""Most released runs of one lane in a frame; the lowest that the peer lacks are sent."""
+RELEASED_MAX: Final = 128
+"""Most released ranges of one lane in a frame; the lowest that the peer lacks are sent."""
 CONTENTS_MAX: Final = 2048
 """Slots whose contents one frame names."""
 FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 RETRIED_MAX: Final = 8192
-"""Runs of retried dead letters in a frame."""
+"""Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288
 """Marks of deleted lanes in a frame; the latest are sent."""
 _NUMBER_MAX: Final = 2**53
@@ -108,7 +108,7 @@ class Frame(NamedTuple):
     asks: int = 0
     answers: int = 0
     refused: bool = False
-    retried: Sequence[RetriedRun] = ()
+    retried: Sequence[RetriedRange] = ()
     missed_ms: int = 0
     marks: Sequence[DeletedMark] = ()
 
@@ -178,7 +178,7 @@ def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
 
 def _from_deleted(deleted: Deleted) -> pb.GroupDeleted:
     fields = deleted._asdict()
-    fields["runs"] = [number for run in deleted.runs for number in run]
+    fields["runs"] = [number for span in deleted.runs for number in span]
     return pb.GroupDeleted(**fields)
 
 
@@ -198,11 +198,11 @@ def decode(data: bytes, now_ms: int = 0) -> Frame:
     return Frame(groups, *state, retried, frame.missed_ms, marks or ())
 
 
-def _to_retried(sent: pb.RetriedLetters) -> RetriedRun:
+def _to_retried(sent: pb.RetriedLetters) -> RetriedRange:
     if not (len(sent.topic) == len(sent.lane) == NAMESPACE_BYTES and 0 < sent.first <= sent.last):
         raise _malformed()
     names = NamespaceId(sent.topic), NamespaceId(sent.lane)
-    return RetriedRun(*names, sent.first, sent.last, sent.newest_ms)
+    return RetriedRange(*names, sent.first, sent.last, sent.newest_ms)
 
 
 def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
@@ -282,15 +282,15 @@ def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) ->
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     name, ranges, ids = NamespaceId(lane.namespace_id), _to_ranges(lane.ranges), lane.content_ids
     gone, numbers = lane.deleted, list(lane.deleted.runs)
-    runs = list(map(ReleasedRun, numbers[::3], numbers[1::3], numbers[2::3], strict=False))
+    runs = list(map(ReleasedRange, numbers[::3], numbers[1::3], numbers[2::3], strict=False))
     if not (
         len(name) == NAMESPACE_BYTES
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
         and all(len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX for x in lane.ids)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
-        and len(numbers) == 3 * len(runs) <= 3 * RUNS_MAX
-        and all(0 < run.first <= run.last for run in runs)
+        and len(numbers) == 3 * len(runs) <= 3 * RELEASED_MAX
+        and all(0 < span.first <= span.last for span in runs)
         and all(before.last < after.first for before, after in pairwise(runs))
     ):
         raise _malformed()

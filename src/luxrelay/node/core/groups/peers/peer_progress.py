@@ -14,7 +14,7 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS, MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
 from luxrelay.node.core.groups.lanes import comparison, reading
 from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
-from luxrelay.node.core.groups.peers.exchange import RANGES_MAX, RUNS_MAX, LaneOffer
+from luxrelay.node.core.groups.peers.exchange import RANGES_MAX, RELEASED_MAX, LaneOffer
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import (
     Deleted,
@@ -26,7 +26,7 @@ from luxrelay.node.core.groups.values import (
 from luxrelay.node.core.groups.waiting.driver import WaitingDriver
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import RelayParts
-from luxrelay.node.store.runs import ReleasedRun, spans
+from luxrelay.node.store.ranges import ReleasedRange, spans
 
 _AHEAD: Final = 1024
 """Sequences above the store's latest whose content ids a peer is asked for."""
@@ -132,7 +132,7 @@ class PeerProgress:
         # An offer without a date is about messages that were signed by now.
         offers = [x._replace(newest_ms=x.newest_ms or now_ms + LIVE_TOLERANCE_MS) for x in offers]
 
-        def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRun], float]:
+        def read(offer: LaneOffer) -> tuple[StoredSlots, bool, list[ReleasedRange], float]:
             name, ranges, contents, newest_ms, *_ = offer
             stored = reading.stored_slots(store, name, (x.seq for x in contents), now_ms)
             again = partial(comparison.has_begun_again, store, stored.head)
@@ -230,15 +230,15 @@ class PeerProgress:
         """Return the reported losses of jobs that may be dated after a time."""
         return [each for each in self._state.losses.reported if each.newest_ms > time_ms]
 
-    def _released(self, offer: LaneOffer) -> list[ReleasedRun]:
-        """Return the runs that the queue has released and the peer has not finished; blocks."""
+    def _released(self, offer: LaneOffer) -> list[ReleasedRange]:
+        """Return the ranges that the queue has released and the peer has not finished; blocks."""
         if offer.contents or not self._releases:
             return []
-        found: list[ReleasedRun] = []
+        found: list[ReleasedRange] = []
         for span in minus([(1, MAX_U64)], offer.ranges):
-            if len(found) < RUNS_MAX:
-                found += self._parts.store.released_runs(offer.namespace_id, *span, RUNS_MAX)
-        return list(dict.fromkeys(found))[:RUNS_MAX]
+            if len(found) < RELEASED_MAX:
+                found += self._parts.store.released_ranges(offer.namespace_id, *span, RELEASED_MAX)
+        return list(dict.fromkeys(found))[:RELEASED_MAX]
 
     def _deleted(self, offer: LaneOffer, stored: StoredSlots, named_from: float) -> Deleted | None:
         """Return what the peer has not finished of a lane, and can learn in no other way."""
@@ -250,17 +250,19 @@ class PeerProgress:
         return deleted if deleted and minus([(1, deleted.seq)], offer.ranges) else None
 
     def _unnamed(
-        self, name: NamespaceId, runs: Sequence[ReleasedRun]
-    ) -> tuple[list[ReleasedRun], float]:
-        """Return the first parts of runs without known contents, and where those begin; blocks."""
+        self, name: NamespaceId, runs: Sequence[ReleasedRange]
+    ) -> tuple[list[ReleasedRange], float]:
+        """Return the first parts of ranges without known contents, and their start; blocks."""
         lowest = self._finished.within(name, [(1, MAX_U64)], 1)
         known = self._finished.within(name, spans(runs), _DELETED_SLOTS_MAX)
         unread = [(max(known), MAX_U64)] if len(known) == _DELETED_SLOTS_MAX else []
         dropped = self._finished.dropped(name)  # the peer may have another job in any of them
         named_from = min([*lowest, *(first for first, _ in dropped)], default=math.inf)
         named = union(of_seqs(known), unread, dropped)
-        rest = [ReleasedRun(*x, run.newest_ms) for run in runs for x in minus([run[:2]], named)]
-        return rest[:RUNS_MAX], named_from
+        rest = [
+            ReleasedRange(*x, span.newest_ms) for span in runs for x in minus([span[:2]], named)
+        ]
+        return rest[:RELEASED_MAX], named_from
 
     async def merge_deleted(self, answers: Sequence[LaneOffer]) -> None:
         """Accept a peer's report of finished messages that it has deleted, and so cannot name.
@@ -278,7 +280,7 @@ class PeerProgress:
         def named(answer: LaneOffer) -> LaneOffer:
             name, wanted, _, newest_ms, deleted, _ = answer
             assert deleted is not None
-            runs = (x for x in deleted.runs if reading.has_same_run(store, name, x, now_ms))
+            runs = (x for x in deleted.runs if reading.has_same_range(store, name, x, now_ms))
             same = spans(runs)
             if deleted.header_hash and reading.has_same(store, name, deleted, now_ms):
                 same = union([(1, deleted.seq)], same)

@@ -11,7 +11,7 @@ A peer finishes only contents that are named to it. What a relay has finished an
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
 with the hash of the last header, and a peer that has that message finishes the lane up to it.
 Otherwise the peer may repeat messages, and skips none. What a queue has deleted behind unfinished
-jobs is named by runs, each with its newest timestamp.
+jobs is named by ranges, each with its newest timestamp.
 """
 
 import logging
@@ -45,7 +45,7 @@ from luxrelay.node.core.groups.values import (
     JobFailure,
     LostJobs,
     LostPeriod,
-    RetriedRun,
+    RetriedRange,
 )
 from luxrelay.node.core.log import field_log
 from luxrelay.node.core.parts import GroupPeers, RelayParts
@@ -120,7 +120,7 @@ class _ReplicationPeer:
     absence: Absence
     journal: deque[tuple[GroupRecord, FinishedMessage]] = field(default_factory=deque)
     failures: FailureOutbox = field(default_factory=FailureOutbox)
-    retried: frozenset[RetriedRun] = frozenset()
+    retried: frozenset[RetriedRange] = frozenset()
     """What it has got of them."""
     told: dict[GroupKey, frozenset[LostJobs]] = field(default_factory=dict)
     told_periods: dict[GroupKey, frozenset[LostPeriod]] = field(default_factory=dict)
@@ -202,7 +202,7 @@ class Replication:
                 link.failures.add(record, failures)
                 link.due.set()
 
-    async def add_retried(self, runs: Sequence[RetriedRun]) -> None:
+    async def add_retried(self, runs: Sequence[RetriedRange]) -> None:
         """Remember retried dead letters, and pass the new ones on; raises `GatewayError`."""
         if runs and await self._groups.retried.add(runs):
             for link in self._links.values():

@@ -38,7 +38,7 @@ from luxrelay.node.core.groups.values import (
     LostPeriod,
     OnDisk,
     PackSum,
-    RetriedRun,
+    RetriedRange,
     SavedLane,
     Slot,
     TableVersion,
@@ -236,19 +236,19 @@ def read_deleted(path: Path) -> dict[GroupKey, Generation]:
         raise ValueError(f"unexpected format: {error!r}") from error
 
 
-def write_retried(folder: Path, runs: Iterable[RetriedRun]) -> None:
+def write_retried(folder: Path, runs: Iterable[RetriedRange]) -> None:
     """Save which dead letters were put back, durably; raises `OSError`."""
     rows = [[topic.hex(), lane.hex(), *numbers] for topic, lane, *numbers in runs]
     make_folder(folder)
     write_whole(folder / RETRIED_FILE, json.dumps({"version": _VERSION, "runs": rows}).encode())
 
 
-def read_retried(path: Path) -> list[RetriedRun]:
+def read_retried(path: Path) -> list[RetriedRange]:
     """Return what `write_retried` has saved; raises as `read_group` does."""
     try:
         value = json.loads(read_bounded(path, _FILE_BYTES_MAX))
         _check_version(value, path)
-        return [RetriedRun(_name(x), _name(y), *map(int, rest)) for x, y, *rest in value["runs"]]
+        return [RetriedRange(_name(x), _name(y), *map(int, rest)) for x, y, *rest in value["runs"]]
     except (TypeError, KeyError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
 

@@ -28,7 +28,7 @@ from luxrelay.node.core.groups.values import (
     GroupTurn,
     JobFailure,
     JobId,
-    JobMarks,
+    JobMetadata,
     SavedPack,
     Slot,
     TableVersion,
@@ -36,7 +36,7 @@ from luxrelay.node.core.groups.values import (
     packs_in,
 )
 from luxrelay.node.core.groups.waiting.finished_slots import FinishedSlots
-from luxrelay.node.core.groups.waiting.ids import marks_of, since_ms
+from luxrelay.node.core.groups.waiting.ids import metadata_of, since_ms
 from luxrelay.node.core.groups.waiting.jobs import by_lane
 from luxrelay.node.core.groups.waiting.table import WaitingTable
 from luxrelay.node.core.limits.threads import in_thread
@@ -223,7 +223,7 @@ class WaitingDriver:
     # Ids and delays.
 
     async def read(self, turn: GroupTurn) -> dict[NamespaceId, GroupPage]:
-        """Return the pages of a turn, with the marks of their messages."""
+        """Return the pages of a turn, with the metadata of their messages."""
         now_ms = self._parts.clock_ms()
         self._state.jobs.ids.forget_saved()
 
@@ -237,23 +237,29 @@ class WaitingDriver:
 
     async def supply(self, job: GroupJob, message: StoredMessage) -> None:
         """Give a job its message with the payload that it has lacked."""
-        marks = await self._work.wait_and_run(partial(self._marks, [message]))
-        self._state.jobs.supply(job, message, marks.get(job.content_id), trio.current_time())
+        metadata = await self._work.wait_and_run(partial(self._metadata, [message]))
+        self._state.jobs.supply(job, message, metadata.get(job.content_id), trio.current_time())
 
     def _marked(self, page: GroupPage) -> GroupPage:
-        return page._replace(marks=marks) if (marks := self._marks(page.messages)) else page
+        return (
+            page._replace(metadata=metadata)
+            if (metadata := self._metadata(page.messages))
+            else page
+        )
 
-    def _marks(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMarks]:
+    def _metadata(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMetadata]:
         found, per_sender = {}, self._state.dispatcher.settings.ids_per_sender
         # Peers need not all list each other, but they agree on when the group was created.
         record = self._record()
         cluster = {*self._parts.replicas.relays, str(record.created_ms)}
         for message in messages:
-            marks = marks_of(message, per_sender=per_sender, group=record.name, cluster=cluster)
-            if marks is not None:
+            metadata = metadata_of(
+                message, per_sender=per_sender, group=record.name, cluster=cluster
+            )
+            if metadata is not None:
                 with suppress(OSError):  # a repeated job is better than a group that stands still
-                    marks = self.table.look_up(marks, self._state.jobs.ids.window_ms)
-                found[message.header.content_id] = marks
+                    metadata = self.table.look_up(metadata, self._state.jobs.ids.window_ms)
+                found[message.header.content_id] = metadata
         return found
 
     # Peers.

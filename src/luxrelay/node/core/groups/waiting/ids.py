@@ -17,16 +17,16 @@ from typing import Final
 from luxrelay.bus import ContentId
 from luxrelay.bus.records.envelope import MARKER, read_envelope
 from luxrelay.node.core.groups.jobs.records import GroupJob, sent_ms
-from luxrelay.node.core.groups.values import ID_KEY_BYTES, TIME_MS_MAX, JobId, JobMarks
+from luxrelay.node.core.groups.values import ID_KEY_BYTES, TIME_MS_MAX, JobId, JobMetadata
 from luxrelay.node.store import StoredMessage
 
 UNSAVED_MAX: Final = 65_536
 """Finished ids that wait for a disk that refuses them; a further one makes the oldest run again."""
 
 
-def marks_of(
+def metadata_of(
     message: StoredMessage, *, per_sender: bool, group: str = "", cluster: Container[str] = ()
-) -> JobMarks | None:
+) -> JobMetadata | None:
     """Return the id and the delay of a message; None if it has neither.
 
     ``cluster`` has the names by which a retry can mean the group here, and not a partner's.
@@ -39,19 +39,19 @@ def marks_of(
     envelope, time_ms, job_id = found[0], min(header.timestamp, TIME_MS_MAX), None
     is_elsewhere = envelope.cluster and not any(each in cluster for each in envelope.cluster)
     if is_elsewhere or (envelope.groups and group not in envelope.groups):
-        return JobMarks(None, is_foreign=True)
+        return JobMetadata(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
         scope = header.sender_address if per_sender else b""
         digest = blake2b(envelope.id.encode(), digest_size=ID_KEY_BYTES, key=scope)
         job_id = JobId(digest.digest(), time_ms)
     not_before_ms = time_ms + envelope.delay_ms if envelope.delay_ms else 0
-    return JobMarks(job_id, not_before_ms) if job_id or not_before_ms else None
+    return JobMetadata(job_id, not_before_ms) if job_id or not_before_ms else None
 
 
 def since_ms(message: StoredMessage, now_ms: int) -> int:
     """Return from when a message's age counts; that is after ``now_ms`` only for a delay."""
-    marks = marks_of(message, per_sender=False)
-    return max(min(sent_ms(message), now_ms), marks.not_before_ms if marks else 0)
+    metadata = metadata_of(message, per_sender=False)
+    return max(min(sent_ms(message), now_ms), metadata.not_before_ms if metadata else 0)
 
 
 class JobIds:

@@ -29,7 +29,7 @@ from luxrelay.node.core.groups.storage.saved_jobs import pack_json, pack_of
 from luxrelay.node.core.groups.values import (
     FinishedMessage,
     JobId,
-    JobMarks,
+    JobMetadata,
     Slot,
     TableVersion,
     WaitingRow,
@@ -190,16 +190,16 @@ class WaitingTable:
 
     # Ids.
 
-    def look_up(self, marks: JobMarks, window_ms: int) -> JobMarks:
-        """Return the marks of a message with what the table has of its id."""
-        if marks.job_id is None:
-            return marks
-        near = *marks.job_id, window_ms
+    def look_up(self, metadata: JobMetadata, window_ms: int) -> JobMetadata:
+        """Return the metadata of a message with what the table has of its id."""
+        if metadata.job_id is None:
+            return metadata
+        near = *metadata.job_id, window_ms
         if self._select("SELECT 1 FROM ids WHERE " + _NEAR, *near):  # noqa: S608  constants
-            return marks._replace(is_finished=True)
+            return metadata._replace(is_finished=True)
         query = "SELECT due_ms FROM jobs INDEXED BY by_id WHERE taken = 0 AND is_copy = 0 AND "
         found = self._select(query + _NEAR, *near)
-        return marks._replace(first_due_ms=found[0][0]) if found else marks
+        return metadata._replace(first_due_ms=found[0][0]) if found else metadata
 
     def ids_of(self, content_ids: Iterable[ContentId]) -> dict[ContentId, JobId]:
         """Return the ids of those messages that have run with one."""

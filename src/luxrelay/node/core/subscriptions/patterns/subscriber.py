@@ -15,7 +15,7 @@ from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.model.requests import PATTERN_LANES_MAX, SubscribeRequest
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.feed import CommitNotice
-from luxrelay.node.core.subscriptions.budget import Owner, PositionClaim
+from luxrelay.node.core.subscriptions.budget import Owner, PositionReservation
 from luxrelay.node.core.subscriptions.horizon import StartTimes
 from luxrelay.node.core.subscriptions.lane_table import Heads, LaneHead
 from luxrelay.node.core.subscriptions.patterns.router import PatternRouter
@@ -54,11 +54,11 @@ class PatternSubscriptions:
             GatewayError: the token allows none of its topics, or its positions find no room.
 
         """
-        claim = PositionClaim(self._shared.budget, Owner(caller.key, caller.trusted))
+        reservation = PositionReservation(self._shared.budget, Owner(caller.key, caller.trusted))
         sink.topic_of = self._names.name_of
-        with claim.held():
+        with reservation.held():
             subscriber = PatternSubscriber(
-                self._shared, request, sink, claim, self._names, caller=caller
+                self._shared, request, sink, reservation, self._names, caller=caller
             )
             self._router.join(subscriber)  # before the search, or a commit meanwhile is missed
             try:
@@ -77,7 +77,7 @@ class PatternSubscriber(SubscriptionDriver):
         shared: SubscriptionContext,
         request: SubscribeRequest,
         sink: Sink,
-        claim: PositionClaim,
+        reservation: PositionReservation,
         names: TopicDirectory,
         *,
         caller: Caller,
@@ -88,7 +88,7 @@ class PatternSubscriber(SubscriptionDriver):
             shared,
             request,
             sink,
-            claim,
+            reservation,
             confined=confined,
             selects=self._selects,
             followed=self.selection,

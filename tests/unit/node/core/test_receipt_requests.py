@@ -8,22 +8,22 @@ import pytest
 from luxrelay.bus import SigningKey
 from luxrelay.bus.proofs.storage_proof import LEAVES_MAX, PATH_BYTES
 from luxrelay.bus.proofs.storage_receipt import StorageReceipt, peer_text, statement
-from luxrelay.node.core.commit.claims import Claim, CommitClaims, Signed
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequest, ReceiptRequests, Signed
 
 KEY = SigningKey.generate()
 RELAY = peer_text(KEY.public_field[1:])
 
 
 def commit_of(shared):
-    claims = [
-        Claim(bytes(16), each, [RELAY], lambda _: None, [sha3_256(b"%d" % at).digest()])
+    receipt_requests = [
+        ReceiptRequest(bytes(16), each, [RELAY], lambda _: None, [sha3_256(b"%d" % at).digest()])
         for at, each in enumerate(shared)
     ]
-    return CommitClaims(claims, b"seed")
+    return ReceiptRequests(receipt_requests, b"seed")
 
 
 def signed(commit, held=None, key=KEY):
-    held = held or bytes([1] * len(commit.claims))
+    held = held or bytes([1] * len(commit.receipt_requests))
     return Signed(held, [key.sign(each.root) for each in commit.statements.trees(held)])
 
 
@@ -32,28 +32,32 @@ def test_each_request_gets_a_proof_of_one_length_for_its_own_messages(count, sig
     commit = commit_of([True] * count)
     commit.answered(RELAY, answer := signed(commit))
     assert len(answer.signatures) == signatures
-    leaves = [statement(each.nonce, each.ids) for each in commit.claims]
-    for claim in commit.claims:
-        receipt = StorageReceipt.of(claim.receipts[RELAY].to_json())
-        assert receipt.verify(claim.nonce, claim.ids)
+    leaves = [statement(each.nonce, each.ids) for each in commit.receipt_requests]
+    for receipt_request in commit.receipt_requests:
+        receipt = StorageReceipt.of(receipt_request.receipts[RELAY].to_json())
+        assert receipt.verify(receipt_request.nonce, receipt_request.ids)
         assert len(receipt.path) == PATH_BYTES
         assert not any(each in receipt.path for each in leaves)
-        assert not receipt.verify(b"\x01" * 16, claim.ids)
-        assert not receipt.verify(claim.nonce, [bytes(32)])
-        assert not replace(receipt, path=receipt.path[32:]).verify(claim.nonce, claim.ids)
+        assert not receipt.verify(b"\x01" * 16, receipt_request.ids)
+        assert not receipt.verify(receipt_request.nonce, [bytes(32)])
+        assert not replace(receipt, path=receipt.path[32:]).verify(
+            receipt_request.nonce, receipt_request.ids
+        )
 
 
 def test_a_released_client_gets_a_signature_of_its_own():
     commit = commit_of([True, False, True])
     commit.answered(RELAY, signed(commit))
-    claim = commit.claims[1]
-    assert claim.receipts[RELAY] == StorageReceipt.signed(KEY, claim.nonce, claim.ids, [0])
+    receipt_request = commit.receipt_requests[1]
+    assert receipt_request.receipts[RELAY] == StorageReceipt.signed(
+        KEY, receipt_request.nonce, receipt_request.ids, [0]
+    )
 
 
 def test_a_request_that_the_peer_does_not_hold_gets_no_receipt():
     commit = commit_of([True] * 3)
     commit.answered(RELAY, signed(commit, bytes([1, 0, 1])))
-    assert [len(each.receipts) for each in commit.claims] == [1, 0, 1]
+    assert [len(each.receipts) for each in commit.receipt_requests] == [1, 0, 1]
 
 
 @pytest.mark.parametrize("lie", ["another key", "more than it has signed", "too few signatures"])
@@ -65,4 +69,4 @@ def test_a_false_answer_counts_for_nothing(lie):
         "too few signatures": Signed(b"\x01\x01", []),
     }
     commit.answered(RELAY, answer[lie])
-    assert not any(each.receipts for each in commit.claims)
+    assert not any(each.receipts for each in commit.receipt_requests)

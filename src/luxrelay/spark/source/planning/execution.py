@@ -1,4 +1,4 @@
-"""`StreamRun`: the state of one run of a streaming query, from its start until it stops. Pure."""
+"""`StreamExecution`: the state of a streaming query, from its start until it stops. Pure."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -16,7 +16,7 @@ class Running(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class StreamRun:
+class StreamExecution:
     """Only `RelayStreamReader` replaces it; the planners get it as an argument."""
 
     first: frozenset[str] | None = None

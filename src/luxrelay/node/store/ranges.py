@@ -1,7 +1,7 @@
-"""Runs of a lane's sequences: those stored beyond its contiguous head, and those released.
+"""Ranges of a lane's sequences: those stored beyond its contiguous head, and those released.
 
-Held runs are disjoint, never adjacent, and sorted. There is at most one per stored message, so
-``max_storage_bytes`` bounds their number. Adding costs O(log runs) and one list insertion.
+Held ranges are disjoint, never adjacent, and sorted. There is at most one per stored message, so
+``max_storage_bytes`` bounds their number. Adding costs O(log ranges) and one list insertion.
 
 Does no I/O.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 
-class ReleasedRun(NamedTuple):
+class ReleasedRange(NamedTuple):
     """Consecutive sequences of a lane that were finished and deleted."""
 
     first: int
@@ -20,13 +20,13 @@ class ReleasedRun(NamedTuple):
     """None of their messages is dated later."""
 
 
-def spans(runs: Iterable[ReleasedRun]) -> list[tuple[int, int]]:
-    """Return the first and the last sequence of each run."""
-    return [(run.first, run.last) for run in runs]
+def spans(ranges: Iterable[ReleasedRange]) -> list[tuple[int, int]]:
+    """Return the first and the last sequence of each range."""
+    return [(span.first, span.last) for span in ranges]
 
 
-class HeldRuns:
-    """A set of sequence numbers as sorted runs ``[first, last]``."""
+class HeldRanges:
+    """A set of sequence numbers as sorted ranges ``[first, last]``."""
 
     __slots__ = ("_firsts", "_lasts")
 
@@ -41,19 +41,19 @@ class HeldRuns:
         at = bisect_right(self._firsts, seq) - 1
         return at >= 0 and seq <= self._lasts[at]
 
-    def runs(self) -> list[tuple[int, int]]:
-        """Return the runs in ascending order."""
+    def ranges(self) -> list[tuple[int, int]]:
+        """Return the ranges in ascending order."""
         return list(zip(self._firsts, self._lasts, strict=True))
 
-    def copy(self) -> HeldRuns:
+    def copy(self) -> HeldRanges:
         """Return an independent copy."""
-        twin = HeldRuns()
+        twin = HeldRanges()
         twin._firsts = self._firsts.copy()
         twin._lasts = self._lasts.copy()
         return twin
 
     def add(self, seq: int) -> None:
-        """Hold ``seq``, joined to the runs it touches."""
+        """Hold ``seq``, joined to the ranges it touches."""
         firsts, lasts = self._firsts, self._lasts
         at = bisect_right(firsts, seq)
         if at and seq <= lasts[at - 1]:
@@ -71,8 +71,8 @@ class HeldRuns:
             firsts.insert(at, seq)
             lasts.insert(at, seq)
 
-    def add_run(self, first: int, last: int) -> None:
-        """Hold a range, joined to the runs it touches."""
+    def add_range(self, first: int, last: int) -> None:
+        """Hold a range, joined to the ranges it touches."""
         firsts, lasts = self._firsts, self._lasts
         start, stop = bisect_left(lasts, first - 1), bisect_right(firsts, last + 1)
         if start < stop:
@@ -80,12 +80,12 @@ class HeldRuns:
         firsts[start:stop], lasts[start:stop] = [first], [last]
 
     def prepend(self, first: int, last: int) -> None:
-        """Hold a run that lies below all others and touches none."""
+        """Hold a range that lies below all others and touches none."""
         self._firsts.insert(0, first)
         self._lasts.insert(0, last)
 
     def take_from(self, head: int) -> int:
-        """Remove the runs that begin at or below ``head + 1``; return the new contiguous head."""
+        """Remove the ranges that begin at or below ``head + 1``; return the new contiguous head."""
         taken = 0
         while taken < len(self._firsts) and self._firsts[taken] <= head + 1:
             head = max(head, self._lasts[taken])

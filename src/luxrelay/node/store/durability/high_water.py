@@ -5,9 +5,9 @@ rows missing. With durability ``os``, a power cut also loses what the system had
 
 The mark holds the sequence number of the last row, the number of messages, and the heads of the
 `HEADS_MAX` namespaces written last. While there are writes, a thread rewrites it at most every
-``mark_interval_ms`` and *then* syncs the log, so a mark may claim more than is on disk, never less.
-With ``os`` a crash thus loses at most one interval, and what the mark claimed is reported with its
-namespaces. Closing writes a last mark.
+``high_water_interval_ms`` and *then* syncs the log, so a mark may claim more than is on disk, never
+less. With ``os`` a crash thus loses at most one interval, and what the mark claimed is reported
+with its namespaces. Closing writes a last mark.
 
 Changes here also concern docs/explanation/store.md and tests/chaos.
 
@@ -144,24 +144,28 @@ def read(folder: Path) -> HighWaterMark | Loss | None:
         return Loss(rows=0, messages=0, namespaces={}, others=0, unreadable=True)
 
 
-def compare(mark: HighWaterMark | Loss | None, sequence: int, ledger: Ledger) -> Loss | None:
+def compare(
+    high_water_mark: HighWaterMark | Loss | None, sequence: int, ledger: Ledger
+) -> Loss | None:
     """Return what the store lacks compared with a mark; None for nothing, or without a mark."""
-    if not isinstance(mark, HighWaterMark):
-        return mark
-    if sequence >= mark.sequence:
+    if not isinstance(high_water_mark, HighWaterMark):
+        return high_water_mark
+    if sequence >= high_water_mark.sequence:
         return None
-    latest = {name: ledger.head(name).latest_seq for name in mark.heads}
+    latest = {name: ledger.head(name).latest_seq for name in high_water_mark.heads}
     return Loss(
-        rows=mark.sequence - sequence,
-        messages=max(0, mark.messages - ledger.messages),
+        rows=high_water_mark.sequence - sequence,
+        messages=max(0, high_water_mark.messages - ledger.messages),
         namespaces={
-            name: (latest[name], was) for name, was in mark.heads.items() if latest[name] < was
+            name: (latest[name], was)
+            for name, was in high_water_mark.heads.items()
+            if latest[name] < was
         },
-        others=mark.others,
+        others=high_water_mark.others,
     )
 
 
-def write(folder: Path, mark: HighWaterMark) -> None:
+def write(folder: Path, high_water_mark: HighWaterMark) -> None:
     """Replace the mark atomically and durably.
 
     Raises:
@@ -169,12 +173,12 @@ def write(folder: Path, mark: HighWaterMark) -> None:
 
     """
     try:
-        write_whole(folder / MARK, mark.encode())
+        write_whole(folder / MARK, high_water_mark.encode())
     except OSError as error:
         raise _refused(error, folder) from error
 
 
-class MarkWriter:
+class HighWaterWriter:
     """Writes a mark after each write to the store, at most once an interval."""
 
     def __init__(
@@ -194,7 +198,7 @@ class MarkWriter:
         self._after = after
         self._work = threading.Event()
         self._stop = threading.Event()
-        self.marks = 0
+        self.written = 0
         """Marks written."""
         self._thread = threading.Thread(target=self._run, name="store-mark", daemon=True)
         self._thread.start()
@@ -218,7 +222,7 @@ class MarkWriter:
             self._work.clear()
             try:
                 write(self._folder, self._take())
-                self.marks += 1
+                self.written += 1
                 self._after()
             except StoreError:
                 pass  # the next put will hit the same disk error and report it

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.node.store import RelayStore, RelayStoreConfig
-from luxrelay.node.store.durability import marks
-from luxrelay.node.store.durability.marks import (
+from luxrelay.node.store.durability import high_water
+from luxrelay.node.store.durability.high_water import (
     HEADS_MAX,
     MARK,
     NAMED_MAX,
     HighWaterMark,
+    HighWaterWriter,
     Loss,
-    MarkWriter,
 )
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.namespaces import NamespaceState
@@ -61,9 +61,9 @@ def test_the_largest_mark_is_read(tmp_path: Path) -> None:
     """A mark with as many names as it may have fits into what is read (HEADS_MAX)."""
     heads = {NamespaceId(n.to_bytes(20, "big")): 2**64 - 1 for n in range(HEADS_MAX)}
     mark = HighWaterMark(sequence=2**64, messages=2**40, heads=heads)
-    marks.write(tmp_path, mark)
+    high_water.write(tmp_path, mark)
 
-    assert marks.read(tmp_path) == mark
+    assert high_water.read(tmp_path) == mark
 
 
 def test_more_names_are_counted(database: Database) -> None:
@@ -75,7 +75,7 @@ def test_more_names_are_counted(database: Database) -> None:
     recent.wrote(names)
     recent.wrote(names[3:5])
 
-    mark = recent.mark(9, ledger)
+    mark = recent.high_water_mark(9, ledger)
 
     assert dict(mark.heads) == dict.fromkeys(names[3:], 4)
     assert mark.others == 3
@@ -84,7 +84,7 @@ def test_more_names_are_counted(database: Database) -> None:
 def wait_for_mark(store: RelayStore) -> None:
     """Return when what was written before is marked: a mark that was under way may not know it."""
     marked = threading.Semaphore(0)
-    marker = store._marker
+    marker = store._high_water_writer
     assert marker is not None
     after = marker._after
 
@@ -106,7 +106,7 @@ def test_what_the_log_lost_is_named(
     """A log cut by a crash: how many rows, messages, and which sequences (ADR 0006 §4)."""
     config = RelayStoreConfig(
         durability=durability,  # type: ignore[arg-type]  # as a file gives it
-        mark_interval_ms=1,
+        high_water_interval_ms=1,
     )
     with RelayStore.open(tmp_path / "store", config, now_ms=now) as store:
         store.put_many([forge.message(seq) for seq in (1, 2)], now)
@@ -173,7 +173,7 @@ def test_a_disk_that_refuses_the_mark_ends_nothing(tmp_path: Path) -> None:
         return HighWaterMark(sequence=1, messages=0)
 
     done = threading.Event()
-    marker = MarkWriter(folder, 0.0, take, done.set)
+    marker = HighWaterWriter(folder, 0.0, take, done.set)
     marker.touch()
     assert failed.wait(30)
     folder.mkdir()
@@ -181,4 +181,4 @@ def test_a_disk_that_refuses_the_mark_ends_nothing(tmp_path: Path) -> None:
         marker.touch()
     marker.close()
 
-    assert marks.read(folder) == HighWaterMark(sequence=1, messages=0)
+    assert high_water.read(folder) == HighWaterMark(sequence=1, messages=0)

@@ -1,14 +1,15 @@
 """The highest acknowledged sequence of a lane, remembered in the user's state folder.
 
 A relay that lost its store names an old head, and a sender that believed it would sign its own
-sequences again. The mark is the name of an empty file, ``NETWORK.SEQUENCE`` in a folder of the
-lane. A writer renames the mark, or creates the higher name before it removes lower ones, so
-processes with one key need no lock, the mark never goes back, and no file can be half written.
-Nothing is synced: after a power cut the mark may be old, and the relay's head decides as it would
-without one.
+sequences again. The saved sequence is the name of an empty file, ``NETWORK.SEQUENCE`` in a folder
+of the lane. A writer renames the file, or creates the higher name before it removes lower
+ones, so processes with one key need no lock, the saved sequence never goes back, and no file can be
+half written. Nothing is synced: after a power cut the saved sequence may be old, and the relay's
+head decides as it would without one.
 
-The marks of the 65,536 lanes that were written last are kept. A sender whose mark has gone follows
-the relay's head, and readers recognise a sequence that it signs again by the newer timestamp.
+The saved sequences of the 65,536 lanes that were written last are kept. A sender whose saved
+sequence has gone follows the relay's head, and readers recognise a sequence that it signs again by
+the newer timestamp.
 """
 
 import heapq
@@ -26,7 +27,7 @@ from luxrelay.bus import NamespaceId
 
 _LOG: Final = logging.getLogger("luxrelay.client")
 _ANY: Final = "any"
-"""The network of a sender whose relay names none. It shares its mark with all networks, because
+"""The network of a sender whose relay names none. It shares a sequence with all networks, because
 a needless gap is better than a sequence that is signed twice."""
 _NAME: Final = re.compile(r"([0-9a-z]+)\.([0-9]{1,16})")
 _SHARD_LANES_MAX: Final = 256
@@ -59,8 +60,8 @@ def state_home() -> str:
     return named if Path(named).is_absolute() else ""
 
 
-class LaneMark:
-    """The mark of one lane in one network. A folder that cannot be used causes one warning.
+class SavedSequence:
+    """The saved sequence of one lane in one network. An unusable folder causes one warning.
 
     Args:
         lane: The sender's lane.
@@ -77,35 +78,35 @@ class LaneMark:
         self._usable = home is not None
         self._warned = False
         self._seen: list[int] = []
-        """The marks of this network at the last listing."""
+        """The saved sequences of this network at the last listing."""
 
     def read(self) -> int:
         """Return the highest sequence that any process has noted; 0 for none."""
         ours = (self._network, _ANY)
-        marks = self._marks()
-        return max((seq for net, seq in marks if net in ours or self._network == _ANY), default=0)
+        saved = self._list()
+        return max((seq for net, seq in saved if net in ours or self._network == _ANY), default=0)
 
     def noted_ms(self) -> int:
-        """Return when the mark was last raised, Unix milliseconds; 0 if that is not known."""
+        """Return when the sequence was last raised, Unix milliseconds; 0 if that is not known."""
         try:
             return self._folder.stat().st_mtime_ns // 1_000_000
         except OSError:
             return 0
 
     def forget(self, seq: int) -> None:
-        """Remove the mark, unless another process has raised it above ``seq``."""
+        """Remove the saved sequence, unless another process has raised it above ``seq``."""
         with suppress(OSError):
             (self._folder / f"{self._network}.{seq}").unlink()
 
     def note(self, seq: int) -> None:
-        """Raise the mark to an acknowledged sequence."""
+        """Raise the saved sequence to an acknowledged sequence."""
         if len(self._seen) == 1 and self._seen[0] < seq:
             prefix = f"{self._folder}{os.sep}{self._network}."
             with suppress(OSError):  # another process has moved it
                 os.rename(f"{prefix}{self._seen[0]}", f"{prefix}{seq}")  # noqa: PTH104  at each batch
                 self._seen = [seq]
                 return
-        own = [each for net, each in self._marks() if net == self._network]
+        own = [each for net, each in self._list() if net == self._network]
         if seq <= max(own, default=0):
             return
         if not self._usable:
@@ -123,7 +124,7 @@ class LaneMark:
             with suppress(OSError):  # another process was faster
                 (self._folder / f"{self._network}.{lower}").unlink()
 
-    def _marks(self) -> list[tuple[str, int]]:
+    def _list(self) -> list[tuple[str, int]]:
         try:
             names = os.listdir(self._folder)  # noqa: PTH208 - no Path for each name, at each batch
         except FileNotFoundError:
@@ -131,9 +132,9 @@ class LaneMark:
         except OSError as error:
             self._warn(error)
             return []
-        marks = [(found[1], int(found[2])) for found in map(_NAME.fullmatch, names) if found]
-        self._seen = [seq for network, seq in marks if network == self._network]
-        return marks
+        saved = [(found[1], int(found[2])) for found in map(_NAME.fullmatch, names) if found]
+        self._seen = [seq for network, seq in saved if network == self._network]
+        return saved
 
     def _make_folder(self) -> None:
         shard = self._folder.parent

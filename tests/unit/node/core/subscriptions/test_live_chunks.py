@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from luxrelay.bus import NamespaceId
-from luxrelay.node.core.subscriptions import live_runs
-from luxrelay.node.core.subscriptions.live_runs import SHARED_MS, LiveRuns
+from luxrelay.node.core.subscriptions import live_chunks
+from luxrelay.node.core.subscriptions.live_chunks import SHARED_MS, LiveChunks
 from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.testing import message_line
 
@@ -49,8 +49,8 @@ def test_how_long_a_run_is_shared(  # noqa: PLR0917  fixtures and cases
     shared: bool,
 ) -> None:
     """What was encoded of it goes with it."""
-    monkeypatch.setattr(live_runs, "SHARED_BYTES_MAX", kept_max)
-    runs = LiveRuns(store, messages_max=10, bytes_max=10_000)
+    monkeypatch.setattr(live_chunks, "SHARED_BYTES_MAX", kept_max)
+    runs = LiveChunks(store, messages_max=10, bytes_max=10_000)
     (first,) = runs.behind([(A, 0)], 1, NOW)
     runs.encoded[(first,)] = b""
 
@@ -73,7 +73,7 @@ def test_an_answer_ends_at_a_bound_or_a_lane_that_memory_has_not(
     store: RelayStore, messages_max: int, bytes_max: int, second: NamespaceId, sizes: list[int]
 ) -> None:
     """One message always fits."""
-    runs = LiveRuns(store, messages_max=messages_max, bytes_max=bytes_max)
+    runs = LiveChunks(store, messages_max=messages_max, bytes_max=bytes_max)
 
     found = runs.behind([(A, 0), (second, 0), (B, 3)], 1, NOW)
 

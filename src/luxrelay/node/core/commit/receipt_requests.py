@@ -16,7 +16,7 @@ from luxrelay.bus.proofs.storage_receipt import StorageReceipt, is_signed, state
 SEED_BYTES: Final = 16
 
 
-class Claimed(NamedTuple):
+class ToSign(NamedTuple):
     """What one request wants signed."""
 
     nonce: bytes
@@ -27,38 +27,44 @@ class Claimed(NamedTuple):
 
 
 class Signed(NamedTuple):
-    """A relay's answer to the claims of a commit."""
+    """A relay's answer to the receipt requests of a commit."""
 
     held: bytes
-    """For each claim, 1 if all its messages are synced."""
+    """For each receipt request, 1 if all its messages are synced."""
     signatures: Sequence[bytes]
     """One for each tree."""
 
 
 class _Tree(NamedTuple):
     root: bytes
-    claims: Sequence[int]
+    receipt_requests: Sequence[int]
     proofs: ProofTree | None
 
 
-class ClaimDigests:
-    """The digests that are signed for some claims; ``seed`` hides the claims from each other."""
+class ReceiptDigests:
+    """The digests that are signed for some requests; ``seed`` hides them from each other."""
 
-    def __init__(self, seed: bytes, claims: Sequence[Claimed]) -> None:
-        self.seed, self.claims = seed, claims
+    def __init__(self, seed: bytes, receipt_requests: Sequence[ToSign]) -> None:
+        self.seed, self.receipt_requests = seed, receipt_requests
         self._trees: dict[bytes, list[_Tree]] = {}
 
     def trees(self, held: bytes) -> list[_Tree]:
-        """Return what a relay signs that holds these claims; usually all relays hold the same."""
+        """Return what a relay signs that holds these requests; usually all relays hold the same."""
         if (trees := self._trees.get(held)) is None:
             trees = self._trees[held] = self._build(held)
         return trees
 
     def _build(self, held: bytes) -> list[_Tree]:
-        claims = self.claims
-        leaves = {at: statement(x.nonce, x.ids) for at, x in enumerate(claims) if held[at]}
-        trees = [_Tree(leaf, [at], None) for at, leaf in leaves.items() if not claims[at].shared]
-        shared = [at for at in leaves if claims[at].shared]
+        receipt_requests = self.receipt_requests
+        leaves = {
+            at: statement(x.nonce, x.ids) for at, x in enumerate(receipt_requests) if held[at]
+        }
+        trees = [
+            _Tree(leaf, [at], None)
+            for at, leaf in leaves.items()
+            if not receipt_requests[at].shared
+        ]
+        shared = [at for at in leaves if receipt_requests[at].shared]
         for first in range(0, len(shared), LEAVES_MAX):
             part = shared[first : first + LEAVES_MAX]
             # No two trees may share a salt, because a client learns its own.
@@ -68,14 +74,14 @@ class ClaimDigests:
 
 
 @dataclass(slots=True, eq=False)
-class Claim:
+class ReceiptRequest:
     """One request for replicas; the thread of its commit has it first, and then the loop."""
 
     nonce: bytes
     shared: bool
     counted: Collection[str]
     """The relays whose receipts count."""
-    changed: Callable[[Claim], None]
+    changed: Callable[[ReceiptRequest], None]
     """Called on the loop when a link has answered, or will not."""
     ids: Sequence[ContentId] = ()
     receipts: dict[str, StorageReceipt] = field(default_factory=dict)
@@ -84,28 +90,33 @@ class Claim:
     over: bool = False
 
 
-class CommitClaims:
-    """The claims whose messages one commit has all stored as new."""
+class ReceiptRequests:
+    """The receipt requests whose messages one commit has all stored as new."""
 
-    def __init__(self, claims: Sequence[Claim], seed: bytes) -> None:
-        self.claims = claims
-        self.statements = ClaimDigests(seed, [Claimed(x.nonce, x.ids, x.shared) for x in claims])
+    def __init__(self, receipt_requests: Sequence[ReceiptRequest], seed: bytes) -> None:
+        self.receipt_requests = receipt_requests
+        self.statements = ReceiptDigests(
+            seed, [ToSign(x.nonce, x.ids, x.shared) for x in receipt_requests]
+        )
 
     @property
     def over(self) -> bool:
         """Whether no request waits any more."""
-        return all(each.over for each in self.claims)
+        return all(each.over for each in self.receipt_requests)
 
     def add(self, relay: str, signed: Signed) -> None:
-        """Give each claim its receipt of a relay."""
+        """Give each receipt request its receipt of a relay."""
         for tree, signature in zip(
             self.statements.trees(signed.held), signed.signatures, strict=True
         ):
-            for leaf, at in enumerate(tree.claims):
-                if not (claim := self.claims[at]).over and relay in claim.counted:
-                    claim.receipts[relay] = StorageReceipt(
+            for leaf, at in enumerate(tree.receipt_requests):
+                if (
+                    not (receipt_request := self.receipt_requests[at]).over
+                    and relay in receipt_request.counted
+                ):
+                    receipt_request.receipts[relay] = StorageReceipt(
                         relay=relay,
-                        messages=tuple(range(len(claim.ids))),
+                        messages=tuple(range(len(receipt_request.ids))),
                         signature=signature,
                         path=b"" if tree.proofs is None else tree.proofs.path(leaf),
                     )
@@ -116,13 +127,13 @@ class CommitClaims:
             return
         if signed is not None and self._is_valid(relay, signed):
             self.add(relay, signed)
-        for claim in self.claims:
-            if relay in claim.awaited:
-                claim.awaited.remove(relay)
-                claim.changed(claim)
+        for receipt_request in self.receipt_requests:
+            if relay in receipt_request.awaited:
+                receipt_request.awaited.remove(relay)
+                receipt_request.changed(receipt_request)
 
     def _is_valid(self, relay: str, signed: Signed) -> bool:
-        if len(signed.held) != len(self.claims):
+        if len(signed.held) != len(self.receipt_requests):
             return False
         trees = self.statements.trees(signed.held)
         return len(trees) == len(signed.signatures) and all(
