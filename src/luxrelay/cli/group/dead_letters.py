@@ -3,9 +3,10 @@
 import argparse
 import base64
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
+from itertools import groupby
 from typing import Final
 
 from luxrelay.base.parsing.wire import to_hex
@@ -24,6 +25,7 @@ from luxrelay.cli.common.owners import add_owner, admitted, chosen_owners
 from luxrelay.cli.common.passphrase import add_passphrase_file
 from luxrelay.cli.common.quotas import add_fee, chosen_fee
 from luxrelay.cli.group.retried import PublishedLetter, RetryRecord, signer_of
+from luxrelay.cli.group.retry_batches import Retry, in_batches, publish_retries
 from luxrelay.cli.group.retry_copies import RetryCopies
 from luxrelay.client import Checks, Query
 from luxrelay.client.client import Client
@@ -36,8 +38,6 @@ from luxrelay.errors import (
 
 _ID_CHARS: Final = 12
 _PAYLOAD_CHARS: Final = 60
-_RECORDED_TOGETHER: Final = 64
-"""Retries that one request records; a kill repeats at most so many."""
 
 
 def register(actions: SubParsers) -> None:
@@ -273,6 +273,16 @@ def _key_for_retries(arguments: argparse.Namespace) -> SigningKey:
     )
 
 
+def _retries(
+    jobs: Iterable[list[PublishedLetter]], copies: RetryCopies, *, may_cross: bool
+) -> Iterator[Retry]:
+    for letters in jobs:
+        if (payload := letters[0].letter.payload) is None:
+            print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
+        elif (blob := copies.blob(letters, payload, may_cross=may_cross)) is not None:
+            yield Retry(letters, blob, is_withheld=copies.is_shared and is_private_retry(blob))
+
+
 def _retry(arguments: argparse.Namespace) -> int:
     if bool(arguments.ids) == arguments.all or not all(arguments.ids):
         raise UsageError("give either ids or --all", where="ID")
@@ -280,7 +290,6 @@ def _retry(arguments: argparse.Namespace) -> int:
     record = RetryRecord(relays, _source(arguments))
     copies = RetryCopies(relays, arguments.topic)
     jobs, left_out = _chosen(arguments, record, copies)
-    done, unrecorded = list[str](), list[PublishedLetter]()
     config, opened = PublisherConfig(remember=True), ExitStack()
 
     @cache
@@ -291,28 +300,13 @@ def _retry(arguments: argparse.Namespace) -> int:
         made = Client(relays, key=key, fee=fee, config=config, encrypted=[arguments.topic])
         return opened.enter_context(made)
 
-    try:
-        with opened:
-            for letters in jobs:
-                if (payload := letters[0].letter.payload) is None:
-                    print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
-                    continue
-                if (
-                    blob := copies.blob(letters, payload, may_cross=arguments.partners_too)
-                ) is None:
-                    continue
-                is_withheld = copies.is_shared and is_private_retry(blob)
-                # Published first, so that a crash repeats a retry and loses none.
-                sender = client(is_withheld=is_withheld)
-                sender._call(sender._inner._publish_blob, arguments.topic, blob)  # noqa: SLF001
-                done.append(letters[0].id)
-                unrecorded += letters
-                if len(unrecorded) >= _RECORDED_TOGETHER:
-                    record.add(unrecorded)
-                    unrecorded = []
-    finally:
-        if unrecorded:
-            record.add(unrecorded)
+    done: list[str] = []
+    retries = _retries(jobs, copies, may_cross=arguments.partners_too)
+    with opened:
+        for is_withheld, same_key in groupby(retries, lambda each: each.is_withheld):
+            for batch in in_batches(same_key):
+                publish_retries(client(is_withheld=is_withheld), arguments.topic, batch, record)
+                done += (each.letters[0].id for each in batch)
     if arguments.json:
         print_json({"topic": arguments.topic, "retried": done})
     else:

@@ -129,6 +129,8 @@ class EventLogLimiter:
             key = event.sender, "refused messages"
         elif isinstance(event, Waiting):
             key = event.namespace_id, "lanes that wait for messages"
+        elif isinstance(event, Blocked):
+            key = event.reason, "blocked jobs"
         else:
             return True
         if key in self._shown or len(self._shown) >= LINES_MAX:

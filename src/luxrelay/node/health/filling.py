@@ -27,5 +27,7 @@ def _described(store: RelayStore, hosted: HostedNamespaces, account: NamespaceId
     for rule in store.config.topic_rules.patterns:
         if rule.account == account:
             return f"the pattern {rule.text}"
+        if rule.letter_account == account:
+            return f"the room for the dead letters of {rule.text}"
     name = hosted.name_of(account)
     return f"the topic {name!r}" if name else f"the namespace {account.hex()}"

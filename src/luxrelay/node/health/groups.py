@@ -16,7 +16,7 @@ EXPIRED_MS: Final = 600_000
 """How long the warning about lost messages lasts."""
 _REMEDIES: Final = {
     "payload": "start the relay that has it; the group goes on when it comes, or expires",
-    "dead_letter": "carry the dead-letter topic, and let the relay's key write to it",
+    "dead_letter": "carry the dead-letter topic, give it room, and let the relay's key write to it",
 }
 
 

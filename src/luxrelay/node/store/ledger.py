@@ -198,7 +198,9 @@ class Ledger:
     @property
     def counted_bytes(self) -> int:
         """The bytes that count against ``max_storage_bytes``."""
-        return self.size_bytes - self.quotas.extra_bytes(None)
+        quotas = self.quotas
+        letter_bytes = min(quotas.letter_bytes, quotas.letters_limit)
+        return self.size_bytes - quotas.extra_bytes(None) - letter_bytes
 
     def watermark(self, state: NamespaceState) -> int | None:
         """Return how far the archive has read a namespace; None if no archive reads it.
@@ -314,12 +316,25 @@ class Ledger:
                 f"the queue is full: it holds {held:,} of {quota:,} bytes of {jobs}; "
                 f"{remedy}, or raise the topic's quota_bytes"
             )
+        if self.quotas.has_letters(account):
+            return self._why_no_letters(held, quota)
         if self.quotas.routes and not (lacks(quota - held) or lacks(most - self.counted_bytes)):
             return "partners have used their share of the topic's quota or of the store"
         evicts = self.quotas.evicts(account)
         if lacks(quota - held):
             return _why_no_bytes("topic", held, quota, size_bytes, evicts=evicts)
         return _why_no_bytes("store", self.counted_bytes, most, size_bytes, evicts=evicts)
+
+    def _why_no_letters(self, held: int, quota: int) -> str:
+        what = "the dead-letter topic is full: it holds"
+        key = "its quota_bytes"
+        if self.quotas.letters_limit - self.quotas.letter_bytes <= quota - held:
+            what = "the dead-letter topics are full: they hold"
+            key = "store.max_storage_bytes"
+            held = self.quotas.letter_bytes
+            quota = self.quotas.letters_limit
+        remedy = f"put the letters back with `luxrelay group retry`, or raise {key}"
+        return f"{what} {held:,} of {quota:,} bytes; {remedy}"
 
     def _why_no_lane(self, account: NamespaceId) -> str:
         lanes, remedy = self.quotas.lanes, "wait until some expire, or raise store.lanes_max"

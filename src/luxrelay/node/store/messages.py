@@ -170,7 +170,7 @@ class ClientMessage(IncomingMessage):
 
 
 class OwnMessage(ClientMessage):
-    """A dead letter, which the relay publishes for a job that has a receipt."""
+    """A dead letter. Nobody sends a refused one again, so none may overtake it and leave a hole."""
 
     __slots__ = ()
 

@@ -3,7 +3,7 @@
 A parent and its lanes share one account, because operators configure channels, not senders, and
 because keys are free: with a quota per lane, a sender with many keys would have as many quotas. A
 lane with a configured quota is its own account. The topics of a pattern with a quota share one
-account, because names are free too.
+account, because names are free too; its dead-letter topics share a second one.
 
 Eviction takes the oldest messages of the account's largest namespace. One that floods therefore
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus import NamespaceId
 from luxrelay.node.store.config import RelayStoreConfig, WhenFull
 from luxrelay.node.store.namespaces import NamespaceState
-from luxrelay.node.store.room import crowds_lanes
+from luxrelay.node.store.room import crowds_lanes, letters_limit
 from luxrelay.node.store.routes import OWN, UNKNOWN, LaneRoute, LaneRoutes, largest_route
 
 LOW_WATER_PERCENT: Final = 90
@@ -140,8 +140,9 @@ class _StorageAccount:
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
     evicts: bool = True
+    has_letters: bool = False
     family: str = ""
-    """Like the quota, these two stay while it has messages, also if its name comes late."""
+    """Like the quota, these three stay while it has messages, also if its name comes late."""
 
     groups: dict[LaneRoute, _StorageAccount] = field(default_factory=dict)
     """The same members by their route; empty while all have been the relay's own."""
@@ -228,6 +229,7 @@ class QuotaAccounts:
         "filling",
         "foreign",
         "lanes_by_route",
+        "letter_bytes",
         "rerouted",
         "routes",
         "yielding_bytes",
@@ -236,7 +238,11 @@ class QuotaAccounts:
     def __init__(self, config: RelayStoreConfig) -> None:
         self._config = config
         self._default = config.default_quota_bytes()
-        self._patterns = {each.account: each.quota_bytes for each in config.topic_rules.patterns}
+        self._patterns = {
+            account: each.quota_bytes
+            for each in config.topic_rules.patterns
+            for account in (each.account, each.letter_account)
+        }
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
@@ -247,6 +253,8 @@ class QuotaAccounts:
         """The accounts above `WARN_BYTES_PERCENT` that will refuse, other than queues."""
         self.yielding_bytes = 0
         """The size of the queues and of the accounts that evict, which may make room."""
+        self.letter_bytes = 0
+        """The size of the accounts that `has_letters`."""
         self.routes: dict[NamespaceId, LaneRoutes] = {}
         """Of the lanes that have messages or are being written, and are not the relay's own."""
         self.brought: dict[NamespaceId, BroughtBytes] = {}
@@ -327,8 +335,27 @@ class QuotaAccounts:
 
     def free_bytes(self, namespace: NamespaceId, parent: NamespaceId) -> int:
         """Return how much more the account of a namespace may hold."""
-        account = self.account_of(namespace, parent)
-        return self.quota(account) - self.counted_bytes(account)
+        return self.room_of(self.account_of(namespace, parent))
+
+    def room_of(self, account: NamespaceId) -> int:
+        """Return how much more an account may hold."""
+        free = self.quota(account) - self.counted_bytes(account)
+        if self.has_letters(account):
+            return min(free, self.letters_limit - self.letter_bytes)
+        return free
+
+    def has_letters(self, account: NamespaceId) -> bool:
+        """Return whether an account lies in the room of dead letters, beside the store's limit."""
+        if (known := self._accounts.get(account)) is not None:
+            return known.has_letters
+        config = self._config
+        refuses = not (config.evicts(account) or account in config.queues)
+        return refuses and account in config.letter_accounts
+
+    @property
+    def letters_limit(self) -> int:
+        """The size of that room."""
+        return letters_limit(self._config.max_storage_bytes)
 
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
         """Record the current size and parent of a namespace."""
@@ -489,6 +516,7 @@ class QuotaAccounts:
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             known.evicts = self._config.evicts(account)
+            known.has_letters = self.has_letters(account)
             known.family = self._config.topic_families.get(account, "")
             self._accounts[account] = known
         if known.groups or namespace in self.routes or namespace in self.brought:
@@ -499,6 +527,8 @@ class QuotaAccounts:
             self._family_lanes[known.family] += len(known.members) - lanes_before
             if not self._family_lanes[known.family]:
                 del self._family_lanes[known.family]
+        if known.has_letters:
+            self.letter_bytes += known.size_bytes - bytes_before
         if known.evicts:
             self.yielding_bytes += known.size_bytes - bytes_before
             _include(self._full, account, wanted=known.size_bytes > known.quota)

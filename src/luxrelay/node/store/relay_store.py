@@ -63,6 +63,7 @@ from luxrelay.node.store.sealing.records import SealRecords
 from luxrelay.node.store.stats import StoreStats
 from luxrelay.node.store.topic_rows import TopicRows, read_names
 from luxrelay.node.store.writing.batch import new_row
+from luxrelay.node.store.writing.eviction import IsRetried
 from luxrelay.node.store.writing.writer import StoreWriter
 
 
@@ -485,6 +486,16 @@ class RelayStore(StoreReading):
         """Return the sequences of a lane that its queue's groups and the archive no longer need."""
         with self._gate.passage():
             return self._writer.finished_jobs(lane)
+
+    def drop_retried(self, lane: NamespaceId, is_retried: IsRetried) -> None:
+        """Delete a lane's first dead letters that are retried, if their room is running out.
+
+        Raises:
+            StoreError: ``store.io`` or ``store.closed``.
+
+        """
+        with self._gate.passage():
+            self._writer.drop_retried(lane, is_retried)
 
     def close_finished_holes(self, lane: NamespaceId) -> None:
         """Stop expecting the jobs of a lane that peers have finished and no longer have.

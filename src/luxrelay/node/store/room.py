@@ -4,8 +4,11 @@ Whoever holds more than a multiple of what is still free gets no more. So the la
 first, each leaves a part to the next, and many small ones can use all of it. The rule needs no list
 of senders, and no share that is fixed in advance.
 
-The relay's own dead letters and its peers' copies are not refused for a quota, since their
-publishers have a receipt. They may exceed the store's limit by half.
+Peers' copies are not refused for a quota, since their publishers have a receipt. They may exceed
+the store's limit by half.
+
+Dead letters have room on top of that limit. A failing backlog is far smaller than its letters, so
+they would fill a store that they shared; and a full queue could not get rid of its failed jobs.
 
 Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches".
 """
@@ -47,3 +50,8 @@ def crowds_lanes(of_account: int, of_family: int, free: int) -> bool:
 def overflow_bytes(limit_bytes: int) -> int:
     """Return by how much acknowledged messages may exceed the limit of a store that refuses."""
     return limit_bytes // 2
+
+
+def letters_limit(limit_bytes: int) -> int:
+    """Return the room of all dead-letter topics together, given the limit of the store."""
+    return limit_bytes // 4

@@ -15,6 +15,7 @@ from luxrelay.node.store.topic_rules import TopicRule, TopicRules
 
 STORED, FULL = PutOutcome.STORED, PutOutcome.FULL
 TOPIC, OTHER, REPLIES = "/shop/1/orders", "/shop/1/stock", "/shop/1/orders/replies"
+DEAD = TOPIC + "/dead-letters"
 KIB = 1024
 
 
@@ -83,15 +84,59 @@ def test_the_largest_sender_is_refused_first(closed, limits, remedy):
     assert senders.store.evictions[0] == 0
 
 
-@pytest.mark.parametrize("kind", [IncomingMessage, OwnMessage], ids=["copy", "dead letter"])
 @pytest.mark.parametrize("queues", [(), (topic_namespace(TOPIC),)], ids=["topic", "queue"])
-def test_what_has_a_receipt_exceeds_the_quota_and_the_store_by_half(closed, kind, queues):
+def test_what_has_a_receipt_exceeds_the_quota_and_the_store_by_half(closed, queues):
     senders = closed(max_storage_bytes=120 * KIB, queues=frozenset(queues))
     senders.fill(TOPIC)
-    senders.fill(TOPIC, 1, kind)
+    senders.fill(TOPIC, 1, IncomingMessage)
     assert 178 * KIB < senders.size(TOPIC) <= 180 * KIB
     senders.store.expire(senders.now)
     assert (senders.store.evictions[0], senders.store.verify()) == (0, [])
+
+
+@pytest.mark.parametrize("rules", [(), (TopicRule("/shop/**", quota_bytes=60 * KIB),)])
+@pytest.mark.parametrize("first", [TOPIC, DEAD])
+def test_a_backlog_and_its_dead_letters_leave_each_other_their_room(closed, rules, first):
+    limits = {"namespace_quota_bytes": 60 * KIB, "max_storage_bytes": 400 * KIB}
+    senders = closed(topic_rules=TopicRules(rules), **limits)
+    counts = [
+        senders.fill(topic, kind=OwnMessage if topic == DEAD else ClientMessage)
+        for topic in (first, *{TOPIC, DEAD} - {first})
+    ]
+    assert 50 < counts[0] == counts[1] < 100
+
+
+def test_the_dead_letters_of_all_topics_have_a_quarter_on_top_of_the_store(closed):
+    empty = closed(max_storage_bytes=200 * KIB, namespace_quota_bytes=2**20)
+    room = empty.fill(OTHER)
+    empty.store.close()
+    senders = closed(max_storage_bytes=200 * KIB, namespace_quota_bytes=2**20, name="second")
+    senders.fill(DEAD, kind=OwnMessage)
+    assert "the dead-letter topics are full" in senders.why()
+    assert senders.put(OTHER + "/dead-letters", kind=OwnMessage)  # the largest leaves a part
+    assert 45 * KIB < senders.store.stats().size_bytes <= 50 * KIB
+    assert senders.fill(OTHER) == room
+
+
+def test_a_full_store_takes_dead_letters(closed):
+    senders = closed(max_storage_bytes=100 * KIB)
+    for sender in range(8):
+        senders.fill(TOPIC, sender)
+    assert not senders.put(OTHER)
+    assert senders.fill(DEAD, kind=OwnMessage) > 20
+
+
+def test_retried_letters_go_only_when_their_room_runs_out(closed):
+    senders = closed(max_storage_bytes=2**20)
+    senders.fill(DEAD, kind=OwnMessage, most=20)
+    lane = senders.last.header.namespace_id
+    senders.store.drop_retried(lane, lambda *_: True)
+    assert senders.store.head(lane).messages == 20
+    senders.fill(DEAD, kind=OwnMessage)
+    senders.store.drop_retried(lane, lambda seq, _: seq != 11)
+    assert senders.store.head(lane).earliest_seq == 11
+    assert senders.fill(DEAD, kind=OwnMessage) >= 9
+    assert senders.store.verify() == []
 
 
 def test_on_the_open_network_a_copy_exceeds_no_limit(closed):

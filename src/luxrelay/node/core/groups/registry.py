@@ -84,10 +84,10 @@ class Groups:
         with_topics: Callable[[Caller, Iterable[str]], Caller],
     ) -> None:
         self._parts, self._work, self._with_topics = parts, work, with_topics
-        self._letters = DeadLetters(parts)
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
         self.retried = RetriedLetters(parts)
+        self._letters = DeadLetters(parts, self.retried)
         self._replication = Replication(self, parts)
         self._coordination = (
             Coordination(self, parts, parts.group_peers, self._replication)

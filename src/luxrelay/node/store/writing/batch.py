@@ -35,7 +35,6 @@ from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.messages import (
     ClientMessage,
     IncomingMessage,
-    OwnMessage,
     PutOutcome,
     StoredMessage,
 )
@@ -764,11 +763,7 @@ class PendingWrite:
         if not self._config.closed_network:
             return RoomPriority.PLAIN
         if isinstance(message, ClientMessage):
-            return (
-                RoomPriority.ACKNOWLEDGED
-                if isinstance(message, OwnMessage)
-                else RoomPriority.CLIENT
-            )
+            return RoomPriority.CLIENT
         # A partner has a share of the room, and keeps what does not fit.
         is_partners = message.header.namespace_id in self._ledger.quotas.foreign
         return (
@@ -792,7 +787,7 @@ class PendingWrite:
             if not (exempt or self._fits_quota(state, account, growth, standing)):
                 denied = growth > self._ledger.quotas.quota(account)
                 lack = Lack.DENIED if denied else Lack.ACCOUNT
-            elif not self._fits_store(state, growth, standing):
+            elif not self._fits_store(state, account, growth, standing):
                 lack = Lack.STORE
             if lack is not None and growth > self._config.max_storage_bytes:
                 lack = Lack.DENIED
@@ -815,7 +810,11 @@ class PendingWrite:
             return growth <= free and not crowds_bytes(state.size_bytes, free)
         return growth <= free or account not in self._config.queues
 
-    def _fits_store(self, state: NamespaceState, growth: int, standing: RoomPriority) -> bool:
+    def _fits_store(
+        self, state: NamespaceState, account: NamespaceId, growth: int, standing: RoomPriority
+    ) -> bool:
+        if standing is not RoomPriority.ACKNOWLEDGED and self._ledger.quotas.has_letters(account):
+            return True
         free = self._store_free - self._size_bytes
         if standing is RoomPriority.PLAIN or self._config.when_full is WhenFull.EVICT:
             return growth <= free
@@ -826,8 +825,7 @@ class PendingWrite:
     def _free_bytes_of(self, account: NamespaceId) -> int:
         room = self._quota_free.get(account)
         if room is None:
-            quotas = self._ledger.quotas
-            room = self._quota_free[account] = quotas.quota(account) - quotas.counted_bytes(account)
+            room = self._quota_free[account] = self._ledger.quotas.room_of(account)
         return room
 
     def _complete(  # noqa: C901  a case for each payload

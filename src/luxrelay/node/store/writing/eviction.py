@@ -27,7 +27,7 @@ quota. At a relay that keeps no payloads, a receipt says only that the payload w
 Source: LP-6421 §1.3; ADR 0006 §1; decisions P1, P2, P12, P13, P14, J8.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -36,7 +36,14 @@ from luxrelay.bus import constants as c
 from luxrelay.node.store import layout
 from luxrelay.node.store.config import RelayStoreConfig, WhenFull
 from luxrelay.node.store.ledger import Ledger
-from luxrelay.node.store.quotas import Lack, Payment, Shortage, low_water, partners_least
+from luxrelay.node.store.quotas import (
+    WARN_BYTES_PERCENT,
+    Lack,
+    Payment,
+    Shortage,
+    low_water,
+    partners_least,
+)
 from luxrelay.node.store.slices import NEVER, Slice, Slices
 
 ROWS_PER_MESSAGE: Final = 8
@@ -45,6 +52,9 @@ _SPARED_SHARE: Final = 100
 _STEP_SHARE: Final = 1000
 """In a store that refuses, a topic that evicts keeps a hundredth of the store from others, and
 gives way in thousandths."""
+
+type IsRetried = Callable[[int, int], bool]
+"""Asked with the sequence and timestamp of each dead letter of a lane, in their order."""
 
 
 class Sweep:
@@ -197,6 +207,26 @@ class Evictor:
                 return found, Lack.STORE
             self._store_pressed = False
         return [], Lack.STORE
+
+    def of_retried(self, lane: NamespaceId, is_retried: IsRetried) -> list[bytes]:
+        """Return a lane's first dead letters that are retried, if their room is running out."""
+        ledger = self._ledger
+        if (state := ledger.states.get(lane)) is None or not state.messages:
+            return []
+        account = ledger.quotas.account_of(lane, state.parent)
+        held = ledger.quotas.counted_bytes(account)
+        if 100 * held <= WARN_BYTES_PERCENT * (held + ledger.quotas.room_of(account)):
+            return []
+        watermark = ledger.watermark(state)
+        found = []
+        start = layout.slot_key(lane, state.earliest)
+        for key, value in self._slices.scan(layout.HEADERS, start, layout.after(lane)):
+            _, seq = layout.split_slot(key)
+            is_archived = watermark is None or seq <= watermark
+            if not (is_archived and is_retried(seq, layout.decode_row(value).timestamp)):
+                break
+            found.append(key)
+        return found
 
     def past(self, now_ms: int) -> Iterator[Slice]:
         """Yield the slices whose whole span has expired, oldest first."""

@@ -18,7 +18,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, compress, islice
+from itertools import batched, chain, compress, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -28,14 +28,14 @@ from luxrelay.bus.finality import FinalityRow
 from luxrelay.bus.rules.slots import Equivocation
 from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.errors import StoreArgumentError, StoreError
+from luxrelay.node.store import layout
 from luxrelay.node.store.config import RelayStoreConfig
 from luxrelay.node.store.durability.high_water import HEADS_MAX, HighWaterMark
 from luxrelay.node.store.durability.sync import Durable
 from luxrelay.node.store.erasure.letters import LetterIndex
-from luxrelay.node.store.layout import split_slot
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import FairLock
-from luxrelay.node.store.messages import IncomingMessage, PeerMessage, PutOutcome
+from luxrelay.node.store.messages import IncomingMessage, OwnMessage, PeerMessage, PutOutcome
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.queues import QueueReleases
 from luxrelay.node.store.quotas import Lack, Shortage
@@ -46,7 +46,7 @@ from luxrelay.node.store.writing.batch import PendingWrite
 from luxrelay.node.store.writing.blob_cache import BlobCapacity, BlobWrite
 from luxrelay.node.store.writing.empty_heads import EmptyHeads
 from luxrelay.node.store.writing.erasing import EraseWrite
-from luxrelay.node.store.writing.eviction import Evictor, Sweep
+from luxrelay.node.store.writing.eviction import Evictor, IsRetried, Sweep
 from luxrelay.node.store.writing.finality import FinalWrite
 from luxrelay.node.store.writing.losers import LoserWrite
 from luxrelay.node.store.writing.releasing import Releaser, ReleaseWrite, Victims
@@ -60,7 +60,7 @@ _PLACED_MIN: Final = 16
 ways is a write, so this doubles while little can be appended."""
 _QUOTA: Final = frozenset({Lack.ACCOUNT, Lack.DENIED})
 
-_Stopped = set[tuple[int, NamespaceId]]
+_Stopped = dict[tuple[int, NamespaceId], PutOutcome]
 """The requests and lanes in which a message has lost its slot."""
 
 
@@ -196,7 +196,7 @@ class StoreWriter:
     ) -> list[PutOutcome]:
         """Write the messages and return their outcomes; not yet durable."""
         outcomes: list[PutOutcome] = []
-        stopped: _Stopped = set()
+        stopped: _Stopped = {}
         if self._bounds_blobs:
             messages = self._blobs.admit(messages, now_ms)
         for part in split_batches(
@@ -286,11 +286,12 @@ class StoreWriter:
         pending, decided = self._begin(), []
         for message in messages:
             run = message.request, message.header.namespace_id
-            outcome = PutOutcome.LOST_SLOT if run in stopped else pending.place(message, now_ms)
-            if outcome is PutOutcome.FULL:
+            outcome = stopped[run] if run in stopped else pending.place(message, now_ms)
+            if outcome is PutOutcome.FULL and run not in stopped:
                 pending, outcome = self._evict_and_place(pending, message, now_ms)
-            if outcome is PutOutcome.LOST_SLOT and message.request:
-                stopped.add(run)
+            is_refused_letter = outcome is PutOutcome.FULL and isinstance(message, OwnMessage)
+            if is_refused_letter or (outcome is PutOutcome.LOST_SLOT and message.request):
+                stopped[run] = outcome
             elif outcome is PutOutcome.LOST_SLOT and isinstance(message, PeerMessage):
                 pending.keep(message, now_ms)
             decided.append(outcome)
@@ -434,6 +435,15 @@ class StoreWriter:
             return self._evict(victims, lack)
 
         return self._in_pieces(evict, limit)
+
+    def drop_retried(self, lane: NamespaceId, is_retried: IsRetried) -> None:
+        """Delete what `Evictor.of_retried` chooses, in pieces; not yet durable."""
+        with self.lock:
+            keys = self._evictor.of_retried(lane, is_retried)
+        for piece in batched(keys, PIECE_MAX, strict=False):
+            with self.lock:
+                stored = [x for x in piece if self._ledger.slices.get(layout.HEADERS, x)]
+                self._forget(stored, done=True, evicted=True)
 
     def trim_blobs(self, now_ms: int | None, limit: int) -> CycleStep:
         """Drop up to ``limit`` blobs that exceed their limits; with None, only the size limit."""
@@ -697,7 +707,7 @@ class StoreWriter:
 
     def _evict(self, keys: list[bytes], lack: Lack) -> CycleStep:
         if keys:
-            lane, _ = split_slot(keys[0])
+            lane, _ = layout.split_slot(keys[0])
             self.counters.last_evicted = lack, self._ledger.states[lane].parent
         run = self._forget(keys, done=not keys, evicted=True)
         self.counters.evicted[lack] += len(keys)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import chain, islice
 from typing import Final
 
-from luxrelay.bus import ContentId, MsgHeader, lane, sha3_commitment, topic_namespace
+from luxrelay.bus import Code, ContentId, MsgHeader, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.hlc import HybridClock, pack_stamp
@@ -19,6 +19,7 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import Row, decode_attributes, record_id, rows_of
 from luxrelay.errors import BusArgumentError
 from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.letters.retried import RetriedLetters
 from luxrelay.node.core.groups.values import GroupRecord
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.store import StoredMessage
@@ -27,13 +28,18 @@ from luxrelay.sync import PublishItem
 SHARED: Final = "the topic is shared with other firms, and dead letters stay within this one"
 _BATCH_MAX: Final = 64
 _BATCH_BYTES: Final = 4 * 1024 * 1024
+_FULL_MS: Final = 1000
+"""How long no letters are made for a topic that was full; each costs a proof and a signature."""
 
 
 class DeadLetters:
     """Shared by all groups of a relay, because they may use one topic and so one lane."""
 
-    def __init__(self, parts: RelayParts) -> None:
+    def __init__(self, parts: RelayParts, retried: RetriedLetters) -> None:
         self._parts = parts
+        self.retried = retried
+        self._full: dict[str, tuple[int, str]] = {}
+        """The topics that were full within `_FULL_MS`: when, and why."""
         self._lock = threading.Lock()
 
     def publish(self, group: GroupRecord, jobs: Sequence[GroupJob]) -> list[str]:
@@ -44,6 +50,8 @@ class DeadLetters:
             return ["the relay is catching up"] * len(jobs)
         if parts.is_shared(name):  # the roster may have shared it after the join
             return [SHARED] * len(jobs)
+        if why := self._why_full(name):
+            return [why] * len(jobs)
         policies = parts.ingest.policies(parent)
         # The relay's key pays no fees, may take reserved lanes, and may be a policy's writer. A
         # restricted token profits from that only in a topic that is named for dead letters.
@@ -80,7 +88,18 @@ class DeadLetters:
                 items, trusted=not group.owner, own=privileged, user=group.owner
             )
         faults = ("" if each.stored else each.reason or "it was refused" for each in receipts)
-        return [max(islice(faults, len(each))) for each in letters]
+        found = [max(islice(faults, len(each))) for each in letters]
+        if receipts[-1].code == Code.STORE_FULL:
+            with self._lock:
+                self._full[name] = now_ms, found[-1]
+            found += found[-1:] * (len(jobs) - len(found))
+        return found
+
+    def _why_full(self, topic: str) -> str:
+        now_ms = self._parts.clock_ms()
+        with self._lock:
+            self._full = {k: v for k, v in self._full.items() if 0 <= now_ms - v[0] < _FULL_MS}
+            return self._full.get(topic, (0, ""))[1]
 
     def _sign(self, header: MsgHeader) -> bytes:
         key, info = self._parts.identity, self._parts.info

@@ -5,6 +5,7 @@ from functools import partial
 import trio
 
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.seq_ranges import minus, union
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.groups.access import MemberTokens
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
@@ -15,6 +16,7 @@ from luxrelay.node.core.groups.values import GroupRecord
 from luxrelay.node.core.groups.warnings import GroupWarnings
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.store import NamespaceHead
 
 
 class GroupLetters:
@@ -55,16 +57,29 @@ class GroupLetters:
             self._warnings.warn(words, why=fault)
 
     async def check_evictions(self) -> None:
-        """Count what was evicted from the dead-letter topic since the last call."""
+        """Make room in the dead-letter topic, and count what it has lost since the last call."""
         if not (topic := self._state.dispatcher.settings.dead_letters):
             return
-        read = partial(heads_of, self._parts.store, topic_namespace(topic))
-        heads, before = await self._work.wait_and_run(read), self._floors
-        # What had expired by the last call is no loss.
-        evicted = sum(max(0, x.evicted_seq - before.get(x.namespace_id, 0)) for x in heads)
+        heads = await self._work.wait_and_run(partial(self._make_room, topic_namespace(topic)))
+        evicted = sum(map(self._newly_lost, heads))
         if evicted and topic == self._topic:
             self.evicted, self.evicted_at_ms = self.evicted + evicted, self._parts.clock_ms()
             words = "dead letters were evicted, and cannot be put back"
             self._warnings.warn(words, dead_letters=topic)
         self._topic = topic
         self._floors = {x.namespace_id: max(x.floor, x.evicted_seq) for x in heads}
+
+    def _make_room(self, topic: NamespaceId) -> list[NamespaceHead]:
+        heads = heads_of(self._parts.store, topic)
+        for head in heads:
+            self._letters.retried.make_room(head.namespace_id)
+        return heads
+
+    def _newly_lost(self, head: NamespaceHead) -> int:
+        # What had expired by the last call is no loss, nor is a letter that was put back.
+        first = self._floors.get(head.namespace_id, 0) + 1
+        if first > head.evicted_seq:
+            return 0
+        retried = [(x.first, x.last) for x in self._letters.retried.of_lane(head.namespace_id)]
+        lost = minus([(first, head.evicted_seq)], union(retried))
+        return sum(end - begin + 1 for begin, end in lost)

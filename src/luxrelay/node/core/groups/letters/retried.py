@@ -7,12 +7,14 @@ reset and a deletion.
 ``luxrelay group retry`` names the failed groups, their cluster and the original in the message's
 envelope. It warns and leaves them out if the job has no room, or if the group's last workers gave
 no ``member`` name. Every group may then run the retry. The relay records which dead letters were
-retried; a kill repeats up to 64 retries and loses none. With a JWT, the command records them on its
-own machine.
+retried; a kill repeats up to 512 retries and loses none. With a JWT, the command records them on
+its own machine.
 """
 
 import heapq
+from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import Final
 
 import trio
@@ -48,6 +50,26 @@ class RetriedLetters:
                 what = f"the retried dead letters cannot be saved: {error.strerror}"
                 raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
             return given & self.runs
+
+    def of_lane(self, lane: NamespaceId) -> list[RetriedRange]:
+        """Return a lane's ranges, by their first sequence."""
+        return sorted(each for each in self.runs if each.lane == lane)
+
+    def make_room(self, lane: NamespaceId) -> None:
+        """Let the store delete the retried letters with which a lane begins; blocks.
+
+        Otherwise the jobs that wait for that room would expire before these letters do.
+        """
+        ranges = deque(self.of_lane(lane))
+
+        def is_retried(seq: int, timestamp: int) -> bool:
+            while ranges and ranges[0].last < seq:
+                ranges.popleft()
+            begun = takewhile(lambda each: each.first <= seq, ranges)
+            return any(seq <= each.last and timestamp <= each.newest_ms for each in begun)
+
+        if ranges:
+            self._parts.store.drop_retried(lane, is_retried)
 
     def _matters(self, span: RetriedRange) -> bool:
         return span.newest_ms > self._parts.store.horizon_ms(span.topic, self._parts.clock_ms())
