@@ -26,6 +26,7 @@ LOSSES_MAX: Final = 100
 RECORDED_DAYS: Final = 30
 """How far back relays know their losses."""
 _REASON_CHARS: Final = 300
+_PARTLY_READ: Final = "the archive has not read the same topics for the whole day"
 _OPEN: Final = {"state": "open"}
 _EPOCH: Final = date(1970, 1, 1)
 
@@ -48,10 +49,34 @@ def days_between(first: date, last: date) -> Iterator[date]:
 
 def may_change(row: Row) -> bool:
     """Return whether relays are still asked about a day; they may withdraw a silence's loss."""
+    if is_unsettled(row):
+        return True
+    return bool(row["resolved_ms"]) and any(x["reason"] == "silent" for x in row["losses"])
+
+
+def is_unsettled(row: Row) -> bool:
+    """Return whether a day has no verdict yet, or was given up while messages could still come."""
     if row["closed_at"] is None:
         return True
-    # A day that was given up has no resolved time, and no later answer makes it complete.
-    return bool(row["resolved_ms"]) and any(x["reason"] == "silent" for x in row["losses"])
+    has_not_ended = row["closed_at"] < period_of(row["date"])[1]
+    return is_given_up(row) and (row["state"] == "open" or has_not_ended)
+
+
+def is_given_up(row: Row) -> bool:
+    """Return whether no later answer makes a day complete."""
+    return row["closed_at"] is not None and not row["resolved_ms"]
+
+
+def is_awaited(day: date, verdict: PeriodVerdict) -> bool:
+    """Return whether the relays may still get messages of a day, whatever else they cannot tell."""
+    is_behind = verdict.resolved_ms is not None and verdict.resolved_ms < period_of(day)[1]
+    return verdict.state == "open" or is_behind
+
+
+def given_up(day: date, now_ms: int, before: Row | None = None) -> Row:
+    """Return the columns of a partly read day; a past one is open until the relays resolve it."""
+    row = unknown(_PARTLY_READ, now_ms, before)
+    return row if period_of(day)[1] > now_ms else row | _OPEN
 
 
 def unknown(reason: str, closed_at: int | None, before: Row | None = None) -> Row:
@@ -67,18 +92,24 @@ def judged(
     now_ms: int,
     before: Row | None,
 ) -> Row:
-    """Return the columns of a day that the archive has read throughout.
+    """Return the columns of a day.
 
     They change only when the verdict does, so an idle archive commits about once a day.
     """
-    if period_of(day)[1] > now_ms:  # no relay can close a day that has not ended
+    has_ended = period_of(day)[1] <= now_ms
+    if before and is_given_up(before):
+        if not has_ended:
+            return before
+        if is_awaited(day, verdict):
+            return before | _waiting(verdict)
+        return unknown(_PARTLY_READ, now_ms, before)
+    if not has_ended:  # no relay can close it yet
         is_unknown = verdict.state == "unknown"
         return unknown(verdict.reason, None) if is_unknown else unknown("", None) | _OPEN
     losses = _losses(day, verdict.losses, before["losses"] if before else ())
     new = unknown(verdict.reason, None) | {"state": verdict.state, "losses": losses}
-    if verdict.state == "open":
-        names = ", ".join(sorted({each.source for each in verdict.holders})) or "the relays"
-        new["reason"] = f"waiting for {names}; {verdict.reason}".removesuffix("; ")[:_REASON_CHARS]
+    if is_awaited(day, verdict):
+        new |= _waiting(verdict)
     elif verdict.is_closed:
         named = f"of the other members, it covers only: {', '.join(sorted(members or ()))}"
         new |= {
@@ -90,6 +121,12 @@ def judged(
     if before is None or before["closed_at"] is None:
         return new
     return new if new["resolved_ms"] and new["losses"] != before["losses"] else before
+
+
+def _waiting(verdict: PeriodVerdict) -> Row:
+    names = ", ".join(sorted({each.source for each in verdict.holders})) or "the relays"
+    reason = f"waiting for {names}; {verdict.reason}".removesuffix("; ")
+    return _OPEN | {"reason": reason[:_REASON_CHARS]}
 
 
 def _losses(day: date, reported: Iterable[PossibleLoss], saved: Iterable[Row]) -> list[Row]:

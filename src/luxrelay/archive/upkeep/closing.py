@@ -12,6 +12,9 @@ from luxrelay.archive.rows.days import (
     RECORDED_DAYS,
     day_of,
     days_between,
+    given_up,
+    is_awaited,
+    is_unsettled,
     judged,
     may_change,
     period_of,
@@ -34,7 +37,6 @@ from luxrelay.spark.source.relays.survey import Survey, Surveyor
 
 _PATIENCE_MS: Final = 3_600_000
 """Heads that the archive has not reached in this time may be gone, and are listed again."""
-_PARTLY_READ: Final = "the archive has not read the same topics for the whole day"
 
 
 class _Statement(NamedTuple):
@@ -72,9 +74,9 @@ class DayCloser:
         """Ask the relays; if other topics are read from now on, give up the days that are open."""
         self._statement, rows = None, saved_days(run.folder)
         if rows and not self._is_in_scope(run, rows[max(rows)]):
-            days = [day for day, row in rows.items() if row["closed_at"] is None]
+            days = [day for day, row in rows.items() if is_unsettled(row)]
             days += days_between(max(rows) + timedelta(1), day_of(run.now_ms))
-            partly = {x: unknown(_PARTLY_READ, run.now_ms, rows.get(x)) for x in days}
+            partly = {x: given_up(x, run.now_ms, rows.get(x)) for x in days}
             self._write(run, rows, {max(rows): rows[max(rows)]} | partly)
         self.ask(run)
         # A first run without one of the relays begins above what only that relay still has.
@@ -117,7 +119,11 @@ class DayCloser:
             changes: dict[date, Row] = {}
             if not rows:
                 first = self._first_whole_day(said)
-                changes[today] = unknown(_PARTLY_READ, run.now_ms)
+                for day, verdict in said.verdicts.items():
+                    # Messages from before the archive's start are archived too, if they come.
+                    if day < first and (day == today or _holds_back(day, verdict)):
+                        partly = given_up(day, run.now_ms)
+                        changes[day] = judged(day, verdict, self._members, run.now_ms, partly)
             gone = set(erased(run.folder))
             for day in days_between(first, today):
                 # The answers say nothing of a day that was closed for other topics.
@@ -169,6 +175,10 @@ class DayCloser:
     def _write(self, run: Run, rows: Mapping[date, Row], changes: Mapping[date, Row]) -> None:
         new = (row | {"date": day} | self._scope(run) for day, row in changes.items())
         change_rows(run, DAYS, rows.values(), [*rows.values(), *new])
+
+
+def _holds_back(day: date, verdict: PeriodVerdict) -> bool:
+    return verdict.resolved_ms is not None and is_awaited(day, verdict)
 
 
 def saved_days(folder: ArchiveFolder) -> dict[date, Row]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
 
-from luxrelay.archive.rows.days import day_of, days_between
+from luxrelay.archive.rows.days import day_of, days_between, is_given_up
 from luxrelay.archive.rows.gaps import GapRow
 from luxrelay.archive.rows.schema import MESSAGES, NAMESPACES
 from luxrelay.archive.seals.audit import SealAudit
@@ -103,6 +103,9 @@ def audit_days(
             losses=tuple(PossibleLoss(**each) for each in row["losses"]),
             late=late.get(day, 0),
         )
+    # No ingest has asked the relays since this day has ended, so it may still get messages.
+    if saved and (newest := max(saved)) < day_of(now_ms) and is_given_up(saved[newest]):
+        days[newest] = replace(days[newest], state="open", reason=_UNREAD)
     closed = _closed(saved)
     for day, may_come in {(day, gaps[gap]) for day, gap in _gap_days(folder, gaps, closed)}:
         if not may_come:

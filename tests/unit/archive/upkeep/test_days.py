@@ -133,6 +133,30 @@ def test_a_day_that_began_before_the_archive_is_unknown(archive, expired, starti
     assert archive.ingest(5.5) == states
 
 
+@pytest.mark.parametrize(
+    ("first", "starting", "waiting", "settled"),
+    [
+        (1.2, "earliest", "oo", "uo"),  # the relays' records begin within the day
+        (1.2, "latest", "ou", "uu"),
+        (0.8, "latest", "oo", "uo"),
+    ],
+)
+def test_a_day_that_cannot_be_complete_is_open_while_its_messages_may_come(
+    archive, first, starting, waiting, settled
+):
+    archive.said = {"resolved_ms": at(0.7), "holders": (Holder("carrier", at(0.7)),)}
+    archive.ingest(first, startingOffsets=starting)
+    assert archive.states(now_ms=at(1.2)) == waiting
+
+    assert archive.ingest(1.3) == waiting
+    assert archive.days()[0].reason.startswith("waiting for carrier")
+    archive.said = {}
+    assert archive.ingest(1.4) == settled
+    version = version_of(archive.run.folder, DAYS)
+    archive.ingest(1.5)
+    assert version_of(archive.run.folder, DAYS) == version
+
+
 def test_other_topics_make_the_open_days_unknown(archive):
     archive.ingest(2.5)
     archive.ingest(3.5, read_to=0, namespaces=LANE.hex())
