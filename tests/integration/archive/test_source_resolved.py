@@ -131,10 +131,8 @@ def test_a_period_needs_each_listed_cluster(world, state, day, caplog, tmp_path)
     assert batch(options | LENIENT) == said(A, 2, 3, 5)
     assert "may belong to another cluster" in caplog.text
 
-    state(until_ms, cluster=("liar", "honest", world.honest.address))
-    by_name = world.honest.address.replace("127.0.0.1", "localhost")
-    for listed in world.honest.address, by_name:
-        assert batch(options | {"relays": f"{listed},{world.liar.address}"}) == said(A, 2, 3, 5)
+    state(until_ms, cluster=("liar", "honest"), unlinked=("honest",))
+    assert batch(options) == said(A, 2, 3, 5)  # its cluster misses a relay too
 
 
 def test_a_period_needs_a_cluster_that_denies_the_question(world, state, day, monkeypatch, caplog):

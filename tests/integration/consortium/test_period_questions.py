@@ -53,5 +53,6 @@ def test_a_period_closes_beside_a_private_topic_a_narrow_token_and_a_stopped_rel
 
     first.end()
 
-    assert verdict(by_name, second.sync).state == "complete"
+    # It has never answered at this address, but its peer has lost the link.
+    wait_for(lambda: verdict(by_name, second.sync).state == "complete", "the lost link", 30)
     assert at_second()

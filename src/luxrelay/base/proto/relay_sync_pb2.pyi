@@ -1562,6 +1562,7 @@ class Resolved(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     ADDED_MS_FIELD_NUMBER: _builtins.int
+    UNLINKED_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """complete, lost, open or unknown"""
     resolved_ms: _builtins.int
@@ -1603,6 +1604,10 @@ class Resolved(_message.Message):
     def added_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """the parts that it began to carry after since_ms, and when"""
 
+    @_builtins.property
+    def unlinked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """since 0.9.0: the peer ids of its cluster to which it has no link now"""
+
     def __init__(
         self,
         *,
@@ -1621,10 +1626,11 @@ class Resolved(_message.Message):
         topics: _abc.Iterable[_builtins.str] | None = ...,
         members: _abc.Iterable[Global___ResolvedMember] | None = ...,
         added_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        unlinked: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "resolved_ms", b"resolved_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "added_ms", b"added_ms", "cluster", b"cluster", "expired", b"expired", "firm", b"firm", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "members", b"members", "reason", b"reason", "relay", b"relay", "resolved_ms", b"resolved_ms", "since_ms", b"since_ms", "state", b"state", "topics", b"topics", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms", "added_ms", b"added_ms", "cluster", b"cluster", "expired", b"expired", "firm", b"firm", "holders", b"holders", "known_since_ms", b"known_since_ms", "losses", b"losses", "members", b"members", "reason", b"reason", "relay", b"relay", "resolved_ms", b"resolved_ms", "since_ms", b"since_ms", "state", b"state", "topics", b"topics", "unlinked", b"unlinked", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__resolved_ms: _TypeAlias = _typing.Literal["resolved_ms"]  # noqa: Y015
     _WhichOneofArgType__resolved_ms: _TypeAlias = _typing.Literal["_resolved_ms", b"_resolved_ms"]  # noqa: Y015

@@ -4,7 +4,7 @@ All times are the signed timestamps of messages, in Unix milliseconds. A period 
 and excludes its end.
 """
 
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from typing import Any, Final, Literal, get_args
 
 from luxrelay.bus.topics.patterns import TopicPattern, Wildcard, is_name, looks_like_pattern
@@ -83,6 +83,8 @@ class Resolution:
     """Each part that it began to carry after the start of the period, with that time."""
     members: tuple[MemberShare, ...] = ()
     """The other members that the answer covers."""
+    unlinked: tuple[str, ...] = field(default=(), compare=False)
+    """Over gRPC, the peer ids of its cluster to which it has no link now."""
 
     @property
     def complete(self) -> bool:

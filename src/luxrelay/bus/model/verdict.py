@@ -220,7 +220,7 @@ def _strays(answers: Answers, absent: Mapping[str, str]) -> Iterator[str]:
     """Yield the absent relays for whose cluster no relay has answered."""
     said: Sequence[Resolution] = [x for by_relay in answers.values() for x in by_relay.values()]
     known = {name for each in said for name in each.cluster} if absent else set()
-    yield from (address for address, peer in absent.items() if known.isdisjoint((address, peer)))
+    yield from (address for address, peer in absent.items() if (peer or address) not in known)
 
 
 def _reasons(some: Mapping[str, Resolution], of: Collection[str]) -> str:

@@ -71,6 +71,7 @@ class ResolvedCalls(RelayConnection):
             relay=found.relay,
             firm=found.firm,
             cluster=tuple(found.cluster),
+            unlinked=tuple(found.unlinked),
             topics=tuple(found.topics),
             added_ms=tuple(sorted(found.added_ms.items())),
             members=tuple(MemberShare(x.name, (*x.topics,), (*x.excluded,)) for x in found.members),

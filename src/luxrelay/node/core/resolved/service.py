@@ -255,6 +255,8 @@ class ResolvedTime:
             found = replace(found, state="open") if is_passing else found
         found = confine(found, asked) if confined else found
         found = replace(found, firm=own, reason=found.reason or self._unlinked(found, now_ms))
+        linked = {found.relay, *map(peer_text, self._through_at)}
+        found = replace(found, unlinked=tuple(x for x in found.cluster if x not in linked))
         aged = any(since_ms <= now_ms - min(each) for each in ttls_ms.values())
         return replace(found, expired=aged or self._retention.has_deleted(asked, since_ms))
 

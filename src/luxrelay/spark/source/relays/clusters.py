@@ -53,7 +53,7 @@ def with_absent(
     left = [*absent]
     for group in groups:
         named = {name for relay in group for name in answers[relay].cluster}
-        group.extend(relay for relay in left if not named.isdisjoint((relay, peers[relay])))
+        group.extend(relay for relay in left if (peers[relay] or relay) in named)
         left = [relay for relay in left if relay not in group]
     has_partners = any(each.firm for each in answers.values())
     return [*groups, left] if left and not has_partners else groups

@@ -20,12 +20,16 @@ def require_copies(options: SourceOptions, survey: Survey, faults: Faults) -> No
         SyncUnreachableError: more are away, or one that is of no cluster that answers.
 
     """
-    if not survey.down or not all((said := memberships(options, survey.heads)).values()):
+    if survey.listed == 1:
         return
+    # Also while all relays answer, so that a later read knows the id of one that does not.
+    said = memberships(options, survey.heads)
     peers = ResolvedQuestions(options).identify({x: [y] for x, y in said.items() if y})
+    if not all(said.values()):
+        return
     unknown = {*survey.down}
     for cluster in {frozenset(each.cluster) for each in said.values() if each}:
-        absent = {relay for relay in survey.down if not cluster.isdisjoint((relay, peers[relay]))}
+        absent = {relay for relay in survey.down if (peers[relay] or relay) in cluster}
         if len(absent) == 1:
             unknown -= absent
     if unknown:

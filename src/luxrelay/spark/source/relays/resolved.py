@@ -17,16 +17,12 @@ from luxrelay.client.state.known_relays import KnownRelays
 from luxrelay.errors import SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.asking import Faults, ask_each, no_relay_answers
-from luxrelay.spark.source.relays.spellings import sync_addresses
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.faults import is_denied
 
 _TOPICS_MAX: Final = 256
 """Topics that a relay takes in one question."""
-STRAY_HINT: Final = (
-    "start that relay, give it a token for all topics, take it out of relays,"
-    " or list it as sync.peers spells it"
-)
+STRAY_HINT: Final = "start that relay, give it a token for all topics, or take it out of relays"
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _Selection = tuple[list[bytes], list[str]]
 
@@ -37,7 +33,7 @@ class Said(NamedTuple):
     question: PeriodQuestion
     answers: Answers
     peers: Mapping[str, str]
-    """For each listed address, the relay's last known peer id or sync address, if any."""
+    """For each listed address, the relay's peer id, if it is known."""
     faults: Faults
 
     def verdict(self, among: Collection[str] | None = None) -> PeriodVerdict:
@@ -117,8 +113,8 @@ class ResolvedQuestions:
                 self._peers[relay] = peer
                 self._known.remember(relay, peer)
         unknown = [relay for relay, peer in self._peers.items() if not (peer or relay in found)]
-        clusters = {x: {name for each in y for name in each.cluster} for x, y in found.items()}
-        return self._peers | sync_addresses(unknown, clusters)
+        said = [each for answers in found.values() for each in answers]
+        return self._peers | _among_unlinked(unknown, said, {*self._peers.values()})
 
     def _by_subject(
         self, relay: str, client: RelaySyncClient, question: PeriodQuestion
@@ -165,6 +161,19 @@ class ResolvedQuestions:
             self._denying.add(relay)
             what = f"no period is stated for topics that the token does not allow at relay {relay}"
             _LOG.warning("source luxrelay: %s", printable(what, [error.what]))
+
+
+def _among_unlinked(
+    unknown: Sequence[str], said: Sequence[Resolution], known: Collection[str]
+) -> dict[str, str]:
+    """Return a peer id for each absent relay that has never answered this machine, or for none.
+
+    An address says nothing, since it may be a proxy's. If the clusters that answer miss at least as
+    many relays as the reader does, they are taken to miss the same ones.
+    """
+    linked = {peer for each in said for peer in each.cluster if peer not in each.unlinked}
+    missed = sorted({peer for each in said for peer in each.unlinked} - linked - {*known})
+    return dict(zip(unknown, missed, strict=False)) if len(unknown) <= len(missed) else {}
 
 
 def _subjects(options: SourceOptions) -> dict[str, _Selection]:
