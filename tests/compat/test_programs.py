@@ -32,15 +32,12 @@ LONG = ("catch_a_liar.py", "whole_network.py")
 SPARK_JOBS = ("spark_fleet.py", "spark_window_counts.py")
 """Their own tests run the released version too."""
 CLIENTS = ("publisher.py", "service.py", "ship_log.py", "worker.py")
-WITH_UPGRADE_STEP = ("publish_and_follow.py",)
-"""It calls the function ``subscribe``, which the changelog replaces."""
 RUN_APART = {"backend.py", "file_provider.py", *CLIENTS, *SPARK_JOBS, *UNCHANGED}
 """Modules, servers and jobs, which need more than a relay."""
 EXAMPLES = [
     pytest.param(name, marks=[pytest.mark.long] if Path(name).name in LONG else [])
     for name in RELEASED
-    if name.endswith((".py", ".mjs", ".go", ".sh"))
-    and Path(name).name not in {*RUN_APART, *WITH_UPGRADE_STEP}
+    if name.endswith((".py", ".mjs", ".go", ".sh")) and Path(name).name not in RUN_APART
 ]
 EXPECTED = {
     "catch_a_liar.py": "withheld message 3",
@@ -50,6 +47,7 @@ EXPECTED = {
     "lossy_channel.py": " has arrived",
     "node_with_channel.py": "in room, open requests: 0",
     "publish_and_follow.mjs": "stored\n",
+    "publish_and_follow.py": "stored",
     "publish_and_read.go": "stored true\n",
     "publish_and_read.sh": '"stored":true',
     "sign_by_hand.py": "1 hello\n2 is anybody here?\n3 good night\n",
@@ -114,8 +112,6 @@ def test_example(name, relay, new_node, tmp_path, monkeypatch):
             node = new_node("embedded")
             node.write_config()
             arguments = [node.config, "room", TOPIC, "alice"]
-        case "whole_network.py":  # the changelog's step for an open network's first relay
-            path.write_text(path.read_text().replace("[gossip]\n", "[gossip]\nopen = true\n"))
         case "verify_period.py":
             Path("period.proof").write_bytes(RELEASED["examples/period.proof"])
             signers = re.findall(r"12D3KooW\w+", RELEASED["examples/period.proof"].decode())

@@ -8,10 +8,14 @@ from .workload import Run
 
 _HOOK = str(Path(__file__).with_name("clock"))
 _TRUST_JUMPS = """
-from luxrelay.node.store.retention import ClockGuard
+try:
+    from luxrelay.node.net import peer_clocks
+    from luxrelay.node.store.retention import ClockGuard
+except ImportError:  # the last release
+    from luxrelay._relay.net import peer_clocks
+    from luxrelay.store.retention import ClockGuard
 assert ClockGuard.agrees
 ClockGuard.agrees = lambda *_: True
-from luxrelay.node.net import peer_clocks
 assert peer_clocks.DOUBT_MS
 peer_clocks.DOUBT_MS = 0
 """

@@ -362,7 +362,7 @@ class MockPartner:
         return {
             HELLO: lambda _: self.hello(),
             FITNESS: lambda _: json.dumps(health | {"time": self.now_ms()}).encode(),
-            ERASURES: lambda _: json.dumps(no_orders | {"erased": {}, "checks": True}).encode(),
+            ERASURES: lambda _: json.dumps(no_orders | {"erased": {}}).encode(),
             REVOCATIONS: lambda frame: b"{}" if frame == b'"next"' else b'"saved"',
             REVOKED_TOKENS: lambda frame: b"{}" if frame == b'"next"' else b'"saved"',
             groups.GROUPS: lambda frame: groups.encode(

@@ -14,8 +14,8 @@ import pytest
 from forked import run_command
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "68c428c2"
-"""0.7.0, the only release that runs beside today's relays."""
+RELEASE = "4631d4eb"
+"""0.8.0, the only release that runs beside today's relays."""
 
 
 @cache

@@ -101,7 +101,7 @@ from luxrelay.node.parts.ingest import (
 from luxrelay.node.parts.link import links_of
 from luxrelay.node.parts.message_limits import MessageLimits, make_guards
 from luxrelay.node.parts.only_copies import confirming_of, only_copies_of
-from luxrelay.node.parts.packs import allows_packs_of, pack_problems_of
+from luxrelay.node.parts.packs import allows_packs_of
 from luxrelay.node.parts.refill import refill_of
 from luxrelay.node.parts.repair import repair_notices_of, repairer_of
 from luxrelay.node.parts.replicas import replicas_of
@@ -390,7 +390,6 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(seal_problems, parts.store, parts.names, parts.clock_ms),
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
-        pack_problems_of(base),
         parts.certificates.problems,
         lambda: parts.consortium.problems() if parts.consortium else (),
         partial(policy_problems, parts.policies.store, base.config),

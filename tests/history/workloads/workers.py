@@ -110,7 +110,7 @@ class Workers(Messages):
                 for each in client.messages(Query(namespace_id=head.namespace_id)):
                     if each.payload is not None:
                         letter = DeadLetter.decode(each.payload)
-                        # A relay of 0.7.0 gives up on a whole pack.
+                        # A member that takes no records fails a pack whole.
                         is_whole = letter.index is None and letter.envelope
                         for record in letter.records:
                             word = record.payload.partition(b" ")[0].decode()

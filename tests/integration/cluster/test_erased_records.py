@@ -1,10 +1,7 @@
 """One record of a pack is erased at every relay, and each goes on serving the others."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 import time
 from itertools import islice
 
@@ -12,7 +9,6 @@ import pytest
 from clusters import Cluster
 from forked import run_command
 from packed import id_of, payloads_of, signed_pack
-from releases import source_of
 from tests.integration.client.test_records import event_stream
 
 from luxrelay import Client, Last, connect
@@ -26,23 +22,6 @@ from .test_patterns_carried import ROOM, WAIT_S
 
 __all__ = ["relays"]
 pytestmark = pytest.mark.slow
-
-OLD_READER = """
-import sys
-from luxrelay import Client, connect
-from luxrelay.sync import RelaySyncClient
-events = []
-with Client(connect(sys.argv[4:], sys.argv[2])) as client:
-    with client.subscribe(sys.argv[1], on_event=events.append) as reader:
-        payloads = [reader.receive(60).payload for _ in range(2)]
-    page = client.history(sys.argv[1])
-gaps = [x for x in events if type(x).__name__ == "Gap"]
-for messages, found in ((payloads, gaps), ([x.payload for x in page], page.gaps)):
-    print(messages, [(x.first, x.last, x.final, x.erased) for x in found])
-with RelaySyncClient(sys.argv[3]) as sync:
-    page, head = sync.sync_page(gaps[0].namespace_id), sync.get_head(gaps[0].namespace_id)
-print([x.seq for x in page.messages], [*map(tuple, page.status.gaps)], head.erased)
-"""
 
 
 @pytest.fixture
@@ -105,13 +84,6 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
         events = sync.subscribe(SubscribeWanted(namespaces=[signer.parent], after=0))
         followed = list(islice((x.message for x in events if isinstance(x, Followed)), 3))
     assert [bool(each.excerpt) for each in followed] == [False, True, False]
-
-    gateways = [relays.at(each).gateway for each in relays.numbers]
-    line = [sys.executable, "-c", OLD_READER, ROOM, relays.token, relays.at(1).sync, *gateways]
-    old = subprocess.check_output(line, env=os.environ | {"PYTHONPATH": str(source_of())})
-    *over_http, over_grpc = old.decode().splitlines()
-    assert over_http == ["[b'first', b'last'] [(2, 2, True, True)]"] * 2
-    assert over_grpc == "[1, 3] [(2, 2)] ((2, 2),)"
 
     unsigned = signed_pack(signer, SECRET, b"along", twice=False)
     publish(relays, 1, unsigned)
@@ -179,39 +151,6 @@ def test_the_rest_reaches_a_relay_that_was_away_is_wiped_or_is_restored(
         assert files_with_secret(relays) == []
         Cluster.start(relays, number)
         eventually(lambda x=number: served(relays, x, signer) == [kept], WAIT_S)
-
-
-@pytest.mark.long
-def test_a_relay_of_0_7_0_stops_the_command_and_erases_once_it_is_upgraded(
-    relays, signer, eventually
-):
-    relays.edit(r"\n(packs|default_replicas) = .*", "", 3)
-    relays.start(1, 2)
-    Cluster.start(relays, 3, variables={"PYTHONPATH": str(source_of())})
-    publish(relays, 1, records := signed_pack(signer, SECRET, b"kept"))
-    relays.wait_until_all_hold(1)
-    which = "--message", id_of(records, 0), "--yes"
-    assert "a relay of 0.7.0 cannot" in erase(relays, *which).stderr
-    unseen = "--message", "ab" * 32, "--allow-unmatched", "--whole-pack", "--yes"
-    done = erase(relays, *unseen, "--wait-s", 3)
-    assert (done.returncode, "upgrade it" in done.stdout) == (1, True)
-
-    relays.stop(1)
-    assert f"met since: {relays.at(3).peer_id}" in erase(relays, *which).stderr
-
-    # The peer may have gone back to 0.7.0 since the stopped relay has met it.
-    known = json.loads((path := data(relays, 1) / "peers.json").read_text())
-    path.write_text(json.dumps(known | {"records": [relays.at(x).peer_id for x in (2, 3)]}))
-    erase(relays, *which)
-    relays.start(1)
-    eventually(lambda: relays.status(3)["erasure"]["orders"] == 2, WAIT_S)
-    eventually(lambda: "no erased payloads" in (data(relays, 3).parent / "log").read_text(), WAIT_S)
-    eventually(lambda: "upgrade it" in erase(relays, "--wait-s", 0).stdout, WAIT_S)
-
-    relays.stop(3)
-    relays.start(3)
-    confirmed(relays)
-    assert (files_with_secret(relays), served(relays, 3, signer)) == ([], [b"kept"])
 
 
 @pytest.mark.long

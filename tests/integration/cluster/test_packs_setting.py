@@ -4,14 +4,11 @@ import json
 import urllib.request
 
 import pytest
-from releases import source_of
-from tests.integration.cluster.test_default_receipts import id_of, nowhere
 
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy
 
-__all__ = ["nowhere"]
 pytestmark = pytest.mark.slow
 
 ROOM = "/chat/1/room"
@@ -84,30 +81,3 @@ def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected)
     runtime = started(node, **sections)
     assert [each for each in TOPICS if announces(runtime, each)] == expected
     assert [announces(runtime, each) for each in RATES] == [False, ROOM in expected]
-
-
-def test_no_topic_has_packs_until_every_peer_reads_records(new_node, nowhere, eventually):
-    ours, peer = new_node("ours"), new_node("peer")
-    id_of(ours)
-    here = started(ours, node={"packs": True}, gossip={"peers": [nowhere + id_of(peer)]})
-    assert not announces(here)
-
-    def has_met():
-        with urllib.request.urlopen(f"http://{here.gateway}/v1/peers", timeout=30) as answer:
-            return any(json.load(answer)["mesh"].values())
-
-    peer.sections["gossip"]["peers"], peer.source = [here.gossip[0]], source_of()
-    peer.start()
-    eventually(has_met)
-    assert not announces(here)
-
-    peer.stop()
-    peer.source = None
-    peer.start()
-    eventually(lambda: announces(here))
-
-    eventually(
-        lambda: f'"records": ["{id_of(peer)}"]' in (ours.folder / "data/peers.json").read_text()
-    )
-    peer.stop(), ours.stop()
-    assert announces(ours.start())

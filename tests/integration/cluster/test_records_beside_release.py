@@ -41,15 +41,15 @@ class Mixed(Relays):
         return list(map(int, self.work(number, count)))
 
 
-def test_a_failover_inside_a_pack_repeats_records_and_skips_none(relays, eventually):
+def test_a_failover_inside_a_pack_repeats_and_skips_no_record(relays, eventually):
     relays.submit_pack(range(10))
     assert relays.numbers(NEW, 4) == [0, 1, 2, 3]
     relays.stop(NEW)
-    assert relays.numbers(OLD, 7) == [0, 1, 2, 3, 4, 5, 6]
+    assert relays.numbers(OLD, 3) == [4, 5, 6]
     relays.start(NEW)
-    eventually(lambda: relays.lags(NEW) == {GROUP: 6})
+    eventually(lambda: relays.lags(NEW) == {GROUP: 3})
     relays.stop(OLD)
-    assert relays.numbers(NEW, 6) == [4, 5, 6, 7, 8, 9]
+    assert relays.numbers(NEW, 3) == [7, 8, 9]
     relays.start(OLD)
     eventually(lambda: relays.lags(OLD) == relays.lags(NEW) == {GROUP: 0})
 

@@ -10,7 +10,6 @@ import pytest
 from clusters import Cluster
 from forked import run_command
 from relay_pages import get
-from releases import source_of
 
 from luxrelay import Client
 from luxrelay.bus import topic_namespace
@@ -172,15 +171,3 @@ def test_a_relay_takes_none_from_a_peer_that_it_does_not_list(relays, eventually
     eventually(lambda: "does not take revocations" in log.read_text(), WAIT_S)
     assert (admits(relays, 1, "ben"), admits(relays, 2, "ben")) == (False, True)
     assert not Revocations(relays.folder / "relay-2" / "data").current()
-
-
-@pytest.mark.long
-def test_beside_0_7_0_the_command_says_what_to_do_there(relays):
-    relays.edit(r"\n(packs|default_replicas) = .*", "", 3)
-    relays.start(1, 2)
-    Cluster.start(relays, 3, variables={"PYTHONPATH": str(source_of())})
-
-    done = revoke(relays, 1, relays.token.split("_")[1], action="revoke")
-
-    assert (done.returncode, "at each relay of 0.7.0 too" in done.stderr) == (1, True)
-    assert "repeat this command" not in done.stderr

@@ -174,8 +174,6 @@ def test_the_newest_statement_of_any_own_relay_replaces_the_others(
 def test_a_partner_gets_no_topic_that_it_says_it_does_not_share():
     listed = Listed(OLD_SHIPPER, OLD_SOUTH | {"sharedTopics": []})
     assert [listed.publishes_at(0), listed.publishes_at(1)] == [True, False]
-    del listed.documents[1]["sharedTopics"]  # as 0.7.0
-    assert listed.publishes_at(1)
 
 
 @pytest.mark.parametrize(("topic", "is_kept"), [("/customs/forms", True), (ORDERS, False)])

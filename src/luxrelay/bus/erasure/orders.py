@@ -143,8 +143,6 @@ class Erasures:
         """Each `Order.slot`."""
         self.unplaced: set[bytes] = set()
         """The ids that orders name without a slot; each may be a record's."""
-        self.has_records = False
-        """Whether an order is known to name a record."""
         self._related: dict[bytes, tuple[bytes, ...]] = {}
         """The targets of scope MESSAGE by the bytes that a pack's id shares with its records'."""
         self._senders_until_ms = -1
@@ -168,7 +166,6 @@ class Erasures:
                 self._senders_until_ms = max(self._senders_until_ms, order.until_ms)
             if order.slot:
                 self.slots.add(order.slot)
-                self.has_records |= bool(order.pack_id)
             elif order.scope is OrderScope.MESSAGE:
                 self.unplaced.add(order.target)
             self.count += 1
@@ -178,7 +175,6 @@ class Erasures:
         other = Erasures(orders)
         self.until_ms, self._related = other.until_ms, other._related
         self.slots, self.unplaced = other.slots, other.unplaced
-        self.has_records = other.has_records
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
         self._senders_until_ms = other._senders_until_ms
         self.count += 1

@@ -39,10 +39,7 @@ from luxrelay.node.cluster.erasure.book import OrderAuthority
 from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.core.clock import wall_ms
-from luxrelay.node.folder import IDENTITY_FILE, DataFolder, peer_id_of
-from luxrelay.node.lifecycle.known_peers import KnownPeers
-from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
-from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.folder import DataFolder
 
 _KEY_BYTES_MAX: Final = 65_536
 
@@ -55,8 +52,6 @@ class _Relay(NamedTuple):
     """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
     behind_ms: int = 0
     """How far its time is behind that of peers that are too few to correct it."""
-    older: Sequence[str] = ()
-    """The relays of the cluster that are not known to erase single records."""
 
     def now_ms(self) -> int:
         """Return its time."""
@@ -195,26 +190,14 @@ def _warn(warnings: Sequence[str]) -> None:
 def _relay_of(config: NodeConfig) -> _Relay:
     asked_ms, status = wall_ms(), status_of(config.data_dir)
     if status is None:
-        return _Relay(OrderAuthority.of(config), older=_older_peers(config))
-    view = status.get("erasure", {})
-    if "file" not in view:
-        hint = "restart it with this release"
-        raise UsageError("the running relay is too old", where=str(config.data_dir), hint=hint)
+        return _Relay(OrderAuthority.of(config))
+    view = status["erasure"]
     authority = OrderAuthority([*map(bytes.fromhex, view["keys"])], view["network"])
     # The time that the answer took is no difference between the clocks.
     offset_ms = status["time_ms"] - min(max(asked_ms, status["time_ms"]), wall_ms())
     clock = status["network_health"]["clock"]
     behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
-    return _Relay(authority, offset_ms, behind_ms, view.get("wholePacks", ["this relay"]))
-
-
-def _older_peers(config: NodeConfig) -> list[str]:
-    """Return the peers that a stopped relay has not met with a release that erases records."""
-    known = KnownPeers(config.data_dir, "", store_is_new=False)
-    older = set(map(peer_text, listed_peers(config))) - known.reading_records
-    if older and fs.exists(identity := (config.keys_dir or config.data_dir) / IDENTITY_FILE):
-        older.discard(peer_id_of(open_key(identity, None)))
-    return sorted(older)
+    return _Relay(authority, offset_ms, behind_ms)
 
 
 def _erasing(
@@ -245,7 +228,7 @@ def _erasing(
     refusal = _refusal(arguments, preview, unknown)
     if scope is OrderScope.MESSAGE and not arguments.whole_pack:
         unchecked = unknown if arguments.allow_unmatched else []
-        refusal = _pack_refusal(preview, relay.older, unchecked) or refusal
+        refusal = _pack_refusal(preview, unchecked) or refusal
     stays = ""
     if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
         stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
@@ -289,9 +272,7 @@ def _refusal(
     return None
 
 
-def _pack_refusal(
-    preview: ErasePreview, older: Sequence[str], unchecked: Sequence[str]
-) -> UsageError | None:
+def _pack_refusal(preview: ErasePreview, unchecked: Sequence[str]) -> UsageError | None:
     """Refuse to take the other records of a pack along, unless the operator has said so."""
     hint = "add --whole-pack to erase all its records"
     if preview.named_packs:
@@ -300,10 +281,6 @@ def _pack_refusal(
     elif preview.inseparable:
         why = f"the pack of {preview.inseparable[0].hex()} has no valid second signature, so it "
         why += "can only be erased whole"
-    elif preview.packs and older:
-        why = "a relay of 0.7.0 cannot erase a record of a pack, and these run it or have not been "
-        why += f"met since: {', '.join(older)}"
-        hint = f"upgrade or start them, or {hint}"
     elif unchecked:
         why = f"this relay cannot check whether {unchecked[0]} would take a whole pack along"
         hint = "give the order at a relay that has the message, or add --whole-pack to accept that"

@@ -69,8 +69,7 @@ class _FirmStatement(NamedTuple):
     peer_id: str
     cluster: frozenset[str]
     limits: PatternIndex[tuple[TopicPattern, frozenset[str]]]
-    shared: tuple[TopicPattern, ...] | None
-    """None if the relay does not say, as 0.7.0."""
+    shared: tuple[TopicPattern, ...]
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> _FirmStatement:
@@ -83,12 +82,11 @@ class _FirmStatement(NamedTuple):
         firm, cluster = document.get("firm"), map(str, _listed(document.get("replicaRelays")))
         named = firm if isinstance(firm, str) else None
         shared = tuple(pattern_of(str(each)) for each in _listed(document.get("sharedTopics")))
-        stated = shared if "sharedTopics" in document else None
-        return cls(named, str(document.get("peerId")), frozenset(cluster), limits, stated)
+        return cls(named, str(document.get("peerId")), frozenset(cluster), limits, shared)
 
     def shares(self, topic: str) -> bool:
         """Return whether a topic may leave the firm, unless a limit says otherwise."""
-        is_covered = any(each.matches(topic) for each in self.shared or ())
+        is_covered = any(each.matches(topic) for each in self.shared)
         return is_covered and not topic.endswith(DEAD_LETTERS)
 
     def excludes(self, firm: str | None, topic: str) -> bool:
@@ -250,7 +248,7 @@ class ListedFirms:
     def _is_shared_with(self, index: int, topic: str) -> bool:
         """Return whether the first firm and a partner's relay both share a topic."""
         partner = self._said[index]
-        if partner and partner.shared is not None and not partner.shares(topic):
+        if partner and not partner.shares(topic):
             return False  # it would acknowledge messages that never reach the first firm
         if self._own is None:
             self._own = _FirmStatement.of(self._saved(self._own_address))

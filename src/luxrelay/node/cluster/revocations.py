@@ -57,9 +57,8 @@ FETCH_WAIT_S: Final = 15.0
 """The same for one that is connected and has not answered."""
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 60.0
-NEEDS_UPGRADE: Final = "it runs 0.7.0, and neither takes nor confirms this until it is upgraded"
 _OBSTACLES: Final = {
-    Obstacle.UNSUPPORTED: NEEDS_UPGRADE,
+    Obstacle.UNSUPPORTED: "it declines the protocol of revocations",
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
     None: "it is not connected",
 }

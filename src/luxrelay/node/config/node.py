@@ -108,11 +108,10 @@ class NodeConfig:
     `replicas`. 0 means 2 at a relay with gossip.peers, and 1 at a lone relay, at a light node and
     on the open network."""
     packs: bool = setting(False, key="node.packs")
-    """Let senders put the records that queue up into one signed message. Turn it on once every
-    reader is of 0.8.0 or later. It does not apply on the open network, with fees or a provider,
-    or to a topic that is thinned, shared with partners, or has a set rate of messages (of its
-    policy, or for senders or namespaces in [limits]): there namespace.packs decides. No topic has
-    packs until all of gossip.peers are known to run 0.8.0 or later."""
+    """Let senders put the records that queue up into one signed message. It does not apply on
+    the open network, with fees or a provider, or to a topic that is thinned, shared with partners,
+    or has a set rate of messages (of its policy, or for senders or namespaces in [limits]): there
+    namespace.packs decides."""
     restart_modules: bool = setting(True, key="node.restart_modules")
     """Restart a failed module after a pause. If false, or after eight failed starts in a row, the
     node shuts down with exit code 1."""

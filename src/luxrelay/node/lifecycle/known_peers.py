@@ -55,8 +55,6 @@ class KnownPeers:
         """The peers to dial again."""
         self.light: frozenset[str] = frozenset()
         """The listed peers that were light nodes when last met; `update` saves it."""
-        self.reading_records: frozenset[str] = frozenset()
-        """The listed peers that read the records of packs when last met; `update` saves it."""
         self.ran_without_marks = False
         """The file has no key ``marks``: the run that wrote it has kept no resolved time."""
         self._saved_store = store_id
@@ -67,7 +65,6 @@ class KnownPeers:
             addresses = _addresses_in(saved.get("addresses"))
             self.addresses = {peer: each for peer, each in addresses.items() if admits(peer)}
             self.light = frozenset(map(str, saved.get("light", ())))
-            self.reading_records = frozenset(map(str, saved.get("records", ())))
             self.ran_without_marks = "store" in saved and "marks" not in saved
         except FileNotFoundError:
             # A relay writes the file along with its identity. Without file and store, the identity
@@ -85,10 +82,6 @@ class KnownPeers:
     def remember_light(self, peers: frozenset[str]) -> None:
         """Note which of the configured peers are light nodes, for the next save."""
         self.light = peers
-
-    def remember_reading_records(self, peers: frozenset[str]) -> None:
-        """Note which of the configured peers read the records of packs, for the next save."""
-        self.reading_records = peers
 
     def update(
         self,
@@ -116,7 +109,6 @@ class KnownPeers:
             "store": self._saved_store,
             "peers": sorted(seen),
             "light": sorted(self.light),
-            "records": sorted(self.reading_records),
             "addresses": dict(rows),
         }
         data = json.dumps(saved).encode()

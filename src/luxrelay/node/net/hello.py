@@ -28,7 +28,7 @@ HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
 """The largest message, in bytes."""
-OLDEST_RELEASE: Final = (0, 7, 0)
+OLDEST_RELEASE: Final = (0, 8, 0)
 """Of LuxRelay peers. Other implementations are judged by `VERSION` alone."""
 _OUR_AGENT: Final = re.compile(r"luxrelay/([0-9]+)\.([0-9]+)\.([0-9]+)")
 _TEXTS_MAX: Final = 8
@@ -47,7 +47,7 @@ class Hello:
     roles: tuple[str, ...] = ("relay",)
     """At most eight; one that is no `NodeRole` is ignored."""
     agent: str = ""
-    """Program and version, such as ``luxrelay/0.8.0``."""
+    """Program and version, such as ``luxrelay/0.9.0``."""
     frame_max: int = 1024 * 1024
     """The longest frame that it accepts, in bytes."""
     inline_blob_max: int = 0

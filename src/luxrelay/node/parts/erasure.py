@@ -16,7 +16,6 @@ from luxrelay.node.core.commit.pipeline import Ingest
 from luxrelay.node.core.feed import CommitFeed
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
-from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.store.maintenance.in_place import damaged_copy
 
@@ -48,7 +47,6 @@ def erasure_of(
         base.store,
         eraser,
         packs=BarePacks(base.store, ingest, base.rng),
-        erases_records=lambda peer: peer_text(peer) in base.known.reading_records,
         refilled=lambda: refill.done,
         rng=base.rng,
     )

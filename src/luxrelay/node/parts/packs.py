@@ -1,47 +1,28 @@
 """Decides in which topics a relay lets senders pack records unasked."""
 
 import math
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Callable
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U32
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.rules.limits import Layer, LimitConfig
-from luxrelay.gossip import PeerId
-from luxrelay.node.cluster.peer_fitness import UNREACHED_S
 from luxrelay.node.core.commit.pipeline import Ingest
 from luxrelay.node.core.commit.rates import NodeRates
-from luxrelay.node.core.fitness.assessment import Problem
-from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
-from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.parts.foundation import BaseParts
-
-_RECORDS_SINCE: Final = (0, 8, 0)
-"""A relay of 0.7.0 hands out, counts and erases a pack only as a whole."""
 
 
 def allows_packs_of(
     base: BaseParts, ingest: Ingest, rates: NodeRates
 ) -> Callable[[NamespaceId], bool]:
     """Return whether the relay announces ``packs`` for a topic; any thread may ask."""
-    config, known = base.config, base.known
-    listed = _listed(base)
+    config = base.config
     tables = {each.namespace_id: each for each in config.namespaces}
     # A fee for each message would cover hundreds of records.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
     by_default = config.packs and not (config.peering.on_open_network or charges)
 
-    def met(peer: PeerId, _dialled: bool) -> None:
-        if (hello := base.gossip.hello_of(peer)) is not None:
-            peers = known.reading_records - {peer_text(peer)}
-            if (hello.release or ()) >= _RECORDS_SINCE:
-                peers |= {peer_text(peer)}
-            known.remember_reading_records(peers & listed)
-
     def allows_packs(topic: NamespaceId) -> bool:
-        if not listed <= known.reading_records:
-            return False
         table, name = tables.get(topic), base.names.get(topic)
         choices = [each.packs for each in config.topic_rules.matches(name)] if name else []
         for choice in [table.packs, *choices] if table else choices:
@@ -54,27 +35,7 @@ def allows_packs_of(
         is_thinned = table is not None and table.thin_ratio > 0
         return by_default and not is_thinned and not _may_be_shared(base, name)
 
-    base.gossip.met.subscribe(met)
     return allows_packs
-
-
-def pack_problems_of(base: BaseParts) -> Callable[[], Iterator[Problem]]:
-    """Return the check that names the peers because of which the configured packs are off."""
-    config, listed, started_ms = base.config, _listed(base), base.host.steady_ms()
-
-    def problems() -> Iterator[Problem]:
-        is_starting = base.host.steady_ms() - started_ms < 1000 * UNREACHED_S
-        if config.packs and not is_starting and (peers := listed - base.known.reading_records):
-            names = ", ".join(sorted(peers))
-            text = f"senders do not pack: {names} of gossip.peers not seen running 0.8.0 or later"
-            remedy = "start or upgrade that relay, or remove it from gossip.peers"
-            yield Problem("packs", text, remedy, failing=False)
-
-    return problems
-
-
-def _listed(base: BaseParts) -> frozenset[str]:
-    return frozenset(map(peer_text, listed_peers(base.config) - {base.host.peer_id}))
 
 
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:

@@ -73,7 +73,7 @@ def peer_problems(
         topics = "this firm's topics, also the private ones," if is_own else "what it is sent"
         text = (
             f"the relay {named(bare)} has no roster, so it ignores limits and passes {topics} to "
-            "every relay in its gossip.peers; to anybody if it is open or runs 0.7.0"
+            "every relay in its gossip.peers; to anybody if it is open"
         )
         remedy = "give it the table [consortium] and the roster's file, and restart it"
         yield _warning("roster-missing", text, remedy)

@@ -131,7 +131,6 @@ class MemberTable:
             "steward": roster.newest.steward_address,
             "share": list(roster.share),
             "limits": {pattern: sorted(to) for pattern, to in sorted(roster.limits.items())},
-            "without_limits": [],  # the commands of 0.7.0 read it
             "relays": [asdict(each) for each in self.rows()],
         }
 

@@ -69,9 +69,6 @@ _OBSTACLES: Final = {
     Obstacle.REFUSED: "it does not list this relay in gossip.peers",
     None: "it is not connected",
 }
-_NO_RECORDS: Final = "it has run 0.7.0, which cannot erase a record of a pack; upgrade it"
-_CHECKS: Final = {"checks": True}
-"""States that a relay looks at the result before it confirms; 0.7.0 reads it."""
 _MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError)
 
 
@@ -117,7 +114,6 @@ class ErasureStreams:
         store: The relay's.
         eraser: Has the orders.
         packs: Completes partly erased packs.
-        erases_records: Whether a peer's release, when it was last met, erases single records.
         refilled: Whether the relay has fetched what its peers have.
         rng: Chooses among the lanes with holes.
 
@@ -131,12 +127,11 @@ class ErasureStreams:
         eraser: Eraser,
         *,
         packs: BarePacks,
-        erases_records: Callable[[PeerId], bool],
         refilled: Callable[[], bool],
         rng: random.Random,
     ) -> None:
         self._host, self._store, self._eraser, self._book = host, store, eraser, eraser.book
-        self._packs, self._erases_records = packs, erases_records
+        self._packs = packs
         self._refilled, self._rng = refilled, rng
         obstacle = _OBSTACLES[None] if self._book.authority.keys else "node.erase_keys is not set"
         others = (PeerId(each) for each in listed if each != host.peer_id)
@@ -187,19 +182,13 @@ class ErasureStreams:
         state = self._book.state  # first, so that the rest is no older
         own = Confirmation(self._eraser.done, self._eraser.fault)
         relays = {self._host.peer_id: own, **self._peers}
-        older = [peer for peer in self._peers if not self._erases_records(peer)]
-        erasures = self._store.erasures
-        # An id that the ordering relay did not have may be a record's.
-        for peer in older if erasures.has_records or erasures.unplaced else ():
-            relays[peer] = Confirmation(obstacle=relays[peer].obstacle or _NO_RECORDS)
         return {
             "keys": [key.hex() for key in self._book.authority.keys],
             "network": self._book.authority.network,
             "orders": state.length,
             "file": state.stamp,
-            "wholePacks": [*map(peer_text, older)],
             "refused": [each.text for each in self.problems()],
-            "relays": {peer_text(peer): asdict(each) | _CHECKS for peer, each in relays.items()},
+            "relays": {peer_text(peer): asdict(each) for peer, each in relays.items()},
         }
 
     def problems(self) -> Iterator[Problem]:
@@ -302,7 +291,6 @@ class ErasureStreams:
             "fault": self._eraser.fault,
             "erased": erased,
             "excerpts": {x.hex(): b64encode(y).decode() for x, y in excerpts.items()},
-            **_CHECKS,
         }
 
 

@@ -12,8 +12,7 @@ from luxrelay.node.core.access.auth import Caller, Scope
 from luxrelay.node.core.access.topic_limit import TopicLimit
 from luxrelay.node.core.groups.coordination import frames
 from luxrelay.node.core.groups.coordination.election import Candidacy, GroupRoute
-from luxrelay.node.core.groups.jobs.dispatch import Delivery, Output
-from luxrelay.node.store import StoredMessage
+from luxrelay.node.core.groups.jobs.dispatch import Output
 
 CALLER = Caller(
     key=b"jwt-alice",
@@ -75,16 +74,3 @@ def test_a_limit_on_a_token_is_never_dropped():
 def test_a_malformed_frame_is_refused(data):
     with pytest.raises(FrameError):
         frames.decode(data)
-
-
-def test_a_peer_of_version_1_1_gets_none_of_the_fields_that_it_refuses():
-    message = StoredMessage(b"header", b"blob", 1, 2)
-    report = frames.ReportFrame(1, MemberReport(records=True), None, False)
-    output = frames.OutputFrame(1, Output(deliveries=[Delivery(message, 1, False)]), None)
-    old = "/lux/relay/members/1.1.0"
-    assert "records" not in json.loads(frames.encode(report, old))[1]["report"]
-    (delivery,) = json.loads(frames.encode(output, old))[1]["output"]["deliveries"]
-    assert list(delivery) == ["message", "attempt", "late"]
-    assert " ".join(delivery["message"]) == (
-        "header_bytes blob received_at expires_at source finality regressed sidecar_len"
-    )

@@ -27,10 +27,6 @@ from luxrelay.node.core.groups.jobs.dispatch import Output
 from luxrelay.node.core.groups.values import GroupActivity, GroupKey, GroupRecord
 
 MEMBERS: Final = "/lux/relay/members/1.2.0"
-_SINCE_1_2: Final = frozenset({"records", "record", "excerpt"})
-"""Version 1.1 refuses these fields. Its members get whole packs, since none can ask for records."""
-PROTOCOLS: Final = {MEMBERS: frozenset[str](), "/lux/relay/members/1.1.0": _SINCE_1_2}
-"""In the order of preference, each with the fields that it lacks."""
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -164,10 +160,7 @@ MemberFrame = (
     | EndFrame
 )
 _NAMES: Final = {x: x.__name__.removesuffix("Frame").lower() for x in get_args(MemberFrame)}
-_CONVERTERS: Final = {
-    protocol: {name: converter(kind, omitted) for kind, name in _NAMES.items()}
-    for protocol, omitted in PROTOCOLS.items()
-}
+_CONVERTERS: Final = {name: converter(kind) for kind, name in _NAMES.items()}
 
 
 def ended_by(number: int, error: LuxRelayError) -> EndFrame:
@@ -175,10 +168,10 @@ def ended_by(number: int, error: LuxRelayError) -> EndFrame:
     return EndFrame(number, error.code, error.what, error.where, error.hint)
 
 
-def encode(frame: MemberFrame, protocol: str = MEMBERS) -> bytes:
+def encode(frame: MemberFrame) -> bytes:
     """Return the bytes of a frame."""
     name = _NAMES[type(frame)]
-    fields = _CONVERTERS[protocol][name].write(frame)
+    fields = _CONVERTERS[name].write(frame)
     return json.dumps([name, fields], separators=(",", ":")).encode()
 
 
@@ -186,7 +179,7 @@ def decode(data: bytes) -> MemberFrame:
     """Parse a frame; raises only `FrameError`."""
     try:
         name, value = json.loads(data)
-        frame: MemberFrame = _CONVERTERS[MEMBERS][name].read(value)
+        frame: MemberFrame = _CONVERTERS[name].read(value)
         if _is_within_limits(frame):
             return frame
     except ValueError, TypeError, KeyError, RecursionError, LuxRelayError:

@@ -39,7 +39,7 @@ class FramePipe:
 
     def send(self, frame: MemberFrame) -> int:
         """Queue a frame; return its bytes."""
-        self._unsent.append(encode_frame(frames.encode(frame, self._stream.protocol)))
+        self._unsent.append(encode_frame(frames.encode(frame)))
         self._due.set()
         return len(self._unsent[-1])
 

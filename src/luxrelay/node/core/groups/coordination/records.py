@@ -39,14 +39,11 @@ def _through(inner: Converter, to: Callable[[Any], Any], back: Callable[[Any], A
 
 
 @cache
-def converter(kind: Any, omitted: frozenset[str] = frozenset()) -> Converter:
-    """Return the converter of an annotation; raises `TypeError` for one that has none.
-
-    The fields with an ``omitted`` name are left out of every record, and must have a default.
-    """
+def converter(kind: Any) -> Converter:
+    """Return the converter of an annotation; raises `TypeError` for one that has none."""
     kind = getattr(kind, "__supertype__", kind)  # of a NewType
     if get_origin(kind) is not None:
-        return _generic(get_origin(kind), get_args(kind), omitted)
+        return _generic(get_origin(kind), get_args(kind))
     if kind in (bool, int, str):
         return Converter(kind, lambda x: _exactly(kind, x))
     if kind is bytes:
@@ -55,22 +52,22 @@ def converter(kind: Any, omitted: frozenset[str] = frozenset()) -> Converter:
         return _through(converter(bytes), MsgHeader.encode, MsgHeader.decode)
     if issubclass(kind, Enum):
         return Converter(lambda x: x.value, kind)
-    return _record(kind, omitted)
+    return _record(kind)
 
 
-def _generic(origin: Any, arguments: tuple[Any, ...], omitted: frozenset[str]) -> Converter:
+def _generic(origin: Any, arguments: tuple[Any, ...]) -> Converter:
     if origin in (Union, UnionType):
-        (write, read), *others = (converter(x, omitted) for x in arguments if x is not NoneType)
+        (write, read), *others = (converter(x) for x in arguments if x is not NoneType)
         if others:
             raise TypeError(arguments)
         return Converter(
             lambda x: None if x is None else write(x), lambda x: None if x is None else read(x)
         )
     if issubclass(origin, Mapping):
-        return _through(_array(_tuple(arguments, omitted), list), lambda x: x.items(), dict)
+        return _through(_array(_tuple(arguments), list), lambda x: x.items(), dict)
     if origin is tuple and ... not in arguments:
-        return _tuple(arguments, omitted)
-    item = converter(arguments[0], omitted)
+        return _tuple(arguments)
+    item = converter(arguments[0])
     return _array(item, origin if origin in (tuple, frozenset) else list)
 
 
@@ -79,22 +76,22 @@ def _array(item: Converter, make: Callable[[Any], Any]) -> Converter:
     return Converter(lambda x: list(map(write, x)), lambda x: make(map(read, _exactly(list, x))))
 
 
-def _tuple(kinds: tuple[Any, ...], omitted: frozenset[str]) -> Converter:
-    items = [converter(each, omitted) for each in kinds]
+def _tuple(kinds: tuple[Any, ...]) -> Converter:
+    items = [converter(each) for each in kinds]
     return Converter(
         lambda x: [each.write(y) for each, y in zip(items, x, strict=True)],
         lambda x: tuple(each.read(y) for each, y in zip(items, _exactly(list, x), strict=True)),
     )
 
 
-def _record(kind: Any, omitted: frozenset[str]) -> Converter:
+def _record(kind: Any) -> Converter:
     hints = get_type_hints(kind)
     if is_dataclass(kind):
         sent = (x for x in fields(kind) if x.compare or kind not in _WITH_LOCAL_FIELDS)
         hints = {each.name: hints[each.name] for each in sent if each.init}
     elif not issubclass(kind, tuple):
         raise TypeError(kind)
-    members = {x: converter(hint, omitted) for x, hint in hints.items() if x not in omitted}
+    members = {x: converter(hint) for x, hint in hints.items()}
     make: Callable[..., Any] = kind
     return Converter(
         lambda x: {name: each.write(getattr(x, name)) for name, each in members.items()},
