@@ -6,29 +6,9 @@ import { isBuiltin } from "node:module";
 import { gzipSync } from "node:zlib";
 
 import { build } from "esbuild";
-import { minify } from "terser";
 
-const GZIP_BYTES_MAX = 84_000;
+const GZIP_BYTES_MAX = 150_000;
 const BUNDLE = "dist/luxrelay.min.js";
-/** Members that no application, relay or store sees, so the page's bundle may shorten their names. */
-const INTERNAL = `refusedBy refusedAtMs sendings vacancy unproven isAwaited packBytesMax largestStored keepingOrder
-  signersMin milliseconds headIsAtTolerance slotsToRead isUnanimous takeReconnect hasImpairedRelay noteImpaired
-  failedUpgrades hasStreamed keyIsShared keepsOrder isFresh isBackdated evictedTo skippedBy doubtedAt nextDoubtMs
-  unreadTo foundMs relayHorizonMs beganExpiredMs dropsLanes isAnswered isDisputed isConfirmed deletedAt deletedTo
-  expiredTo reachedSeq deferredAt behindSince expectsOldest precedesStart reportBeyond knownLimits receivedBytes clockMs
-  periodMs ignoredUntil unsettled newestSince windowMs storedOnly restsUntil isPatient isHandling isFull isWaiting
-  hasWaited hasListed wasPaused setTime openedAt beganAt retireOld heldTo hasStart forReader claimsOf setBack
-  absentSince waitedUntil isShared movedAt isWitness isAbsent storedAt replacedAt progressAt isWorking isSettled
-  isListing isAsking hasWarned hasSigns hasWorked askedAt mayPack isOpen arrivedAt lossy isOwed unmet withPublisher
-  busyAt noteSign noteBusy patient failoverMs untilBetter askOthers outageDuring offsetMs topicOfPage countMax
-  signedHeaders believed nextPage namesTopic tokenSource lastToken connectTimeoutMs discardToken openSocket oldestMs
-  congestion onTaken twins ownClock useClock lastDisputedSlot review abandon recall passTo setScope restoreTimes inbox
-  unansweredMs needsWarning warnedOfClock warnedOfToken slowdown askAll removeUpTo retentionMs takenBytes timedOut
-  allowedMs leadMs distrust obstacle withNewest lookUp reopen rewind addedAt givenTo doneTo isHeld keyBytes
-  signatureBytes handsOver otherOwner isLate doneFor allowance answered impairment retrying unnamed outbox trouble
-  spools holders withhold disputed lanesMax refill failing uplink recovered retire reconnect elsewhere carrier renewable
-  admits doubt quiet former waiters lookups pqMode cursors succeeded presence witnesses dueAt floorMs outdated
-  hasArchive drain`.split(/\s+/);
 const common = { bundle: true, format: "esm", target: "es2025", metafile: true };
 
 /** An ES module has no `require`, so those of Node's own modules become imports. */
@@ -61,10 +41,8 @@ const page = await build({
   entryPoints: ["dist/index.js"],
   platform: "browser",
   minify: true,
-  mangleProps: new RegExp(`^(${INTERNAL.join("|")})$`),
-  write: false,
+  outfile: BUNDLE,
 });
-writeFileSync(BUNDLE, (await minify(page.outputFiles[0].text, { module: true, compress: { passes: 2 } })).code);
 // Bundlers choose these by the condition "module"; Node itself loads the installed packages.
 const server = await build({
   ...common,
