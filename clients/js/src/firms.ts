@@ -114,8 +114,8 @@ export async function requireWithinLimits(http: Http, topics: readonly string[],
   const isShared = (topic: string): boolean =>
     callsShared(newest, first.state.sharedTopics, topic, began) &&
     !excludes(newest, firm, topic) &&
-    // A partner that does not share it would acknowledge messages that never reach the first firm. 0.7.0 does not say.
-    (!said(http)?.["sharedTopics"] || shares(http, topic));
+    // A partner that does not share it would acknowledge messages that never reach the first firm.
+    shares(http, topic);
   const barred = topics.find(
     (topic) => (publishes && !isShared(topic) && isPartner) || trusted.some((each) => excludes(each, firm, topic)),
   );

@@ -13,7 +13,6 @@ import { probeRelay } from "./probe.js";
 import { minus, type Range } from "./ranges.js";
 import { checkPayload, firstOf, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
 import { sharedSocket } from "./relay-socket.js";
-import { RelayState } from "./relay-state.js";
 import {
   defaultReplicas,
   replicaQuery,
@@ -48,8 +47,6 @@ export interface Limits {
   readonly positionsMax: number;
   /** How many relays must have a message unless the application has chosen. */
   readonly defaultReplicas: number;
-  /** It stores nothing behind a message that has lost its slot; 0.7.0 does. */
-  readonly keepsOrder: boolean;
   /** See `Outbox.milliseconds`. */
   readonly milliseconds: Milliseconds;
 }
@@ -218,7 +215,6 @@ export class Gateway {
       // A relay does not keep a longer name, and a proxy may refuse its header; only a token's prefix needs it.
       const useful = isName(topic, "topicPrefixes" in value ? Infinity : NAME_BYTES_MAX);
       this.http.namesTopic = useful && !connection.withholdTopics;
-      const others = connection.urls.map((url) => RelayState.of(connection, url).probe.last?.limits ?? {});
       const network = string(value["network"] ?? "");
       return {
         network,
@@ -228,8 +224,7 @@ export class Gateway {
         bodyBytesMax: this.#bodyBytesMax,
         hasArchive: value["archive"] !== "",
         positionsMax: integer(value["positionsMax"]),
-        defaultReplicas: defaultReplicas(value, others),
-        keepsOrder: "defaultReplicas" in value,
+        defaultReplicas: defaultReplicas(value),
         milliseconds: millisecondsOf(value),
       };
     });

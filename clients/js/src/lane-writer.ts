@@ -468,7 +468,7 @@ export class LaneWriter {
       const [count, bytes] = this.#fitting(queue, allowed);
       return uplink.taking(bytes, signal, async () => {
         // Relays judge a message's age when it has arrived.
-        const batch = this.outbox.batch(gateway.http.url, count, uplink.leadMs(bytes));
+        const batch = this.outbox.batch(count, uplink.leadMs(bytes));
         await this.#save();
         sentAt = performance.now();
         return [batch, await this.#exchange(gateway, batch)] as const;
@@ -617,7 +617,6 @@ export class LaneWriter {
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
     outbox.milliseconds = limits.milliseconds;
-    outbox.keepingOrder[limits.keepsOrder ? "add" : "delete"](gateway.http.url);
     this.#policy = await gateway.policy();
     let head = await gateway.head(this.lane);
     const slots = refused.length && outbox.slotsToRead(refused, head, await gateway.holes(head));

@@ -58,8 +58,6 @@ const SOME_RELAY = "";
 /** Relays whose clocks are further apart do not share the lower bound of timestamps. */
 const CLOCKS_APART_MS = 5000;
 const QUEUES_MAX = 64;
-/** Full packs differ by up to a record. From this part of a pack's size on, a message joins its batch. */
-const SAME_SIZE = 15 / 16;
 
 export type Outcome = "stored" | "refused" | "unknown";
 
@@ -215,8 +213,6 @@ export class Outbox {
   twins = 0;
   /** Relays that must have signed for a stored message; with fewer it is sent again. */
   signersMin = 0;
-  /** The relays that store nothing behind a message that has lost its slot, or a pack that is too large. */
-  readonly keepingOrder = new Set<string>();
   /** The size of the largest payload that was stored. */
   largestStored = -1;
   /** Lowered when a pack is refused for its size, since relays do not announce all their limits. */
@@ -352,15 +348,12 @@ export class Outbox {
     this.#timestamp = Math.max(this.#timestamp, latestTimestamp);
   }
 
-  /** Returns what to send to a relay next. Messages get sequences only when no earlier one is open. */
-  batch(relay: string, countMax: number, leadMs = 0): Signed[] {
+  /** Returns what to send next. Messages get sequences only when no earlier one is open. */
+  batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
       if (this.packBytesMax < PACK_BYTES_MAX) this.entries = this.entries.flatMap((entry) => this.#cutAgain(entry));
-      let [seq, packBytes] = [0, 0];
+      let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
-        // The parts of a refused pack need the following sequences, so nothing clearly smaller may take one.
-        if (entry.payload.length < SAME_SIZE * packBytes && !this.keepingOrder.has(relay)) break;
-        if (entry.parts?.[1]) packBytes = Math.max(packBytes, entry.payload.length);
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
         seq = keeps ? this.#resumeSeq : Math.max(seq, this.usedSeq) + 1;
         this.#resumeSeq = keeps ? seq + 1 : 0;
@@ -528,10 +521,10 @@ export class Outbox {
     for (const entry of this.entries.slice(this.entries.indexOf(displaced) + 1)) {
       const isOwn = entry.slot === "own" && refused.includes(entry);
       const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
-      // Within one run no request has had it without the displaced one, which no relay has.
+      // Within one run no request has had it without the displaced one, which no relay has; and a relay stores
+      // nothing behind a message that has lost its slot.
       const wasBehind = [displaced, entry].every((each) => (each.parts?.[0] ?? each).number);
-      const lacks = (each: string): boolean =>
-        (each === relay && isDenied) || (wasBehind && this.keepingOrder.has(each));
+      const lacks = (each: string): boolean => (each === relay && isDenied) || (wasBehind && each !== SOME_RELAY);
       const mayBeHeld = ![...entry.holders].every(lacks);
       if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
       if (displaced.slot !== "other" && isSigned(entry)) entry.unproven++;

@@ -4,7 +4,7 @@ import { sha3_256 } from "#primitives";
 
 import { concat, fromHex, toHex, utf8 } from "./bytes.js";
 import { ArgumentError } from "./errors.js";
-import { array, type JsonObject, object, string } from "./json.js";
+import { array, integer, type JsonObject, object, string } from "./json.js";
 import { ED25519, verifySignature } from "./schemes.js";
 
 const REPLICAS_MAX = 16;
@@ -46,16 +46,10 @@ export function replicaOptions(replicas: number | undefined, trusted: readonly s
   return { replicas, trustedRelays };
 }
 
-/**
- * Returns the copies that a relay's receipt stands for, given its limits and those of the other relays.
- *
- * While a cluster is upgraded, a relay that announces nothing gets the number of a peer that does.
- */
-export function defaultReplicas(own: JsonObject, others: readonly JsonObject[]): number {
-  const peers = array(own["replicaRelays"] ?? []);
-  const speakers = "defaultReplicas" in own ? [own] : others.filter(({ peerId }) => peers.includes(peerId));
-  const announced = speakers.map((limits) => limits["defaultReplicas"]).filter(Number.isInteger) as number[];
-  return Math.max(1, Math.min(Math.max(...announced), peers.length, REPLICAS_MAX));
+/** Returns the copies that a relay's receipt stands for, given its limits. */
+export function defaultReplicas(limits: JsonObject): number {
+  const peers = array(limits["replicaRelays"] ?? []);
+  return Math.max(1, Math.min(integer(limits["defaultReplicas"] ?? 1), peers.length, REPLICAS_MAX));
 }
 
 /** Returns what to demand at a relay with this default; undefined if its word is enough. */

@@ -105,7 +105,6 @@ test("a limited topic fails among other firms, and works within one firm", async
 const TO_OWN = { pattern: "/x", members: ["own"] };
 for (const [kind, listing, change, isAllowed] of [
   ["that both firms share", "own own partner", {}, true],
-  ["at a partner of 0.7.0", "own own partner", { 2: { sharedTopics: undefined } }, true],
   ["that the partner does not share", "own own partner", { 2: { sharedTopics: [] } }, false],
   ["that only an older statement shares", "own own partner", { 0: { sharedTopics: [] } }, false],
   ["that a later relay of the firm limits", "own partner own", { 2: { limitedTopics: [TO_OWN] } }, false],

@@ -214,7 +214,7 @@ for (const [name, aheadMs, unasked] of [
     const outbox = new Outbox(sign, () => nowMs, true, ["a", "b"]);
     outbox.follow({ latestSeq: 1, latestTimestamp: nowMs });
     outbox.take("queue", [new Entry(Buffer.from("order"), 1)]);
-    const refused = outbox.answered(outbox.batch("a", 1), [{ stored: false, code: 1008 }], "a");
+    const refused = outbox.answered(outbox.batch(1), [{ stored: false, code: 1008 }], "a");
     const head = { latestSeq: 1, latestTimestamp: nowMs + 200 };
 
     assert.deepEqual(outbox.slotsToRead(refused, head, []), [1, 1]);
@@ -222,7 +222,7 @@ for (const [name, aheadMs, unasked] of [
     outbox.review(refused, { relay: "a", head, policyHash: refused[0].header.policyHash });
 
     assert.deepEqual(outbox.unasked, unasked);
-    const [{ header }] = outbox.batch("a", 1);
+    const [{ header }] = outbox.batch(1);
     assert.deepEqual([header.seq, header.timestamp], [2, nowMs + aheadMs]);
   });
 }

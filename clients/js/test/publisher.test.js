@@ -2,7 +2,6 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { ArgumentError, Client, connect, memoryStore, StoreError, UnreachableError } from "../dist/index.js";
-import { defaultReplicas } from "../dist/replicas.js";
 import * as support from "./support.js";
 import { a, b, direct, inSequence, keyNumber, loseAnswer, loseRequest, Network, numbered } from "./support.js";
 import { openPublisher, storedIn, strict, timeless } from "./support.js";
@@ -244,15 +243,6 @@ test("without options a receipt needs the signatures that the relay announces; a
   assert.equal(await queryOf({ replicas: 1 }), "?replicas=1");
   announced = {};
   assert.equal(await queryOf({}), "");
-});
-
-test("a relay that announces no default has that of its peers, and of nobody else", () => {
-  const silent = { peerId: "x", replicaRelays: ["x", "y"] };
-  const peer = { peerId: "y", replicaRelays: ["x", "y"], defaultReplicas: 2 };
-  assert.equal(defaultReplicas(silent, [silent, peer]), 2);
-  assert.equal(defaultReplicas(silent, [{ ...peer, peerId: "z" }]), 1);
-  assert.equal(defaultReplicas(silent, [{ ...peer, defaultReplicas: 9 }]), 2);
-  assert.equal(defaultReplicas({ ...silent, defaultReplicas: 1 }, [peer]), 1);
 });
 
 test("no clear text goes to a topic that is declared encrypted", async (t) => {

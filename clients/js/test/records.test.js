@@ -292,30 +292,14 @@ test("a record of a pack is retried alone", async (t) => {
   assert.equal(await member.receive(100), undefined);
 });
 
-test("a pack that is one job is acknowledged only after its last record", async (t) => {
-  const [{ header }, network] = [signed(t, keyNumber(1), 1, "x"), new Network()];
-  const pack = signedPack(t, keyNumber(1), 1, texts.slice(0, 3));
-  // The relay hands out a plain message, and the member sees a pack in its place.
-  await put(a, signed(t, keyNumber(1), 1, "x", header));
-  network.onFrame = (frame) => [typeof frame === "string" ? frame : frameOf(pack)];
+test("a pack whose records are not announced is no job", async (t) => {
+  const [network, events] = [new Network(), []];
+  await put(a, signedPack(t, keyNumber(1), 1, texts));
+  network.onFrame = (frame) => (typeof frame === "string" && JSON.parse(frame).type === "records" ? [] : [frame]);
   const client = new Client(network.connect([a]));
   t.after(() => client.close());
-  const member = await client.subscribe(topicOf(t), { group: "g", maxInFlight: 4 });
-  const sent = (field) => network.sockets[0].sent.flatMap((frame) => frame[field] ?? []);
-  const id = pack.header.contentId;
+  const member = await client.subscribe(topicOf(t), { group: "g", onEvent: (event) => events.push(event) });
 
-  await (await member.receive()).ack();
-  const second = await member.receive();
-  assert.equal(await member.receive(0), undefined);
-  await second.nak(0, "why");
-  assert.deepEqual([sent("ack"), sent("progress"), sent("errors")], [[], [id], [{ [id]: "record 1 failed: why" }]]);
-  assert.equal(await member.receive(0), undefined);
-
-  network.sockets[0].onmessage({ data: frameOf(pack) });
-  for (const text of texts.slice(0, 3)) {
-    const job = await member.receive();
-    assert.deepEqual([job.text, sent("ack")], [text, []]);
-    await job.ack();
-  }
-  assert.deepEqual(sent("ack"), [id]);
+  await untilEvent({ receive: (ms) => member.receive(ms), eventsOf: () => events }, "rejected");
+  assert.match(events[0].error.message, /is a pack, and came without its records/);
 });

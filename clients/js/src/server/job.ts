@@ -63,7 +63,7 @@ export class Job extends Message {
 }
 
 /** Returns a text that a relay accepts: it counts code points, not UTF-16 units. */
-export function short(error: unknown): string {
+function short(error: unknown): string {
   const start = Array.from(describe(error).slice(0, 2 * ERROR_CHARS_MAX)).slice(0, ERROR_CHARS_MAX);
   return start.join("").replace(/[\p{Cc}\p{Cs}]/gu, " ");
 }

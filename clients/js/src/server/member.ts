@@ -8,8 +8,7 @@
  * Each job has its own timeout from its delivery, so jobs that wait for a busy application are given
  * back. A new connection names the jobs that the application still has, and the relay leaves them to it.
  *
- * A relay hands out the records of a pack as jobs. If it hands out a whole pack, the application gets its records one
- * after another, and the relay hears only of the pack.
+ * A relay hands out each record of a pack as a job.
  */
 
 import { hostname } from "node:os";
@@ -21,6 +20,7 @@ import { ArgumentError, RefusedError, RemoteError, UnreachableError } from "../e
 import { logEvent, type SubscriberEvent } from "../events.js";
 import { Failover, isRelayError, type Move, orNothing, whyLeft } from "../failover.js";
 import { parseFrame } from "../frames.js";
+import type { Excerpt } from "../excerpt.js";
 import type { Gateway } from "../gateway.js";
 import { type Header, isUnverifiable } from "../header.js";
 import { parsing } from "../responses.js";
@@ -34,7 +34,7 @@ import { type MessageRecord, verifiedRecords } from "../records.js";
 import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
 import { EarlierRun } from "./earlier-run.js";
-import { type Failure, type Holder, Job, short } from "./job.js";
+import { type Failure, type Holder, Job } from "./job.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
 import { PackDeliveries } from "./pack-deliveries.js";
 import { Placement } from "./placement.js";
@@ -107,8 +107,8 @@ export class Member implements AsyncIterable<Job> {
     settle: (job, failure) => this.#settle(job, failure),
     progress: (job) => {
       if (!this.#holds(job)) return;
-      if (this.#stream) this.#send({ progress: [this.#idOf(job)] });
-      else this.#progress.add(this.#idOf(job));
+      if (this.#stream) this.#send({ progress: [job.header.contentId] });
+      else this.#progress.add(job.header.contentId);
     },
   };
   #request: JsonObject;
@@ -128,10 +128,6 @@ export class Member implements AsyncIterable<Job> {
   readonly #queue = new Map<Job, () => void>();
   /** What the application has and has not settled, by content id. */
   readonly #held = new Map<string, Job>();
-  /** For each record of a pack that is one job, the pack's id and the next record. */
-  readonly #wholePacks = new WeakMap<Job, { id: string; next: Job | undefined }>();
-  /** The records that are due because the one before is acknowledged. Their packs are held all the while. */
-  readonly #continued: Job[] = [];
   /** Failures that wait for a connection, by content id. */
   readonly #unsent = new Map<string, Failure>();
   /** The jobs whose progress waits for a connection. */
@@ -196,7 +192,6 @@ export class Member implements AsyncIterable<Job> {
     const deadline = performance.now() + timeoutMs;
     if (!this.#queue.size) this.#window = Math.min(this.#inFlightMax, 2 * this.#window);
     while (!this.#closed) {
-      for (let job; (job = this.#continued.shift());) if (this.#holds(job)) return job;
       const hasRoom = this.#held.size < this.#inFlightMax;
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
@@ -204,7 +199,7 @@ export class Member implements AsyncIterable<Job> {
       const [job] = this.#queue.keys();
       if (job && hasRoom) {
         this.#dequeue([job]);
-        this.#held.set(this.#idOf(job), job);
+        this.#held.set(job.header.contentId, job);
         this.#isPolling = false;
         return job;
       }
@@ -367,13 +362,13 @@ export class Member implements AsyncIterable<Job> {
     if (this.#progress.size) this.#send({ progress: [...this.#progress] });
     this.#progress.clear();
     // The first window marks the end of the repeated reports; the relay then releases the jobs that never came.
-    this.#send({ window: 0, ...(joined["records"] === true && { records: true }) });
+    this.#send({ window: 0, records: true });
   }
 
   /** Forgets the deliveries that have timed out; without ids, all have. */
   #revoked(ids: unknown): void {
     const named = ids === undefined ? undefined : new Set(array(ids).map((id) => hex(id, 32)));
-    const isVoid = (job: Job): boolean => named?.has(this.#idOf(job)) ?? true;
+    const isVoid = (job: Job): boolean => named?.has(job.header.contentId) ?? true;
     this.#dequeue([...this.#queue.keys()].filter(isVoid));
     for (const [id, job] of this.#held) if (isVoid(job)) this.#held.delete(id);
     this.#openWindow = 0;
@@ -417,22 +412,10 @@ export class Member implements AsyncIterable<Job> {
       this.#release([...ids], source ? 0 : PAYLOAD_PAUSE_MS);
       return;
     }
-    const jobOf = (content: Content, id: string): Job =>
-      new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder);
-    if (indexes) {
-      for (const content of packs.records(header, source, indexes)) {
-        const id = recordId(header.contentId, content.index ?? 0);
-        if (ids.has(id)) this.#enqueue(jobOf(content, id));
-      }
-      return;
+    for (const content of indexes ? packs.records(header, source, indexes) : [onlyContent(header, source)]) {
+      const id = indexes ? recordId(header.contentId, content.index ?? 0) : header.contentId;
+      if (ids.has(id)) this.#enqueue(new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder));
     }
-    let next: Job | undefined;
-    for (const content of contentsOf(source).reverse()) {
-      const job = jobOf(content, header.contentId);
-      if (job.packed) this.#wholePacks.set(job, { id: header.contentId, next });
-      next = job;
-    }
-    if (next) this.#enqueue(next);
   }
 
   #enqueue(job: Job): void {
@@ -474,34 +457,18 @@ export class Member implements AsyncIterable<Job> {
     this.#window = 1;
     this.#setWindow(0);
     this.#release(
-      this.#dequeue().map((job) => this.#idOf(job)),
+      this.#dequeue().map((job) => job.header.contentId),
       0,
     );
   }
 
   #holds(job: Job): boolean {
-    return this.#held.get(this.#idOf(job)) === job;
-  }
-
-  /** Returns the id by which the relay knows a job. */
-  #idOf(job: Job): string {
-    return this.#wholePacks.get(job)?.id ?? job.header.contentId;
+    return this.#held.get(job.header.contentId) === job;
   }
 
   async #settle(job: Job, failure?: Failure): Promise<void> {
     if (this.#stop.signal.aborted) throw new ArgumentError("the member is closed");
-    const contentId = this.#idOf(job);
-    const whole = this.#wholePacks.get(job);
-    if (whole && failure) failure = { ...failure, error: short(`record ${job.index} failed: ${failure.error}`) };
-    // A relay takes the acknowledgement of a pack for that of all its records.
-    if (whole?.next && !failure) {
-      if (!this.#holds(job)) return;
-      this.#holder.progress(job);
-      this.#held.set(contentId, whole.next);
-      this.#continued.push(whole.next);
-      this.#changed.notify();
-      return;
-    }
+    const { contentId } = job.header;
     // After its timeout it has failed already, and a failure would hit the next delivery.
     if (this.#holds(job)) {
       this.#held.delete(contentId);
@@ -559,6 +526,13 @@ export class Member implements AsyncIterable<Job> {
     this.#gaveUp ||= this.#hurriedAt < Infinity;
     throw new UnreachableError("no relay has saved the acknowledgement; the job may come again");
   }
+}
+
+/** Returns the content of a message that is one job. Acknowledging a whole pack would finish records that have not run. */
+function onlyContent(header: Header, source: Uint8Array | Excerpt): Content {
+  const [content] = contentsOf(source);
+  if (content && content.index === undefined) return content;
+  throw new RemoteError(`message ${header.seq} of lane ${header.namespaceId} is a pack, and came without its records`);
 }
 
 function delays(ids: readonly string[], delayMs: number): JsonObject {
