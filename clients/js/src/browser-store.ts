@@ -20,6 +20,7 @@ function open(database: string): Promise<IDBDatabase> {
 
 /**
  * Returns a store that all tabs and workers of this origin share. It needs https or localhost.
+ * In a page, it asks the browser not to evict the origin's data.
  *
  * It is not `localStorage`, where a tab may read an old value even while it holds a lock.
  */
@@ -27,6 +28,9 @@ export function browserStore(database = "luxrelay"): Store {
   if (typeof indexedDB === "undefined" || !("locks" in navigator)) {
     throw new StoreError("browserStore needs a page from https or localhost; in Node, use fileStore");
   }
+
+  // Not awaited: Firefox asks the user, who may never answer. A worker cannot ask.
+  void (navigator.storage as Partial<StorageManager> | undefined)?.persist?.().catch(() => false);
 
   // A connection for each access: browsers close those of pages in the background.
   async function transact<T>(mode: IDBTransactionMode, access: (table: IDBObjectStore) => IDBRequest<T>): Promise<T> {
