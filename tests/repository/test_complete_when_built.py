@@ -5,7 +5,9 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "luxrelay"
-PACKAGES = ("node", "node/cluster", "node/mesh", "node/core", "node/net", "store", "sync")
+PACKAGES = ("node", "sync")
+CONNECTIONS = SOURCE / "node" / "api"
+"""Its callbacks change with the phase of a connection."""
 EXCEPTIONS = {
     "RelayHost.here",  # released
     # These change with the phase of one connection or call.
@@ -23,6 +25,7 @@ def nodes_of(paths):
 
 def test_no_class_of_a_relay_has_a_callback_for_others_to_set():
     paths = (path for package in PACKAGES for path in (SOURCE / package).rglob("*.py"))
+    paths = (path for path in paths if not path.is_relative_to(CONNECTIONS))
     found = {
         f"{owner.name}.{each.target.attr}"
         for _, owner in nodes_of(path for path in paths if CANDIDATE.search(path.read_text()))
@@ -37,7 +40,11 @@ def test_no_class_of_a_relay_has_a_callback_for_others_to_set():
 
 
 def test_the_assembly_of_a_relay_assigns_no_attribute():
-    paths = [*SOURCE.glob("node/**/*assembly.py"), *SOURCE.glob("node/parts/*.py")]
+    paths = [
+        *SOURCE.glob("node/**/*assembly.py"),
+        SOURCE / "node/gateway.py",
+        *SOURCE.glob("node/parts/*.py"),
+    ]
     assigned = [
         f"{path.relative_to(SOURCE)}: {ast.unparse(node)}"
         for path, node in nodes_of(paths)

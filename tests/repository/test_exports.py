@@ -1,6 +1,7 @@
 """A package exports the names that the user pages show, and no others."""
 
 import importlib
+import inspect
 import pkgutil
 import re
 import subprocess
@@ -70,3 +71,24 @@ def test_the_package_loads_nothing_by_itself() -> None:
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("package", PUBLIC)
+def test_the_annotations_of_public_calls_evaluate(package):
+    """Mocks with ``autospec`` and frameworks that inject dependencies read them at run time."""
+    module = importlib.import_module(package)
+    exported = [getattr(module, name) for name in module.__all__]
+    members = [
+        member
+        for kind in filter(inspect.isclass, exported)
+        for name, member in inspect.getmembers(kind, inspect.isroutine)
+        if name == "__init__" or not name.startswith("_")
+    ]
+    undefined = []
+    for each in (*exported, *members):
+        try:
+            getattr(each, "__annotations__", None)
+        except NameError as error:
+            undefined.append(f"{each.__module__}.{each.__qualname__}: {error.name}")
+
+    assert not undefined

@@ -9,6 +9,9 @@ The encryption hook reaches the executors inside the first function, and in no e
 plan shows it.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import hashlib
 import logging
 from collections.abc import Iterable, Iterator

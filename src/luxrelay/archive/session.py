@@ -8,6 +8,9 @@
 - It uses a session that the application owns (`ArchiveSession.attach`).
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import os
 import re
 import shutil

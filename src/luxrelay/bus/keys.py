@@ -19,6 +19,9 @@ verify.
 Source: LP-6411 §2.7, §2.8; decisions H5, H6, H7, H25, H26.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple

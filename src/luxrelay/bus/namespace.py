@@ -7,6 +7,9 @@ documents name one concept twice: LP-6410 lists ``lux.ns.dm.v1`` and its like, t
 Source: LP-6410 §2, LP-6461, LP-6462, LP-6473, LP-6495; decisions J6, S2, S3, S4, S5.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import hashlib
 from enum import Enum
 from struct import Struct

@@ -3,6 +3,9 @@
 Source: reliable-channel-api (type definitions); decisions C1 to C9.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 from dataclasses import dataclass, fields
 from enum import Enum
 from pathlib import Path

@@ -6,8 +6,10 @@ only publishes starts sooner. In a `Client` those run in the caller's thread, as
 Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 """
 
-# ruff: noqa: PLC0415
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
 
+# ruff: noqa: PLC0415
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress

@@ -4,6 +4,9 @@ Source: LP-6420 §1.2, §4, §5, §6, §7.2, §8.2; decisions G1, G2, G5, G13, G
 G29.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 # Theory of operation
 # Decides: which bytes are a valid frame, whose frames are processed, and when a heartbeat is due.
 #   `peer_admission` admits peers, `flow` handles messages, and `Control` passes the rest of a frame
@@ -42,7 +45,6 @@ G29.
 #   recomputed at each heartbeat and after each offence; credit counts from the next heartbeat.
 # Related code: `luxrelay.node.net.driver` and `luxrelay.sim` drive it;
 #   tests/property/test_router.py checks the invariants.
-
 from collections.abc import Container, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,5 +1,8 @@
 """Registers an archive's tables in a Spark catalog, as external tables that stay where they are."""
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote

@@ -10,6 +10,9 @@ do not erase.
 Source: decisions J6, H27.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import re
 import time
 from collections.abc import Iterable, Mapping

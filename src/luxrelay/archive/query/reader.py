@@ -13,6 +13,9 @@ day proves a message (`proofs`); there is no proof until that root is written.
 Source: LP-6440; decisions P20, P21, S16, P38.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import logging
 from collections.abc import Iterator, Sequence
 from copy import copy

@@ -4,6 +4,9 @@ Source: reliable-channel-api (createReliableChannel, closeChannel, NodeConfig); 
 C10.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import logging
 import random
 import time

@@ -5,7 +5,7 @@ import random
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from luxrelay.cli.archive.common import (
+from luxrelay.cli.archive.arguments import (
     add_action,
     add_relays,
     add_rules,

@@ -3,8 +3,7 @@
 import argparse
 from pathlib import Path
 
-from luxrelay.cli.archive.audit import register_audit
-from luxrelay.cli.archive.common import (
+from luxrelay.cli.archive.arguments import (
     _add_retention,
     _retention_of,
     add_action,
@@ -17,6 +16,7 @@ from luxrelay.cli.archive.common import (
     statements_of,
     tls_of,
 )
+from luxrelay.cli.archive.audit import register_audit
 from luxrelay.cli.archive.ingest import register_ingest
 from luxrelay.cli.archive.people import register_people
 from luxrelay.cli.archive.query import register_query

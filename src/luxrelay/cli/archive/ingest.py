@@ -8,7 +8,7 @@ import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from luxrelay.cli.archive.common import (
+from luxrelay.cli.archive.arguments import (
     _add_retention,
     _retention_of,
     add_action,

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.base.parsing.textfile import read_text
-from luxrelay.cli.archive.common import (
+from luxrelay.cli.archive.arguments import (
     _showing_steps,
     add_action,
     add_out,

@@ -14,7 +14,7 @@ from luxrelay.base.times import time_text
 from luxrelay.bus import MsgHeader, topic_namespace
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.seals.verifier import ExportQuestion
-from luxrelay.cli.archive.common import add_out
+from luxrelay.cli.archive.arguments import add_out
 from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,

@@ -3,7 +3,7 @@
 import argparse
 from pathlib import Path
 
-from luxrelay.cli.archive.common import add_action, open_session
+from luxrelay.cli.archive.arguments import add_action, open_session
 from luxrelay.cli.common.arguments import SubParsers
 from luxrelay.cli.common.output import print_json
 

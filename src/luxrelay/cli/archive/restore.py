@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from luxrelay.cli.archive.common import add_out, add_rules, rules_of, show
+from luxrelay.cli.archive.arguments import add_out, add_rules, rules_of, show
 from luxrelay.cli.common.arguments import (
     SubParsers,
     add_command,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from luxrelay.archive.upkeep.statements import Statements
-from luxrelay.cli.archive.common import (
+from luxrelay.cli.archive.arguments import (
     add_finality,
     add_rules,
     add_tls,
