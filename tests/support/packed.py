@@ -3,7 +3,8 @@
 import time
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus.records.excerpt import SEED_BYTES, Excerpt
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.leaves import SEED_BYTES
 from luxrelay.bus.records.pack import pack, record_id, rows_of
 from luxrelay.client import LaneSigner, Outgoing
 

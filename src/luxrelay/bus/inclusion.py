@@ -39,7 +39,8 @@ from luxrelay.bus.proofs.storage_receipt import (
     StorageReceipt,
 )
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import decode_attributes, record_id
+from luxrelay.bus.records.fields import decode_fields
+from luxrelay.bus.records.pack import record_id
 from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 
 _FORMAT_NAME: Final = "luxrelay-proof"
@@ -136,6 +137,9 @@ class ProvenRecord(NamedTuple):
     """How many the pack has."""
     payload: bytes
     attributes: Mapping[str, str]
+    id: str | None = None
+    key: str | None = None
+    deleted: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,7 +193,7 @@ class MessageProof:
             return None
         ((index, (payload, cell)),) = self._excerpt.rows.items()
         own_id = record_id(self.header.content_id, index)
-        return ProvenRecord(own_id, index, self._excerpt.count, payload, decode_attributes(cell))
+        return ProvenRecord(own_id, index, self._excerpt.count, payload, *decode_fields(cell))
 
     @property
     def stored_by(self) -> tuple[str, ...]:

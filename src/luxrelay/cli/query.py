@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 
 from luxrelay.base.times import time_text
 from luxrelay.bus import MsgHeader, NamespaceId, check_sidecar
-from luxrelay.bus.records.pack import record_id
-from luxrelay.bus.records.stored_records import plain_blob, rows_by_index
+from luxrelay.bus.records.fields import plain_blob
+from luxrelay.bus.records.pack import delay_of, record_id
+from luxrelay.bus.records.stored_records import rows_by_index
 from luxrelay.bus.seq_ranges import minus
 from luxrelay.cli.common.arguments import (
     SubParsers,
@@ -213,7 +214,9 @@ def _limited(
 def _listed(header: MsgHeader, message: WireMessage) -> list[_Listed]:
     if not (rows := rows_by_index(header, message.blob, message.excerpt)):
         return [_Listed(header, message)]
-    return [_Listed(header, replace(message, blob=plain_blob(x)), at) for at, x in rows.items()]
+    delay_ms = delay_of(message.blob, message.excerpt)
+    blobs = {index: plain_blob(row, delay_ms) for index, row in rows.items()}
+    return [_Listed(header, replace(message, blob=blob), index) for index, blob in blobs.items()]
 
 
 def _displaced(

@@ -27,7 +27,7 @@ from luxrelay.bus.model.groups import WINDOW_MAX
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client.blocking.form import FORKED_SEND_S, BlockingForm

@@ -11,7 +11,7 @@ from mixed_traffic import SIZES, Pack, busy_senders, signed
 
 from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.bus import message_id
-from luxrelay.bus.records.pack import ENDS_AT, PACK_MARKER, rows_of
+from luxrelay.bus.records.pack import ENDS_AT, PACK_MARKERS, rows_of
 from luxrelay.spark.source import LuxRelaySource
 from luxrelay.sync import SyncClientConfig
 from luxrelay.sync.messages import LaneRange, PageFlow
@@ -56,7 +56,7 @@ def served(pages):
 
 def mark(blob):
     """Return a blob's first byte, or a pack up to its counts."""
-    return blob[: blob.index(PACK_MARKER) + ENDS_AT] if rows_of(blob) else blob[:1]
+    return blob[: blob.index(PACK_MARKERS[0]) + ENDS_AT] if rows_of(blob) else blob[:1]
 
 
 def wire(messages, blob=lambda whole: whole):

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
-from luxrelay.bus.records.pack import Row, decode_attributes, record_id
+from luxrelay.bus.records.fields import Row, decode_fields
+from luxrelay.bus.records.pack import delay_of, record_id
 from luxrelay.bus.records.stored_records import rows_by_index
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.sync.messages import WireMessage
@@ -110,6 +111,16 @@ class ArchivedMessage:
         return self._opened()[0].id
 
     @property
+    def key(self) -> str | None:
+        """Its key, if the sender gave one."""
+        return self._opened()[0].key
+
+    @property
+    def deleted(self) -> bool:
+        """Whether it says that its key has no value any more."""
+        return self._opened()[0].deleted
+
+    @property
     def delay_s(self) -> float:
         """Seconds after its timestamp before a group could deliver it."""
         return self._opened()[0].delay_ms / 1000
@@ -125,7 +136,8 @@ class ArchivedMessage:
 
     def _opened(self) -> tuple[MessageEnvelope, bytes]:
         if self._row is not None:
-            return MessageEnvelope(decode_attributes(self._row[1])), self._row[0]
+            delay_ms = delay_of(self.blob, self.excerpt or b"")
+            return decode_fields(self._row[1]).envelope(delay_ms), self._row[0]
         envelope, body = unwrap((self.blob or b"")[: MsgHeader.decode(self.header).blob_len])
         return envelope or MessageEnvelope(), body
 

@@ -14,11 +14,14 @@ from typing import Final
 import pyarrow.compute as pc
 
 from luxrelay.archive.rows.schema import MESSAGES
-from luxrelay.archive.tables.delta import table_batches
+from luxrelay.archive.tables.delta import open_table, table_batches
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.scan import BATCH_BYTES, ENGINE_ROWS, rows_that_fit
+from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.bus.records.body import EXPANSION_MAX
 
 _UNMEASURED: Final = "luxrelay: a large payload on "
+_REMAINDER_BYTES_MAX: Final = 2 * MAX_BLOB_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,12 +34,16 @@ class BatchSize:
 
     def guarded_messages(self, *, has_excerpts: bool) -> str:
         """Return a SELECT of ``messages`` that fails where a payload is used that may not fit."""
-        fits = f"blob_len <= {BATCH_BYTES // self.rows} OR {self.measured}"
+        remainder = "remainder" if has_excerpts else "NULL"
+        size = f"blob_len * CASE WHEN {remainder} IS NULL THEN 1 ELSE {EXPANSION_MAX} END"
+        fits = f"{size} <= {BATCH_BYTES // self.rows} OR {self.measured}"
         failure = f"CAST(concat('{_UNMEASURED}', date) AS INT) = 0"
-        kept = "coalesce(blob, remainder)" if has_excerpts else "blob"
+        kept = "coalesce(remainder, blob)" if has_excerpts else "blob"
         blob = f"CASE WHEN {fits} THEN {kept} WHEN {failure} THEN {kept} END"
         more = "" if has_excerpts else ", CAST(NULL AS BIGINT[]) AS omitted"
-        return f"SELECT * REPLACE ({blob} AS blob){more} FROM messages"  # noqa: S608  no text of users
+        # It cuts off the KZG proofs, which a remainder does not have.
+        length = f"CASE WHEN {remainder} IS NULL THEN blob_len ELSE {_REMAINDER_BYTES_MAX} END"
+        return f"SELECT * REPLACE ({blob} AS blob, {length} AS blob_len){more} FROM messages"  # noqa: S608  no text of users
 
     def after(self, error: str, folder: ArchiveFolder) -> BatchSize | None:
         """Return the size to try after an error of the engine; None if no size is its cause."""
@@ -53,6 +60,11 @@ class BatchSize:
 def _measure(folder: ArchiveFolder, condition: pc.Expression | None) -> int:
     """Return how many neighbouring messages of a file never exceed `BATCH_BYTES` together."""
     rows = ENGINE_ROWS
-    for batch in table_batches(folder, MESSAGES, ["blob_len"], condition):
-        rows = rows_that_fit(batch.column(0), rows)
+    counted = {"records"}.intersection(x.name for x in open_table(folder, MESSAGES).schema().fields)
+    for batch in table_batches(folder, MESSAGES, ["blob_len", *counted], condition):
+        sizes = batch.column(0)
+        if counted:  # a pack may be compressed
+            is_pack = pc.fill_null(pc.greater(batch.column(1), 1), fill_value=False)
+            sizes = pc.if_else(is_pack, pc.multiply(sizes, EXPANSION_MAX), sizes)
+        rows = rows_that_fit(sizes, rows)
     return rows

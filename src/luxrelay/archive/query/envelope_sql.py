@@ -4,6 +4,7 @@ The tables keep the blob as it was signed, so no table changes and proofs verify
 catalog cannot call Python, and delta-rs takes no functions, so each engine gets the parser as an
 expression. Both accept exactly what `read_envelope` accepts, and only compare the first bytes of a
 plain message. What a message does not have is null. Positions count from 1, as in SQL.
+They read packs of format 1 only; `luxrelay.spark.rows.remainders` gives them all others as such.
 
 Does no I/O.
 """
@@ -18,13 +19,8 @@ from luxrelay.bus.records.envelope import (
     MARKER,
     PACK_FLAG,
 )
-from luxrelay.bus.records.pack import (
-    BEFORE_ATTRIBUTES,
-    END_BYTES,
-    ENDS_AT,
-    PACK_MARKER,
-    RECORDS_MAX,
-)
+from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES
+from luxrelay.bus.records.pack import END_BYTES, ENDS_AT, PACK_MARKERS, RECORDS_MAX
 
 TOO_FEW_STEPS: Final = "luxrelay: more attributes than steps: "
 _DELAY_AT: Final = len(MARKER) + 2
@@ -63,7 +59,7 @@ def in_spark(blob: str, length: str) -> str:
     return f"(CASE WHEN {marked} THEN transform(array({head}), b -> {parsed})[0] END)"
 
 
-def records_in_spark(blob: str, length: str) -> str:
+def records_in_spark(blob: str) -> str:
     """Return an array of structs: each record's payload, an envelope for `in_spark`, a number.
 
     The number is the index plus one, and 0 for a plain message.
@@ -80,14 +76,16 @@ def records_in_spark(blob: str, length: str) -> str:
     data_at = f"({ENDS_AT} + {END_BYTES} * (size(e) - 1))"
     end = number("q", f"{ENDS_AT + 1} + {END_BYTES} * (n - 1)", END_BYTES)
     ends = f"""CASE WHEN z > 0 AND ({number("w", len(MARKER) + 1, 1)} & {PACK_FLAG}) > 0
-        AND substring(q, 1, {len(PACK_MARKER)}) = X'{PACK_MARKER.hex()}'
+        AND substring(q, 1, {len(PACK_MARKERS[0])}) = X'{PACK_MARKERS[0].hex()}'
         AND {count} BETWEEN 1 AND {RECORDS_MAX} AND {columns} IN (1, 2)
         THEN transform(sequence(0, CAST({count} * {columns} AS INT)), n -> IF(n = 0, 0, {end}))
         END"""
+    is_whole = f"substring(c, 1, {len(MARKER)}) = X'{MARKER.hex()}'"
+    envelope = f"IF({is_whole}, c, concat(X'{BEFORE_ATTRIBUTES.hex()}', c))"
     records = f"""CASE WHEN e = sort_array(e) AND {data_at} + element_at(e, -1) = length(q)
         THEN transform(sequence(0, {count} - 1), n -> named_struct('payload', {cell("n")},
             'envelope', CASE WHEN {columns} = 2
-                THEN concat(X'{BEFORE_ATTRIBUTES.hex()}', {cell(f"n + {count}")}) END,
+                THEN transform(array({cell(f"n + {count}")}), c -> {envelope})[0] END,
             'number', n + 1))
         ELSE array(named_struct('payload', q, 'envelope', substring(w, 1, z), 'number', 0)) END"""
     # Each value is bound to a name, or Spark would compute it again for every record.
@@ -95,7 +93,7 @@ def records_in_spark(blob: str, length: str) -> str:
         ("e", ends),
         ("q", "substring(w, z + 1)"),
         ("z", f"coalesce({in_spark('w', 'length(w)')}.size, 0)"),
-        ("w", f"substring({blob}, 1, CAST({length} AS INT))"),
+        ("w", blob),
     ):
         records = f"transform(array({value}), {name} -> {records})[0]"
     return records
@@ -174,7 +172,7 @@ def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
         substr(_h, 1, _z) AS _envelope, substr(_h, 1 + _z) AS _body""",
         f"""*, {hex_number(ENDS_AT - 2, 2, "_body")} AS _records,
         {hex_number(ENDS_AT, 1, "_body")} AS _columns""",
-        f"""*, CASE WHEN _flagged AND starts_with(_body, '{PACK_MARKER.hex()}')
+        f"""*, CASE WHEN _flagged AND starts_with(_body, '{PACK_MARKERS[0].hex()}')
             AND _records BETWEEN 1 AND {RECORDS_MAX} AND _columns IN (1, 2)
             THEN string_to_array('{"0" * width}' || regexp_replace(arrow_cast(substr(_body,
                 {2 * ENDS_AT + 1}, {table_size}), 'Utf8'), '(.{{{width}}})', ',${{1}}', 'g'), ',')
@@ -197,7 +195,9 @@ def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
         f"""{given}, CAST(index AS INT) AS index, index + _first AS _number,
         array_has(omitted, index) IS TRUE AS _is_omitted,
         decode({cell("_a", "_b")}, 'hex') AS payload,
-        coalesce(_envelope, '{BEFORE_ATTRIBUTES.hex()}' || {cell("_c", "_d")}) AS _envelope""",
+        _envelope AS _own, {cell("_c", "_d")} AS _cell""",
+        f"""*, coalesce(_own, CASE WHEN starts_with(_cell, '{MARKER.hex()}') THEN _cell
+        ELSE '{BEFORE_ATTRIBUTES.hex()}' || _cell END) AS _envelope""",
         "*, decode(_envelope, 'hex') AS blob, length(_envelope) / 2 AS blob_len",
     ]
     opened, cut = f"{name}_opened", f"{name}_cut"

@@ -215,6 +215,8 @@ def _message_json(message: ArchivedMessage) -> dict[str, Any]:
     if message.is_packed:
         value |= {"packId": "0x" + message.pack_id.hex(), "index": message.index}
         value["attributes"] = dict(message.attributes)
+        named = {"id": message.id, "key": message.key, "deleted": message.deleted}
+        value |= {name: each for name, each in named.items() if each}
     if message.sidecar is not None:
         value["sidecar"] = "0x" + message.sidecar.hex()
     return value

@@ -37,7 +37,9 @@ def _in_spark(name: str) -> str:
         own_id=f"concat(unhex(lpad(hex({start} ^ r.record.number), {_DIGITS}, '0')), "
         f"substring(m.content_id, {INDEX_BYTES + 1}))",
     )
-    records = envelope_sql.records_in_spark("coalesce(m.blob, m.remainder)", "m.blob_len")
+    records = envelope_sql.records_in_spark(
+        "coalesce(m.remainder, substring(m.blob, 1, CAST(m.blob_len AS INT)))"
+    )
     return (
         _VIEW.format(selection=selection, messages="messages")
         + f"LATERAL VIEW posexplode({records}) r AS index, record "

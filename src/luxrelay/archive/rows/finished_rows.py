@@ -19,6 +19,7 @@ from luxrelay.archive.rows.schema import MESSAGES, REJECTS, SERVED
 from luxrelay.bus import constants as c
 from luxrelay.bus.finality import FinalityState
 from luxrelay.spark.rows.decode import only
+from luxrelay.spark.rows.remainders import with_expanded
 from luxrelay.spark.rows.schema import MS_PER_DAY, SKIPPED, Table
 from luxrelay.spark.source.offsets import Span
 
@@ -61,6 +62,7 @@ def messages_of(good: pa.RecordBatch) -> pa.RecordBatch:
         "finality": pa.repeat(int(FinalityState.PENDING), count),  # relays' claims stand in raw
         "latency_ms": pc.subtract(made["received_at"], good["timestamp"]),
         "copies": pc.list_value_length(made["relays"]),
+        "remainder": with_expanded(good),
     }
     return _shaped(good, MESSAGES, made)
 

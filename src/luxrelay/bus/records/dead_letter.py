@@ -19,7 +19,8 @@ from luxrelay.bus.crypto.kzg_blob import unverifiable
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope, unwrap, wrap
 from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE, Excerpt
-from luxrelay.bus.records.pack import RECORDS_MAX, decode_attributes, record_id, rows_of
+from luxrelay.bus.records.fields import plain_blob
+from luxrelay.bus.records.pack import RECORDS_MAX, record_id
 from luxrelay.bus.records.record import Record, records_of
 from luxrelay.errors import ClientRemoteError, HeaderError, ProofError
 
@@ -75,13 +76,17 @@ class DeadLetter:
         return self._decoded_envelope().id
 
     @property
+    def key(self) -> str | None:
+        """The job's key; None without ``payload``."""
+        return self._decoded_envelope().key
+
+    @property
     def records(self) -> list[Record]:
         """The records of a whole pack, in order; any other job has one, if it has a payload."""
         if self.payload is None:
             return []
-        if self.index is None and (rows := rows_of(self.envelope + self.payload)):
-            return records_of(rows)
-        return [Record(self.payload, self.attributes, self.index or 0)]
+        records = records_of(self.envelope + self.payload if self.envelope else wrap(self.payload))
+        return records if self.index is None else [replace(records[0], index=self.index)]
 
     def _decoded_envelope(self) -> MessageEnvelope:
         return unwrap(self.envelope)[0] or MessageEnvelope()
@@ -200,12 +205,10 @@ def _with_blob(letter: DeadLetter, blob: bytes) -> DeadLetter:
 def _record_in(header: MsgHeader, excerpt: bytes, index: int) -> bytes:
     """Return the record that an excerpt proves, as the blob of a plain message."""
     try:
-        row = Excerpt.decode(header, excerpt).rows.get(index)
-    except ProofError:
-        row = None
-    if row is None:
-        raise _invalid("the original record does not match its header")
-    return wrap(row[0], MessageEnvelope(decode_attributes(row[1])))
+        held = Excerpt.decode(header, excerpt)
+        return plain_blob(held.rows[index], held.delay_ms)
+    except ProofError, KeyError:
+        raise _invalid("the original record does not match its header") from None
 
 
 def messages_of(letter: DeadLetter) -> list[bytes]:

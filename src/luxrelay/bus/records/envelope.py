@@ -1,4 +1,4 @@
-"""The message envelope: attributes, an id and a delay, signed in front of the payload. No I/O.
+"""The message envelope: attributes, id, delay and key, signed in front of the payload. No I/O.
 
 Theory of operation
 -------------------
@@ -13,6 +13,9 @@ it, or if the payload itself begins with `MARKER`.
 *The delay counts from the header's timestamp.* A time of day would be wrong by the error of the
 sender's clock, whereas clients correct a timestamp by the relays' time and relays check it. A
 message that is signed again keeps its whole delay, and expiry counts from the same timestamp.
+*A key and the mark of a deletion are attributes* with reserved names, which readers remove. With a
+new field a reader of 0.8.0 would get a wrong payload, and with a new flag its relay would not
+recognise a retry.
 *Bounds*: `ATTRIBUTES_MAX`, `NAME_BYTES_MAX`, `ID_BYTES_MAX`, `DELAY_MS_MAX`, `ENVELOPE_BYTES_MAX`.
 
 Source: docs/reference/wire-formats.md.
@@ -21,7 +24,7 @@ Source: docs/reference/wire-formats.md.
 import re
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
@@ -32,9 +35,14 @@ MARKER: Final = b"\xfflux.envelope.1\x00"
 ATTRIBUTES_MAX: Final = 64
 NAME_BYTES_MAX: Final = 255
 ID_BYTES_MAX: Final = 255
+KEY_BYTES_MAX: Final = 1024
 DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 ENVELOPE_BYTES_MAX: Final = 16 * 1024
 """From the marker to the last value; W3C baggage alone may take 8 KiB."""
+
+KEY_ATTRIBUTE: Final = "luxrelay.key"
+DELETED_ATTRIBUTE: Final = "luxrelay.deleted"
+_RESERVED: Final = frozenset({KEY_ATTRIBUTE, DELETED_ATTRIBUTE})
 
 _RETRY: Final = 0x01
 PACK_FLAG: Final = 0x02
@@ -71,6 +79,18 @@ class MessageEnvelope:
     """Of a retry: where ``groups`` are, by peer ids and their times of creation; empty for all."""
     originals: tuple[str, ...] = ()
     """Of a retry: the messages that it is a copy of; see `_retry.py`."""
+    key: str | None = None
+    """What the record is about, such as a shipment or a user."""
+    deleted: bool = False
+    """The record says that its key has no value any more."""
+
+    @property
+    def written_attributes(self) -> Mapping[str, str]:
+        """Its attributes, and those that stand for its key and its deletion."""
+        if self.key is None:
+            return self.attributes
+        deletion = {DELETED_ATTRIBUTE: ""} if self.deleted else {}
+        return {**self.attributes, KEY_ATTRIBUTE: self.key, **deletion}
 
     def encode(self) -> bytes:
         """Return the bytes that go in front of the payload.
@@ -80,23 +100,40 @@ class MessageEnvelope:
         """
         if not 0 <= self.delay_ms <= DELAY_MS_MAX:
             raise BusArgumentError("a delay is between 0 and 10 years", where="delay")
-        job_id = b"" if self.id is None else _text_bytes(self.id, "id")
-        if self.id is not None and not 0 < len(job_id) <= ID_BYTES_MAX:
-            what = f"an id has 1 to {ID_BYTES_MAX} bytes, not {len(job_id)}"
-            raise BusArgumentError(what, where="id")
+        job_id = _bounded_bytes(self.id, "an", "id", ID_BYTES_MAX)
+        if not _bounded_bytes(self.key, "a", "key", KEY_BYTES_MAX) and self.deleted:
+            raise BusArgumentError("a deletion needs a key", where="key")
+        _check_own(self.attributes)
         listed = [*self.groups, *(_CLUSTER + each for each in self.cluster)]
         listed += (_ORIGINAL + each for each in self.originals)
-        attributes = {**self.attributes, _GROUPS: ",".join(listed)} if listed else self.attributes
+        written = self.written_attributes
+        attributes = {**written, _GROUPS: ",".join(listed)} if listed else written
         flags = _RETRY * self.retry | PACK_FLAG * self.pack
         head = MARKER + _FIXED.pack(flags, self.delay_ms) + bytes([len(job_id)]) + job_id
-        return head + attribute_bytes(attributes, len(head))
+        return head + _attribute_bytes(attributes, len(head))
 
 
-def attribute_bytes(attributes: Mapping[str, str], before: int) -> bytes:
-    """Return how an envelope ends that has so many bytes before; raises `BusArgumentError`."""
+def _bounded_bytes(text: str | None, article: str, name: str, bytes_max: int) -> bytes:
+    if text is None:
+        return b""
+    data = _text_bytes(text, name)
+    if not 0 < len(data) <= bytes_max:
+        what = f"{article} {name} has 1 to {bytes_max} bytes, not {len(data)}"
+        raise BusArgumentError(what, where=name)
+    return data
+
+
+def _check_own(attributes: Mapping[str, str]) -> None:
     if type(attributes) is not dict and not isinstance(attributes, Mapping):  # that check is slow
         what = f"expected a mapping of str to str, not {type(attributes).__name__}"
         raise BusArgumentError(what, where="attributes")
+    if KEY_ATTRIBUTE in attributes or DELETED_ATTRIBUTE in attributes:
+        what = f"the names {KEY_ATTRIBUTE} and {DELETED_ATTRIBUTE} are reserved"
+        raise BusArgumentError(what, where="attributes", hint="give the record a key instead")
+
+
+def _attribute_bytes(attributes: Mapping[str, str], before: int) -> bytes:
+    """Return how an envelope ends that has so many bytes before; raises `BusArgumentError`."""
     if (count := len(attributes)) > ATTRIBUTES_MAX:
         what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
         raise BusArgumentError(what, where="attributes", hint="move some into the payload")
@@ -118,6 +155,19 @@ def _checked_name(name: str) -> tuple[bytes, str]:
         what = f"a name has 1 to {NAME_BYTES_MAX} visible ASCII characters other than '='"
         raise BusArgumentError(what, where=f"attribute {name!a:.80}")
     return len(name).to_bytes() + name.encode(), f"attribute {name}"
+
+
+@lru_cache(_NAMES_CACHED)
+def are_own_names(names: tuple[str, ...]) -> bool:
+    """Return whether a sender may give its attributes these names."""
+    return all(map(_is_name, names)) and _RESERVED.isdisjoint(names)
+
+
+def take_key(attributes: dict[str, str]) -> tuple[str | None, bool]:
+    """Remove the key and the mark of a deletion from `written_attributes`, and return them."""
+    key = attributes.pop(KEY_ATTRIBUTE, "")
+    is_deleted = attributes.pop(DELETED_ATTRIBUTE, None) is not None
+    return (key, is_deleted) if 0 < len(key.encode()) <= KEY_BYTES_MAX else (None, False)
 
 
 def wrap(payload: bytes, envelope: MessageEnvelope | None = None) -> bytes:
@@ -168,12 +218,17 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
         return None
     # Other flags are ignored, so that a later release can define them.
     retry, pack = bool(flags & _RETRY), bool(flags & PACK_FLAG)
+    key, deleted = take_key(attributes)
+    envelope = MessageEnvelope(
+        attributes, job_id or None, delay_ms, retry, pack=pack, key=key, deleted=deleted
+    )
     if not (retry and _GROUPS in attributes):
-        return MessageEnvelope(attributes, job_id or None, delay_ms, retry, (), pack), at
+        return envelope, at
     listed = attributes.pop(_GROUPS).split(",")
     groups = tuple(each for each in listed if not each.startswith((_CLUSTER, _ORIGINAL)))
-    named = _values(listed, _CLUSTER), _values(listed, _ORIGINAL)
-    return MessageEnvelope(attributes, job_id or None, delay_ms, retry, groups, pack, *named), at
+    cluster = _values(listed, _CLUSTER)
+    originals = _values(listed, _ORIGINAL)
+    return replace(envelope, groups=groups, cluster=cluster, originals=originals), at
 
 
 def _values(listed: list[str], prefix: str) -> tuple[str, ...]:

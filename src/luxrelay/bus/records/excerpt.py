@@ -3,23 +3,17 @@
 Theory of operation
 -------------------
 A header commits to its whole blob, and LP-6411 allows no other kind of commitment. So the sender
-also signs a hash tree of the records, and puts that signature into the pack's envelope:
+also signs a hash tree of the salted records, and puts that signature into the pack's envelope:
 
-    salt i    := bytes 16 i to 16 (i + 1) of SHAKE-128(seed)
-    leaf      := SHA-256(salt ‖ attributesLen u32 ‖ attributes ‖ payload)
-    branch    := SHA-256(up to 64 leaves)
-    root      := SHA-256(up to 64 branches)
-    signed    := SHA3-256(TAG ‖ lane ‖ seq u64 ‖ timestamp u64 ‖ blobLen u32 ‖ count u16 ‖ root)
+    signed    := SHA3-256(tag ‖ lane ‖ seq u64 ‖ timestamp u64 ‖ blobLen u32 ‖ shape ‖ root)
+    shape     := count u16, and in format 2 also delayMs u64
     attribute := base64(seed ‖ signature)
+    excerpt   := marker ‖ shape ‖ signature ‖ part of the tree
 
-    excerpt := EXCERPT_MARKER ‖ count u16 ‖ signature ‖ for each branch: shown u64 ‖ its part
-    part    := branch, if no bit of `shown` is set; else for each record, from the lowest bit:
-               salt ‖ attributesLen u32 ‖ payloadLen u32 ‖ attributes ‖ payload, or its leaf
-
-*Two levels* cost the sender one hash for each record, where a binary tree costs two. The count is
-signed and fixes the tree's shape, so a leaf cannot pass for a branch.
-*An excerpt has no seed*, so nobody can test a guess of a record that it omits, against its leaf or
-against the header's commitment. It does show their number and their total size.
+The count is signed and fixes the tree's shape, so a leaf cannot pass for a node above it. Format 1
+has a `WideTree`, and format 2 a `NarrowTree`.
+*An excerpt lacks the salts of the records that it omits*, so nobody can test a guess of one,
+against its leaf or against the header's commitment. It does show their number, and the pack's size.
 *It proves what the sender signed, not what a relay stored.* A dishonest sender can sign a second
 tree for one header, so storage receipts, an archive's roots and seals need the whole pack.
 
@@ -28,44 +22,33 @@ Source: docs/reference/wire-formats.md.
 
 import struct
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from hashlib import sha3_256, sha256, shake_128
-from typing import Final, NamedTuple
+from hashlib import sha3_256
+from typing import Final
 
 from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus.constants import FLAG_KZG_COMMITMENT, FLAG_TFHE_SIDECAR, HASH_BYTES
 from luxrelay.bus.crypto.schemes import SCHEMES, SignatureScheme
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.keys import SigningKey, VerifyKey
-from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
-from luxrelay.bus.records.pack import RECORDS_MAX, Row, unpack
+from luxrelay.bus.records.body import EXPANSION_MAX, Columns
+from luxrelay.bus.records.envelope import DELAY_MS_MAX, MessageEnvelope
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.leaves import SEED_BYTES
+from luxrelay.bus.records.narrow_tree import NarrowTree, narrow_root
+from luxrelay.bus.records.pack import EXCERPT_MARKERS, RECORDS_MAX, pack_head
+from luxrelay.bus.records.wide_tree import WideTree, wide_root
 from luxrelay.errors import BusArgumentError, KeyFormatError, ProofError
 
 SIGNATURE_ATTRIBUTE: Final = "luxrelay.records"
 """Of the pack's envelope. It belongs to no record, so no reader shows it."""
-EXCERPT_MARKER: Final = b"\xfflux.excerpt.1\x00"
-SEED_BYTES: Final = 32
-TAG: Final = b"luxrelay/records/1"
 
-_SALT_BYTES: Final = 16
-_FAN_OUT: Final = 64
-_SIGNED: Final = struct.Struct(">20sQQIH")
-_LENGTHS: Final = struct.Struct(">II")
+_SIGNED: Final = struct.Struct(">20sQQI")
 _WHOLE_ONLY: Final = FLAG_KZG_COMMITMENT | FLAG_TFHE_SIDECAR
 """An excerpt would drop the proofs or the sidecar."""
-_NO_ATTRIBUTES: Final = bytes(4)
-EXCERPT_OVERHEAD_MAX: Final = RECORDS_MAX * HASH_BYTES + 8 * 1024
-"""An excerpt is at most this much longer than the blob of its pack."""
-
-
-class _Shown(NamedTuple):
-    salt: bytes
-    row: Row
-
-
-type _Branch = bytes | tuple[bytes | _Shown, ...]
-"""Its hash if it shows no record; otherwise each record, or the leaf of an omitted one."""
+_OVERHEAD_MAX: Final = {1: RECORDS_MAX * HASH_BYTES + 8 * 1024, 2: 256 * 1024}
+"""By format: an excerpt is at most this much longer than its pack, expanded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,26 +57,33 @@ class Excerpt:
 
     count: int
     """The records of the whole pack."""
+    delay_ms: int
+    """Of all of them."""
+    _version: int
     _signature: bytes
-    _branches: tuple[_Branch, ...]
+    _tree: WideTree | NarrowTree
 
     @classmethod
     def of_pack(cls, header: MsgHeader, blob: bytes) -> Excerpt | None:
         """Return all records of a verified blob; None unless it is a pack that is signed twice."""
-        if header.flags & _WHOLE_ONLY:
+        if header.flags & _WHOLE_ONLY or (head := pack_head(blob)) is None:
             return None
-        envelope, payload = unwrap(blob)
-        value = "" if envelope is None else envelope.attributes.get(SIGNATURE_ATTRIBUTE, "")
+        value = head.envelope.attributes.get(SIGNATURE_ATTRIBUTE, "")
+        delay_ms = head.envelope.delay_ms if head.version > 1 else 0
         # An excerpt would drop anything else that the envelope says.
-        if envelope != _envelope(value) or (rows := unpack(payload)) is None:
+        if head.envelope != _envelope(value, delay_ms) or (columns := head.columns(blob)) is None:
             return None
         try:
             data = b64decode(value, validate=True)
         except ValueError:
             return None
-        records = list(map(_Shown, _salts(data[:SEED_BYTES], len(rows)), rows, strict=False))
-        branches = (tuple(records[at : at + _FAN_OUT]) for at in range(0, len(rows), _FAN_OUT))
-        whole = cls(len(rows), data[SEED_BYTES:], tuple(branches))
+        seed, signature = data[:SEED_BYTES], data[SEED_BYTES:]
+        tree = (
+            WideTree.whole(seed, columns)
+            if head.body is None
+            else NarrowTree.whole(seed, columns, is_compressed=bool(head.body.frame_bytes))
+        )
+        whole = cls(head.records, delay_ms, head.version, signature, tree)
         return whole if whole._is_signed(header) else None
 
     @classmethod
@@ -106,29 +96,29 @@ class Excerpt:
         reader = ByteReader(data, ProofError, "excerpt")
         if header.flags & _WHOLE_ONLY:
             raise reader.fail("a message with a sidecar or a KZG commitment has no excerpts")
-        if len(data) > header.blob_len + EXCERPT_OVERHEAD_MAX:
+        if (marker := reader.take(len(EXCERPT_MARKERS[0]))) not in EXCERPT_MARKERS:
+            raise reader.fail("this is not an excerpt of version 1 or 2")
+        version = EXCERPT_MARKERS.index(marker) + 1
+        is_old = version == 1
+        if len(data) > header.blob_len * (1 if is_old else EXPANSION_MAX) + _OVERHEAD_MAX[version]:
             raise reader.fail("the excerpt is larger than its pack")
-        if reader.take(len(EXCERPT_MARKER)) != EXCERPT_MARKER:
-            raise reader.fail("this is not an excerpt of version 1")
         count = reader.within(reader.u16("count"), "count", 1, RECORDS_MAX)
+        delay_ms = 0 if is_old else reader.within(reader.u64("delay"), "delay", 0, DELAY_MS_MAX)
         signature = reader.take(len(header.signature), "signature")
-        sizes = (min(_FAN_OUT, count - at) for at in range(0, count, _FAN_OUT))
-        excerpt = cls(count, signature, tuple(_read_branch(reader, size) for size in sizes))
-        reader.end()
+        tree = (
+            WideTree.read(reader, count)
+            if is_old
+            else NarrowTree.read(reader, count, max(1, header.blob_len))
+        )
+        excerpt = cls(count, delay_ms, version, signature, tree)
         if not excerpt._is_signed(header):
             raise ProofError("the sender has not signed these records", where="excerpt")
         return excerpt
 
     @property
-    def rows(self) -> dict[int, Row]:
+    def rows(self) -> Mapping[int, Row]:
         """The records that it shows, by ascending index."""
-        return {
-            index: each.row
-            for number, branch in enumerate(self._branches)
-            if isinstance(branch, tuple)
-            for index, each in enumerate(branch, number * _FAN_OUT)
-            if isinstance(each, _Shown)
-        }
+        return self._tree.rows
 
     @property
     def omitted(self) -> list[int]:
@@ -138,75 +128,68 @@ class Excerpt:
 
     def only(self, indexes: Collection[int]) -> Excerpt:
         """Return an excerpt of those of its records that have one of these indexes."""
-        wanted = frozenset(indexes)
-        branches = (
-            _reduced(branch, number * _FAN_OUT, wanted)
-            for number, branch in enumerate(self._branches)
-        )
-        return replace(self, _branches=tuple(branches))
+        return replace(self, _tree=self._tree.only(indexes))
 
     def without(self, indexes: Iterable[int]) -> Excerpt:
         """Return an excerpt of its other records."""
         return self.only(self.rows.keys() - indexes)
 
     def encode(self) -> bytes:
-        """Return its bytes; the same records of a pack always give the same ones."""
-        parts = [EXCERPT_MARKER, self.count.to_bytes(2), self._signature]
-        for branch in self._branches:
-            if isinstance(branch, bytes):
-                parts += bytes(8), branch
-                continue
-            shown = sum(1 << at for at, each in enumerate(branch) if isinstance(each, _Shown))
-            parts.append(shown.to_bytes(8))
-            for each in branch:
-                if isinstance(each, bytes):
-                    parts.append(each)
-                    continue
-                payload, attributes = each.row
-                lengths = _LENGTHS.pack(len(attributes), len(payload))
-                parts += each.salt, lengths, attributes, payload
-        return b"".join(parts)
+        """Return its bytes. Two versions of zstd may give different ones for the same records."""
+        shape = _shape(self._version, self.count, self.delay_ms)
+        return EXCERPT_MARKERS[self._version - 1] + shape + self._signature + self._tree.encode()
 
     def _is_signed(self, header: MsgHeader) -> bool:
-        root = sha256(b"".join(map(_branch_hash, self._branches))).digest()
-        fields = header.namespace_id, header.seq, header.timestamp, header.blob_len, self.count
         try:
             key = VerifyKey.from_field(header.sender_pub_key)
         except KeyFormatError:
             return False
-        return key.verify(_signed_hash(_SIGNED.pack(*fields), root), self._signature)
+        fields = _SIGNED.pack(header.namespace_id, header.seq, header.timestamp, header.blob_len)
+        fields += _shape(self._version, self.count, self.delay_ms)
+        return key.verify(_signed_hash(self._version, fields, self._tree.root()), self._signature)
 
 
 def sign_pack(
-    blob: bytes, key: SigningKey, *, namespace: bytes, seq: int, timestamp: int, seed: bytes
+    blob: bytes,
+    key: SigningKey,
+    *,
+    namespace: bytes,
+    seq: int,
+    timestamp: int,
+    seed: bytes,
+    columns: Columns | None = None,
 ) -> bytes:
     """Return a pack's blob with a second signature for one header, in place of any that it has.
 
     Args:
-        blob: What `pack` or this function has returned.
+        blob: What a `Packer` or this function has returned.
         key: The key that will sign the header.
         namespace: The header's, as are ``seq`` and ``timestamp``.
         seq: The header's.
         timestamp: The header's.
         seed: `SEED_BYTES` bytes that nobody can guess, and that no other pack has.
+        columns: The records of the pack, which then need not be unpacked.
 
     Raises:
         BusArgumentError: it is no pack.
     """
-    payload = unwrap(blob)[1]
-    if (rows := unpack(payload)) is None:
+    head = pack_head(blob)
+    if head is not None and (columns is None or head.version == 1):  # that has converted the cells
+        columns = head.columns(blob)
+    if head is None or columns is None:
         raise BusArgumentError("this is not a pack", where="sign_pack")
-    leaves = b"".join(_leaves(_salts(seed, len(rows)), rows))
-    step = _FAN_OUT * HASH_BYTES
-    branches = [sha256(leaves[at : at + step]).digest() for at in range(0, len(leaves), step)]
-    root = sha256(b"".join(branches)).digest()
+    root = (wide_root if head.version == 1 else narrow_root)(seed, columns)
+    delay_ms = head.envelope.delay_ms
+    payload = blob[head.payload_at :]
     blob_len = len(_envelope_bytes(bytes(_value_bytes(key.scheme)))) + len(payload)
-    fields = _SIGNED.pack(namespace, seq, timestamp, blob_len, len(rows))
-    return _envelope_bytes(seed + key.sign(_signed_hash(fields, root))) + payload
+    fields = _SIGNED.pack(namespace, seq, timestamp, blob_len)
+    fields += _shape(head.version, head.records, delay_ms)
+    signature = key.sign(_signed_hash(head.version, fields, root))
+    return _envelope_bytes(seed + signature, delay_ms) + payload
 
 
 def signature_overhead(scheme: SignatureScheme) -> int:
-    """Return the bytes that `sign_pack` adds to what `pack` has returned."""
+    """Return the bytes that `sign_pack` adds to an unsigned pack."""
     signed = _envelope_bytes(bytes(_value_bytes(scheme)))
     return len(signed) - len(MessageEnvelope(pack=True).encode())
 
@@ -215,59 +198,17 @@ def _value_bytes(scheme: SignatureScheme) -> int:
     return SEED_BYTES + SCHEMES[scheme].signature_bytes
 
 
-def _envelope(value: str) -> MessageEnvelope:
-    return MessageEnvelope({SIGNATURE_ATTRIBUTE: value}, pack=True)
+def _envelope(value: str, delay_ms: int) -> MessageEnvelope:
+    return MessageEnvelope({SIGNATURE_ATTRIBUTE: value}, delay_ms=delay_ms, pack=True)
 
 
-def _envelope_bytes(value: bytes) -> bytes:
-    return _envelope(b64encode(value).decode()).encode()
+def _envelope_bytes(value: bytes, delay_ms: int = 0) -> bytes:
+    return _envelope(b64encode(value).decode(), delay_ms).encode()
 
 
-def _signed_hash(fields: bytes, root: bytes) -> bytes:
-    return sha3_256(TAG + fields + root).digest()
+def _shape(version: int, count: int, delay_ms: int) -> bytes:
+    return count.to_bytes(2) + (b"" if version == 1 else delay_ms.to_bytes(8))
 
 
-def _salts(seed: bytes, count: int) -> list[bytes]:
-    data = shake_128(seed).digest(_SALT_BYTES * count)
-    return [data[at : at + _SALT_BYTES] for at in range(0, len(data), _SALT_BYTES)]
-
-
-def _leaves(salts: Sequence[bytes], rows: Sequence[Row]) -> list[bytes]:
-    return [
-        sha256(salt + (len(cell).to_bytes(4) + cell if cell else _NO_ATTRIBUTES) + payload).digest()
-        for salt, (payload, cell) in zip(salts, rows, strict=True)
-    ]
-
-
-def _leaf(record: bytes | _Shown) -> bytes:
-    return record if isinstance(record, bytes) else _leaves([record.salt], [record.row])[0]
-
-
-def _branch_hash(branch: _Branch) -> bytes:
-    return branch if isinstance(branch, bytes) else sha256(b"".join(map(_leaf, branch))).digest()
-
-
-def _reduced(branch: _Branch, first: int, wanted: frozenset[int]) -> _Branch:
-    if isinstance(branch, bytes):
-        return branch
-    kept = tuple(
-        each if index in wanted else _leaf(each) for index, each in enumerate(branch, first)
-    )
-    return kept if any(isinstance(each, _Shown) for each in kept) else _branch_hash(kept)
-
-
-def _read_branch(reader: ByteReader, size: int) -> _Branch:
-    shown = reader.within(reader.u64("shown"), "shown", 0, (1 << size) - 1)
-    if not shown:
-        return reader.take(HASH_BYTES, "branch")
-    return tuple(
-        _read_record(reader) if shown >> at & 1 else reader.take(HASH_BYTES, "leaf")
-        for at in range(size)
-    )
-
-
-def _read_record(reader: ByteReader) -> _Shown:
-    salt = reader.take(_SALT_BYTES, "salt")
-    attribute_bytes, payload_bytes = _LENGTHS.unpack(reader.take(_LENGTHS.size, "lengths"))
-    attributes = reader.take(attribute_bytes, "attributes")
-    return _Shown(salt, (reader.take(payload_bytes, "payload"), attributes))
+def _signed_hash(version: int, fields: bytes, root: bytes) -> bytes:
+    return sha3_256(b"luxrelay/records/%d" % version + fields + root).digest()

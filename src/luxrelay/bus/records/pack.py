@@ -1,13 +1,15 @@
 """A pack: many records in the payload of one message, whose envelope has a flag for it. No I/O.
 
-    PACK_MARKER ‖ count u16 ‖ columns u8 ‖ (count times columns) ends u32 ‖ data
+    format 1 := marker ‖ count u16 ‖ columns u8 ‖ (count times columns) ends u32 ‖ data
+    format 2 := marker ‖ count u16 ‖ body
 
-The first column has the payloads. The second, if there is one, has each record's attributes as an
-envelope ends with them. An end is an offset in the data, so Arrow takes a column without a copy,
-and SQL finds a record without reading those before it.
+The first column has the payloads, and the second, if there is one, the cells of `fields`. In format
+1 an end is an offset in the data, so SQL finds a record without reading those before it. Format 2
+has a `body` that may be compressed. The delay of the envelope is that of all records.
 
-*Only numbers decide whether it is well-formed*, so that no reader has to parse the attributes of a
-record for that. Any other payload is a plain one, and malformed attributes are none.
+*Any other payload is a plain one*, so no blob stops a reader. `pack_head` decides by the first
+bytes, which is enough to count records and bytes. A pack whose rest is malformed is one plain
+record all the same, so whoever hands out records goes by `rows_of`.
 *A record's id* is the pack's content id with its first two bytes XORed with ``index + 1``. Unlike a
 hash, that leads back to the pack. The ``+ 1`` keeps the first record's id from being the pack's.
 
@@ -19,35 +21,170 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
-from luxrelay.bus.records.envelope import (
-    MARKER,
-    PACK_FLAG,
-    MessageEnvelope,
-    attribute_bytes,
-    read_envelope,
+from luxrelay.bus.records.body import (
+    HEAD_BYTES,
+    BodyHead,
+    Columns,
+    decode_body,
+    encode_body,
+    read_head,
+    rows_in,
+    table_of,
 )
+from luxrelay.bus.records.envelope import MARKER, PACK_FLAG, MessageEnvelope, read_envelope
+from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES, Row, decode_fields
 
-PACK_MARKER: Final = b"\xfflux.pack.1\x00"
-"""Shows a reader that knows no packs what it has got, and cannot be misread as text."""
+PACK_MARKERS: Final = b"\xfflux.pack.1\x00", b"\xfflux.pack.2\x00"
+"""By format. They show a reader that knows no packs what it has got, and are no text."""
+EXCERPT_MARKERS: Final = b"\xfflux.excerpt.1\x00", b"\xfflux.excerpt.2\x00"
+NEWEST_FORMAT: Final = len(PACK_MARKERS)
 RECORDS_MAX: Final = 4096
 PACK_BYTES_MAX: Final = 48 * 1024
 """The largest blob that gossip carries with its header. Each relay must ask its peers for a larger
 one, which costs many times as much."""
-
-type Row = tuple[bytes, bytes]
-"""A record's payload, and its `encode_attributes`."""
-
-_COUNTS: Final = struct.Struct(">HB")
-ENDS_AT: Final = len(PACK_MARKER) + _COUNTS.size
-_HEAD: Final = MessageEnvelope(pack=True).encode()
-BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
-"""Makes an envelope of a record's attributes."""
-FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
 END_BYTES: Final = 4
 INDEX_BYTES: Final = 2
 """The beginning of an id, in which a pack and its records differ."""
+
+_COUNTS: Final = struct.Struct(">HB")
+_COUNT_AT: Final = len(PACK_MARKERS[0])
+BODY_AT: Final = _COUNT_AT + INDEX_BYTES
+ENDS_AT: Final = _COUNT_AT + _COUNTS.size
+_HEAD: Final = MessageEnvelope(pack=True).encode()
+_OLD_FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
+FIXED_BYTES: Final = len(_HEAD) + BODY_AT + HEAD_BYTES
+"""Of an unsigned pack of format 2, without what its body stores."""
+_EXCERPT_SHAPE: Final = struct.Struct(">HQ")
+
+
+class PackHead(NamedTuple):
+    """What the beginning of a pack says."""
+
+    envelope: MessageEnvelope
+    payload_at: int
+    records: int
+    width: int
+    """The number of its columns."""
+    body: BodyHead | None
+    """None in format 1."""
+
+    @property
+    def version(self) -> int:
+        """Its format."""
+        return 1 if self.body is None else 2
+
+    def table(self, blob: bytes) -> bytes | None:
+        """Return the ends, or in format 2 the lengths, with the data; None for a bad frame."""
+        if self.body is None:
+            return blob[self.payload_at + ENDS_AT :]
+        return table_of(blob[self.payload_at + BODY_AT :], self.body)
+
+    def columns(self, blob: bytes) -> Columns | None:
+        """Return the records of its blob, which has no KZG proofs; None if they are malformed."""
+        if self.body is not None:
+            return decode_body(blob[self.payload_at + BODY_AT :], self.body, self.records)
+        ends_at = self.payload_at + ENDS_AT
+        ends = struct.unpack_from(f">{self.records * self.width}I", blob, ends_at)
+        data = blob[ends_at + END_BYTES * len(ends) :]
+        if ends[-1] != len(data) or list(ends) != sorted(ends):
+            return None
+        values = [data[start:end] for start, end in pairwise((0, *ends))]
+        return values[: self.records], values[self.records :] or None
+
+
+def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
+    """Return the head of a pack; None for any other blob. It expands nothing.
+
+    Args:
+        start: The blob, or at least its `blob_mark`.
+        size: Of the blob without KZG proofs, unless that is the length of ``start``.
+    """
+    flags_at = len(MARKER)
+    if not (start.startswith(MARKER) and len(start) > flags_at and start[flags_at] & PACK_FLAG):
+        return None
+    if (found := read_envelope(start)) is None:
+        return None
+    envelope, at = found
+    payload_bytes = (len(start) if size is None else size) - at
+    first = start[at : at + BODY_AT + HEAD_BYTES]
+    if not first.startswith(PACK_MARKERS) or len(first) < ENDS_AT:
+        return None
+    count, width = _COUNTS.unpack_from(first, _COUNT_AT)
+    if not 0 < count <= RECORDS_MAX or width not in {1, 2}:
+        return None
+    if first.startswith(PACK_MARKERS[0]):
+        fits = ENDS_AT + END_BYTES * count * width <= payload_bytes
+        return PackHead(envelope, at, count, width, None) if fits else None
+    body = read_head(first[BODY_AT:], payload_bytes - BODY_AT, count)
+    return None if body is None else PackHead(envelope, at, count, width, body)
+
+
+def rows_of(blob: bytes) -> list[Row] | None:
+    """Return the records of a blob without KZG proofs; None unless it is a well-formed pack."""
+    head = pack_head(blob)
+    columns = None if head is None else head.columns(blob)
+    return None if columns is None else rows_in(columns)
+
+
+def is_pack(blob: bytes) -> bool:
+    """Return whether a blob without KZG proofs begins as a pack does."""
+    return pack_head(blob) is not None
+
+
+def record_count(blob: bytes) -> int:
+    """Return `stated_count` of a whole blob without KZG proofs."""
+    return stated_count(blob, len(blob))
+
+
+def stated_count(start: bytes, size: int) -> int:
+    """Return how many records a blob of a size has at most, given its `blob_mark` or more."""
+    return 1 if (head := pack_head(start, size)) is None else head.records
+
+
+def blob_mark(blob: bytes, size: int | None = None) -> bytes:
+    """Return the first byte of a blob; of a pack, all that `pack_head` needs."""
+    if (head := pack_head(blob, size)) is None:
+        return blob[:1]
+    return blob[: head.payload_at + (ENDS_AT if head.body is None else BODY_AT + HEAD_BYTES)]
+
+
+def expanded_size(blob: bytes) -> int:
+    """Return the bytes that a blob takes once its records are read; see also `Excerpt.decode`."""
+    head = pack_head(blob)
+    return len(blob) if head is None or head.body is None else max(len(blob), head.body.size)
+
+
+def format_of(blob: bytes, excerpt: bytes = b"") -> int:
+    """Return the format that the reader of a blob or an excerpt has to know; 0 for a plain one."""
+    if excerpt:
+        return 2 if excerpt.startswith(EXCERPT_MARKERS[1]) else 1
+    return 0 if (head := pack_head(blob)) is None else head.version
+
+
+def delay_of(blob: bytes | None, excerpt: bytes = b"") -> int:
+    """Return the delay of a verified blob or excerpt, in milliseconds."""
+    if excerpt:
+        return excerpt_shape(excerpt)[1]
+    return 0 if (found := read_envelope(blob or b"")) is None else found[0].delay_ms
+
+
+def first_payload(start: bytes, size: int) -> bytes | None:
+    """Return what the start of a blob of a size shows of its first record; None for a plain one."""
+    if (head := pack_head(start, size)) is None:
+        return None
+    if head.body is not None and head.body.frame_bytes:
+        return b""
+    table = start[len(blob_mark(start, size)) :]
+    return table[END_BYTES * head.records * head.width :][: int.from_bytes(table[:END_BYTES])]
+
+
+def excerpt_shape(excerpt: bytes) -> tuple[int, int]:
+    """Return the records and the delay that an excerpt states of its pack; nothing is verified."""
+    start = excerpt[len(EXCERPT_MARKERS[0]) :][: _EXCERPT_SHAPE.size]
+    count, delay_ms = _EXCERPT_SHAPE.unpack(start.ljust(_EXCERPT_SHAPE.size, b"\0"))
+    return max(1, min(count, RECORDS_MAX)), delay_ms if format_of(b"", excerpt) > 1 else 0
 
 
 def record_id(pack_id: bytes, index: int) -> bytes:
@@ -64,19 +201,25 @@ def record_index(pack_id: bytes, some_id: bytes) -> int | None:
 
 
 def encode_attributes(attributes: Mapping[str, str]) -> bytes:
-    """Return a record's attributes; raises as `MessageEnvelope.encode` does."""
-    data = attribute_bytes(attributes, len(BEFORE_ATTRIBUTES))
+    """Return a cell of format 1; raises as `MessageEnvelope.encode` does."""
+    data = MessageEnvelope(attributes).encode()[len(BEFORE_ATTRIBUTES) :]
     return data if attributes else b""
 
 
-def decode_attributes(data: bytes) -> Mapping[str, str]:
+def decode_attributes(cell: bytes) -> Mapping[str, str]:
     """Return a record's attributes."""
-    found = read_envelope(BEFORE_ATTRIBUTES + data) if data else None
-    return {} if found is None else found[0].attributes
+    return decode_fields(cell).attributes
+
+
+def new_pack(columns: Columns, *, compress: bool = False, delay_ms: int = 0) -> bytes:
+    """Return the blob of 1 to `RECORDS_MAX` records, in format 2."""
+    head = MessageEnvelope(delay_ms=delay_ms, pack=True).encode() if delay_ms else _HEAD
+    body = encode_body(columns, compress=compress, pad=True)
+    return b"".join((head, PACK_MARKERS[1], len(columns[0]).to_bytes(INDEX_BYTES), body))
 
 
 def pack(rows: Sequence[Row]) -> bytes:
-    """Return the blob of 1 to `RECORDS_MAX` records."""
+    """Return the blob of 1 to `RECORDS_MAX` records, in format 1."""
     payloads, attributes = zip(*rows, strict=True)
     cells = payloads + attributes if any(attributes) else payloads
     ends = struct.pack(f">{len(cells)}I", *accumulate(map(len, cells)))
@@ -86,7 +229,7 @@ def pack(rows: Sequence[Row]) -> bytes:
 def pack_of_cells(count: int, ends: bytes, cells: Sequence[bytes | memoryview]) -> bytes:
     """Return the blob of so many records, from the encoded ends of its cells and their data."""
     counts = _COUNTS.pack(count, len(ends) // END_BYTES // count)
-    return b"".join((_HEAD, PACK_MARKER, counts, ends, *cells))
+    return b"".join((_HEAD, PACK_MARKERS[0], counts, ends, *cells))
 
 
 def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
@@ -109,78 +252,10 @@ def cuts(
     def size(end: int) -> int:
         attributes = attribute_ends[end] - attribute_ends[first]
         ends = END_BYTES * (end - first) * (2 if attributes else 1)
-        return FIXED_BYTES + ends + payload_ends[end] - payload_ends[first] + attributes
+        return _OLD_FIXED_BYTES + ends + payload_ends[end] - payload_ends[first] + attributes
 
     while first < total:
         candidates = range(first + 1, min(total, first + RECORDS_MAX) + 1)
         end = first + max(1, bisect_right(candidates, bytes_max, key=size))
         yield first, end
         first = end
-
-
-def counts(start: bytes, size: int) -> tuple[int, int] | None:
-    """Return the numbers of records and of cells in a payload of a size; None if it is no pack."""
-    if not start.startswith(PACK_MARKER) or len(start) < ENDS_AT:
-        return None
-    count, columns = _COUNTS.unpack_from(start, len(PACK_MARKER))
-    is_valid = 0 < count <= RECORDS_MAX and columns in {1, 2}
-    fits = ENDS_AT + END_BYTES * count * columns <= size
-    return (count, count * columns) if is_valid and fits else None
-
-
-def blob_mark(blob: bytes) -> bytes:
-    """Return the first byte of a blob; of a pack, all that `stated_count` needs."""
-    return blob[: at + ENDS_AT] if (at := _pack_at(blob)) else blob[:1]
-
-
-def stated_count(start: bytes, size: int) -> int:
-    """Return how many records a blob of a size has at most, given its `blob_mark` or more."""
-    packed = counts(start[at : at + ENDS_AT], size - at) if (at := _pack_at(start)) else None
-    return 1 if packed is None else packed[0]
-
-
-def _pack_at(blob: bytes) -> int:
-    """Return the size of a pack's envelope; 0 for any other blob, whose envelope is not parsed."""
-    at = len(MARKER)
-    is_pack = blob.startswith(MARKER) and len(blob) > at and blob[at] & PACK_FLAG
-    return found[1] if is_pack and (found := read_envelope(blob)) else 0
-
-
-def layout(payload: bytes) -> tuple[int, tuple[int, ...]] | None:
-    """Return the number of records and the ends of all cells; None unless it is well-formed."""
-    if (found := counts(payload, len(payload))) is None:
-        return None
-    count, cells = found
-    ends = struct.unpack_from(f">{cells}I", payload, ENDS_AT)
-    is_whole = ENDS_AT + END_BYTES * cells + ends[-1] == len(payload)
-    return (count, ends) if is_whole and list(ends) == sorted(ends) else None
-
-
-def first_record(start: bytes, size: int) -> tuple[int, bytes] | None:
-    """Return a pack's count, and what the start of its payload has of the first record."""
-    if (found := counts(start, size)) is None:
-        return None
-    data = start[ENDS_AT + END_BYTES * found[1] :]
-    return found[0], data[: int.from_bytes(start[ENDS_AT : ENDS_AT + END_BYTES])]
-
-
-def unpack(payload: bytes) -> list[Row] | None:
-    """Return the records in the payload of a pack; None unless it is well-formed."""
-    if (found := layout(payload)) is None:
-        return None
-    count, ends = found
-    data = payload[len(payload) - ends[-1] :]
-    cells = [data[start:end] for start, end in pairwise((0, *ends))]
-    return list(zip(cells[:count], cells[count:] or [b""] * count, strict=True))
-
-
-def rows_of(blob: bytes) -> list[Row] | None:
-    """Return the records of a blob without KZG proofs; None unless it is a pack."""
-    found = read_envelope(blob) if blob.startswith(MARKER) else None
-    return unpack(blob[found[1] :]) if found is not None and found[0].pack else None
-
-
-def record_count(blob: bytes) -> int:
-    """Return the number of records in a blob without KZG proofs; 1 unless it is a pack."""
-    packed = layout(blob[at:]) if (at := _pack_at(blob)) else None
-    return 1 if packed is None else packed[0]

@@ -4,9 +4,10 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from luxrelay.bus import MsgHeader
-from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, read_envelope, unwrap, wrap
+from luxrelay.bus.records.envelope import MARKER, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import Row, decode_attributes, layout, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import pack_head, rows_of
 from luxrelay.errors import ProofError
 
 
@@ -42,22 +43,14 @@ def may_be_pack(message: Stored) -> bool:
 
 
 def pack_indexes(message: Stored) -> Sequence[int]:
-    """Return the keys of `rows_by_index`, without copying the records of a pack."""
+    """Return the keys of `rows_by_index`."""
     if not may_be_pack(message):
         return ()
     if message.blob is None:
         return list(rows_by_index(message.header, None, message.excerpt))
-    found = read_envelope(message.blob)
-    if found is None or not found[0].pack:
-        return ()
-    packed = layout(message.blob[found[1] : message.header.blob_len])
-    return () if packed is None else range(packed[0])
-
-
-def plain_blob(row: Row) -> bytes:
-    """Return the blob that a record would have as a message of its own."""
-    payload, attributes = row
-    return wrap(payload, MessageEnvelope(decode_attributes(attributes)) if attributes else None)
+    blob = message.blob[: message.header.blob_len]
+    head = pack_head(blob)
+    return () if head is None or head.columns(blob) is None else range(head.records)
 
 
 def has_prefix(message: Stored, prefix: bytes) -> bool:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from luxrelay.base.times import time_text
 from luxrelay.bus import MsgHeader, topic_namespace
-from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.envelope import wrap
+from luxrelay.bus.records.fields import Fields
 from luxrelay.bus.seals.verifier import ExportQuestion
 from luxrelay.cli.archive.arguments import add_out
 from luxrelay.cli.common.arguments import (
@@ -322,7 +323,8 @@ def _as_row(message: ArchivedMessage, names: dict[bytes, str], *, root: bytes) -
 def _signed(message: ArchivedMessage) -> bytes:
     """Return a message's blob without its KZG proofs, or a record as if it had been sent alone."""
     if message.is_packed:
-        return wrap(message.body or b"", MessageEnvelope(message.attributes))
+        fields = Fields(message.attributes, message.id, message.key, message.deleted)
+        return wrap(message.body or b"", fields.envelope(round(1000 * message.delay_s)))
     return (message.blob or b"")[: MsgHeader.decode(message.header).blob_len]
 
 

@@ -45,11 +45,17 @@ def labelled(blob: bytes) -> tuple[bytes, str]:
     return payload, f"  {json_text(shown)}" if shown else ""
 
 
+def key_json(key: str | None, *, deleted: bool) -> dict[str, Any]:
+    """Return the members for a record's key and its deletion, as far as it has them."""
+    return {name: value for name, value in (("key", key), ("deleted", deleted)) if value}
+
+
 def _members(envelope: MessageEnvelope) -> dict[str, Any]:
     return {
         "id": envelope.id,
         "delayMs": envelope.delay_ms,
         "retry": envelope.retry,
         "attributes": envelope.attributes,
+        **key_json(envelope.key, deleted=envelope.deleted),
         **({"pack": True} if envelope.pack else {}),
     }

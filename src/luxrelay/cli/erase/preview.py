@@ -24,7 +24,8 @@ from luxrelay.bus.erasure.orders import (
 from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.records.envelope import ENVELOPE_BYTES_MAX, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import INDEX_BYTES, Row, record_index, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import INDEX_BYTES, record_index, rows_of
 from luxrelay.bus.records.retry import Original
 from luxrelay.cli.common.output import table
 from luxrelay.node.config.loading import NodeConfig
@@ -135,7 +136,7 @@ def preview_of(
 
 def _records(header: MsgHeader, blob: bytes, excerpt: bytes) -> dict[int, Row]:
     if excerpt:
-        return Excerpt.decode(header, excerpt).rows
+        return dict(Excerpt.decode(header, excerpt).rows)
     return dict(enumerate(rows_of(blob[: header.blob_len]) or ()))
 
 

@@ -12,11 +12,12 @@ from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.header import MsgHeader
-from luxrelay.bus.records.envelope import unwrap
+from luxrelay.bus.records.envelope import read_envelope
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import record_id, rows_of
-from luxrelay.bus.records.record import Record, records_of
+from luxrelay.bus.records.record import records_of
 from luxrelay.bus.seals.lines import time_text
+from luxrelay.cli.common.envelope import key_json
 from luxrelay.errors import BusArgumentError, InputError
 
 
@@ -69,27 +70,26 @@ def _writing(path: Path) -> Iterator[None]:
 
 def _lines(header: MsgHeader, blob: bytes | Excerpt) -> Iterator[dict[str, Any]]:
     # A pack that has excerpts says nothing else in its envelope.
-    envelope, payload = (None, b"") if isinstance(blob, Excerpt) else unwrap(blob)
+    found = None if isinstance(blob, Excerpt) else read_envelope(blob)
     message = {
         "time": time_text(header.timestamp),
         "timestamp": header.timestamp,
         "sender": header.sender_address.hex(),
         "seq": header.seq,
-        "id": envelope.id if envelope else None,
-        "retry": bool(envelope and envelope.retry),
+        "id": None,
+        "retry": bool(found and found[0].retry),
     }
-    rows = blob.rows if isinstance(blob, Excerpt) else dict(enumerate(rows_of(blob) or ()))
-    records = dict(zip(rows, records_of([*rows.values()]), strict=True))
-    is_plain = not (rows or isinstance(blob, Excerpt))
-    if is_plain:
-        records = {0: Record(payload, envelope.attributes if envelope else {}, 0)}
-    for index, record in records.items():
+    is_plain = not (isinstance(blob, Excerpt) or rows_of(blob))
+    for record in records_of(blob):
+        index = record.index
         yield message | {
+            "id": record.id,
             "contentId": to_hex(
                 header.content_id if is_plain else record_id(header.content_id, index)
             ),
             "index": index,
             "attributes": dict(record.attributes),
+            **key_json(record.key, deleted=record.deleted),
             **_content(record.payload),
         }
 

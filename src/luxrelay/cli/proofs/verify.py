@@ -9,7 +9,8 @@ from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
-from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.envelope import wrap
+from luxrelay.bus.records.fields import Fields
 from luxrelay.bus.seals.lines import FORMAT
 from luxrelay.cli.common.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.cli.common.dates import add_period
@@ -127,7 +128,8 @@ def _blob(proof: MessageProof) -> bytes | None:
     """Return the blob; for a record, the one that it would have as a message of its own."""
     if (record := proof.record) is None:
         return proof.blob
-    return wrap(record.payload, MessageEnvelope(record.attributes))
+    fields = Fields(record.attributes, record.id, record.key, record.deleted)
+    return wrap(record.payload, fields.envelope())
 
 
 def _is_export(path: Path) -> bool:

@@ -9,13 +9,8 @@ from typing import Any
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.records.envelope import DELAY_MS_MAX, MARKER, MessageEnvelope, unwrap
-from luxrelay.bus.records.pack import (
-    PACK_BYTES_MAX,
-    Row,
-    decode_attributes,
-    encode_attributes,
-    rows_of,
-)
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, decode_attributes, encode_attributes, rows_of
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 
 

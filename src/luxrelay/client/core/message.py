@@ -1,8 +1,8 @@
 """`TopicMessage`, which the application gets, and `MessageSource`, which makes it.
 
 A signed message gives one `TopicMessage`, or as a pack one for each record. A loop over records
-must cost about a microsecond for each, so a record's header and attributes are made when they are
-first read.
+must cost about a microsecond for each, so a record's header, and all that its cell says, are made
+when they are first read.
 """
 
 from collections.abc import Awaitable, Generator, Mapping, Sequence
@@ -14,21 +14,25 @@ from typing import TYPE_CHECKING, Any, Final, overload
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.model.history import cursor_of
-from luxrelay.bus.records.envelope import unwrap
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import Row, decode_attributes, record_id, unpack
+from luxrelay.bus.records.fields import Fields, Row, decode_fields
+from luxrelay.bus.records.pack import record_id, rows_of
 from luxrelay.client.core.proof_file import ProofParts
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
 from luxrelay.client.values import Message
 from luxrelay.errors import ClientArgumentError, ProofError
 
+_NO_ENVELOPE: Final = MessageEnvelope()
+_fill: Final = object.__setattr__
+
 
 class _Sourced:
     """The source is no field, so that no copy of a record contains the rest of its pack."""
 
-    __slots__ = ("_encoded_attributes", "_source")
+    __slots__ = ("_cell", "_source")
     _source: MessageSource
-    _encoded_attributes: bytes
+    _cell: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,10 @@ class TopicMessage(_Sourced):
     """Whether it travelled in a pack, under one signature with others."""
     index: int = field(default=0, kw_only=True)
     """Its place in the pack, from 0."""
+    key: str | None = field(default=None, kw_only=True)
+    """The key that the sender gave it, and has signed."""
+    deleted: bool = field(default=False, kw_only=True)
+    """Whether it says that its key has no value any more."""
 
     if not TYPE_CHECKING:
 
@@ -62,12 +70,14 @@ class TopicMessage(_Sourced):
             if name == "header":
                 source = self._source
                 value = header_with_id(source.header, source.id_of(self.index))
-            elif name == "attributes":
-                value = decode_attributes(self._encoded_attributes)
-            else:
-                return object.__getattribute__(self, name)
-            object.__setattr__(self, name, value)
-            return value
+                _fill(self, name, value)
+            elif name in Fields._fields:
+                attributes, job_id, key, deleted = decode_fields(self._cell)
+                _fill(self, "attributes", attributes)
+                _fill(self, "id", job_id)
+                _fill(self, "key", key)
+                _fill(self, "deleted", deleted)
+            return object.__getattribute__(self, name)
 
     @property
     def text(self) -> str:
@@ -180,8 +190,7 @@ class MessageSource:
     """
 
     __slots__ = (
-        "_envelope_attributes",
-        "_id",
+        "_plain",
         "_without_rows",
         "bound_network",
         "envelope",
@@ -200,9 +209,9 @@ class MessageSource:
         self.topic = topic
         self.bound_network = bound_network
         self.envelope = b""
-        """The bytes of the blob before its payload."""
-        self._envelope_attributes: Mapping[str, str] | None = None
-        self._id: str | None = None
+        """The bytes of a plain blob before its payload."""
+        self._plain: MessageEnvelope | None = None
+        """The envelope of a message that is no pack."""
         self.rows: Sequence[Row] | Mapping[int, Row]
         """By index. A plain message has one, without its attributes."""
         self.indexes: Sequence[int]
@@ -212,15 +221,12 @@ class MessageSource:
             self.indexes = list(shown)
             self.is_pack = True
         else:
-            found, payload = unwrap(content)
-            packed = unpack(payload) if found is not None and found.pack else None
+            if (packed := rows_of(content)) is None:
+                self._plain, payload = unwrap(content)
+                self.envelope = content[: len(content) - len(payload)]
             self.rows = packed or [(payload, b"")]
             self.indexes = range(len(self.rows))
             self.is_pack = packed is not None
-            if found is not None:
-                self.envelope = content[: len(content) - len(payload)]
-                self._envelope_attributes = None if self.is_pack else found.attributes
-                self._id = found.id
         self.pack = content if self.is_pack else None
         """The whole blob of a pack, or its excerpt."""
         self._without_rows: MessageSource | None = None
@@ -251,18 +257,21 @@ class MessageSource:
     ) -> TopicMessage:
         """Return the message with one of `indexes`."""
         made = _draft_of(kind)()  # type: ignore[arg-type]
-        made.payload, attributes = self.rows[index]
+        made.payload, cell = self.rows[index]
         made.late = late
         made.attempt = attempt
         made.topic = self.topic
-        made.id = self._id
         made.packed = self.is_pack
         made.index = index
         made._source = self._without_rows or self  # noqa: SLF001
-        if attributes:
-            made._encoded_attributes = attributes  # noqa: SLF001
+        if cell:
+            made._cell = cell  # noqa: SLF001
         else:
-            made.attributes = self._envelope_attributes or {}
+            own = self._plain or _NO_ENVELOPE
+            made.attributes = own.attributes or {}
+            made.id = own.id
+            made.key = own.key
+            made.deleted = own.deleted
         if not self.is_pack:
             made.header = self.header
         made.__class__ = kind

@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from luxrelay.base.os.files import DISK, move_whole, read_bounded
 from luxrelay.base.parsing.text import parse_json
-from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.client.core.lanes.backlog import PublishBacklog
 from luxrelay.client.core.lanes.saved import decode_state, encode_state
 from luxrelay.client.core.network import NetworkIdentity

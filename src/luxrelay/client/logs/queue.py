@@ -21,7 +21,7 @@ from typing import Final
 import anyio
 
 from luxrelay.base.os.system import FileLock
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.blocking.loop_thread import LoopThread
 from luxrelay.client.blocking.threads import ThreadWakeup
 from luxrelay.client.io.flags import AsyncioFlag

@@ -9,7 +9,8 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final
 
-from luxrelay.bus.records.pack import Row, decode_attributes, encode_attributes
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import decode_attributes, encode_attributes
 from luxrelay.client.core.activity import LOG
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from luxrelay.base.os.system import open_file
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.logs.records import TEXT_BYTES_MAX
 
 SEGMENT_BYTES: Final = 256 * 1024

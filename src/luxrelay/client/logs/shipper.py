@@ -19,7 +19,8 @@ from typing import Final, cast
 from luxrelay.base.os import fs
 from luxrelay.base.os.system import FileLock
 from luxrelay.bus import Code, SigningKey
-from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.client.config import PublisherConfig
 from luxrelay.client.connection import Connection
 from luxrelay.client.core.lanes.lane import PublishLane

@@ -32,7 +32,7 @@ from typing import Final
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import DISK
 from luxrelay.base.os.system import FileLock, is_locked, open_file, open_to_others
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.logs.destination import COPY, DESCRIPTION, LogDestination
 from luxrelay.client.logs.location import empty_marker, link_spools
 from luxrelay.client.logs.records import drop_notice

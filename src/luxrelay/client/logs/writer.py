@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from luxrelay.base.os.system import FileLock
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.core.lanes.queued import row_bytes
 from luxrelay.client.logs.batch import saved_end
 from luxrelay.client.logs.destination import LogDestination

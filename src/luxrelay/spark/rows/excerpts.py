@@ -1,8 +1,7 @@
 """The records of checked rows: how many there are, and what erasure leaves of a pack. Pure.
 
 A pack that loses a record keeps its row, header and content id, so the roots of its day stay.
-``blob`` becomes null, and ``excerpt`` proves the other records. SQL cannot follow an excerpt's
-lengths without a loop, so ``remainder`` has those as a pack, in which the omitted ones are empty.
+``blob`` becomes null, and ``excerpt`` proves the other records. ``remainder`` has them for SQL.
 """
 
 from typing import Final, NamedTuple
@@ -15,10 +14,10 @@ from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.records.envelope import MARKER, PACK_FLAG
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import pack, record_count
+from luxrelay.bus.records.pack import record_count
+from luxrelay.spark.rows.remainders import remainder_of
 
 _PACK_STARTS: Final = pa.array([MARKER + bytes([x]) for x in range(256) if x & PACK_FLAG])
-_EMPTY: Final = (b"", b"")
 
 
 class CutPack(NamedTuple):
@@ -50,7 +49,7 @@ def cut_pack(
         return None
     kept = Excerpt.decode(header, rest or excerpt or b"")
     rows, omitted = kept.rows, kept.omitted
-    remainder = pack([rows.get(index, _EMPTY) for index in range(kept.count)])
+    remainder = remainder_of(rows, kept.count, kept.delay_ms)
     is_ordered = erasures.records_of(header.content_id).issuperset(omitted)
     return CutPack(len(rows), kept.encode(), remainder, omitted, is_ordered)
 

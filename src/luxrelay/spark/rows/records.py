@@ -1,10 +1,12 @@
 """Messages into records, as Arrow batches. No I/O.
 
 A pack has its payloads as Arrow has a column, so Python sees each pack and none of its records.
-For the column ``attributes`` it also decodes each distinct set of attributes in a pack.
+For `ENVELOPE_COLUMNS` it also decodes each distinct cell of a pack. A key and the mark of a
+deletion are among the attributes, as in an envelope.
 """
 
 from collections.abc import Iterator
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -13,7 +15,8 @@ import pyarrow.compute as pc
 
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, unwrap
-from luxrelay.bus.records.pack import END_BYTES, ENDS_AT, RECORDS_MAX, counts, decode_attributes
+from luxrelay.bus.records.pack import RECORDS_MAX, PackHead, is_pack, pack_head
+from luxrelay.spark.rows.remainders import envelope_in
 
 ENVELOPE_COLUMNS: Final = pa.schema(
     [
@@ -30,7 +33,6 @@ BATCH_BYTES: Final = 8 * 1024 * 1024
 """A batch of records ends with the pack that reaches this size."""
 _ROW_BYTES: Final = 192
 """What each record repeats of its message, besides the topic's name."""
-_MAP: Final = ENVELOPE_COLUMNS.field("attributes").type
 _RECORD: Final = pa.struct([("content_id", pa.binary()), INDEX, ("payload", pa.binary())])
 _NUMBERS: Final = np.arange(1, RECORDS_MAX + 1, dtype=np.int32)
 
@@ -43,14 +45,13 @@ class _Piece(NamedTuple):
     numbers: np.ndarray
     """Its index plus one; 0 for a plain message."""
     payload: pa.Array
-    attributes: pa.Array | None
+    envelopes: pa.RecordBatch | None
+    """`ENVELOPE_COLUMNS`, if they are wanted."""
 
     def without(self, indexes: list[int]) -> _Piece:
         kept = ~np.isin(self.numbers - 1, indexes)
-        attributes = None if self.attributes is None else self.attributes.filter(kept)
-        return _Piece(
-            self.messages[kept], self.numbers[kept], self.payload.filter(kept), attributes
-        )
+        envelopes = None if self.envelopes is None else self.envelopes.filter(kept)
+        return _Piece(self.messages[kept], self.numbers[kept], self.payload.filter(kept), envelopes)
 
 
 def records_of(content_id: Any, blob: Any, omitted: Any) -> pa.ListArray:
@@ -82,33 +83,40 @@ def records_of(content_id: Any, blob: Any, omitted: Any) -> pa.ListArray:
 
 
 def opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
-    """Take the envelopes off ``payload``, and add the flag ``pack`` and maybe `ENVELOPE_COLUMNS`.
+    """Add the flag ``pack`` and maybe `ENVELOPE_COLUMNS`, and take the others' envelopes off.
 
     Python sees only the rows that begin like an envelope.
     """
     payloads = rows["payload"]
     marked = pc.fill_null(pc.starts_with(payloads, MARKER), fill_value=False)
-    unwrapped = [unwrap(blob) for blob in payloads.filter(marked).to_pylist()]
+    blobs = payloads.filter(marked).to_pylist()
+    flags = pa.array(map(is_pack, blobs), pa.bool_())
+    packed = pc.replace_with_mask(marked, marked, flags)
+    enveloped = pc.and_not(marked, packed)
+    unwrapped = [*map(unwrap, compress(blobs, pc.invert(flags).to_pylist()))]
     if unwrapped:
         bodies = pa.array([body for _, body in unwrapped], payloads.type)
         place = rows.schema.get_field_index("payload")
-        rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, marked, bodies))
-    envelopes = [envelope or MessageEnvelope() for envelope, _ in unwrapped]
-    flags = pa.array([each.pack for each in envelopes], pa.bool_())
-    rows = rows.append_column("pack", pc.replace_with_mask(marked, marked, flags))
+        rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, enveloped, bodies))
+    rows = rows.append_column("pack", packed)
     if not with_columns:
         return rows
-    values = {
-        "attributes": [list(each.attributes.items()) or None for each in envelopes],
-        "id": [each.id for each in envelopes],
-        "delay_s": [each.delay_ms / 1000 or None for each in envelopes],
-    }
+    envelopes = _envelope_columns([envelope for envelope, _ in unwrapped])
     places = pc.replace_with_mask(
-        pa.nulls(len(marked), pa.int64()), marked, pa.array(range(len(unwrapped)), pa.int64())
+        pa.nulls(len(marked), pa.int64()), enveloped, pa.array(range(len(unwrapped)), pa.int64())
     )
     for column in ENVELOPE_COLUMNS:
-        rows = rows.append_column(column, pa.array(values[column.name], column.type).take(places))
+        rows = rows.append_column(column, envelopes[column.name].take(places))
     return rows
+
+
+def _envelope_columns(envelopes: list[MessageEnvelope | None]) -> pa.RecordBatch:
+    columns = (
+        [(each and list(each.written_attributes.items())) or None for each in envelopes],
+        [each and each.id for each in envelopes],
+        [(each and each.delay_ms / 1000) or None for each in envelopes],
+    )
+    return pa.record_batch(list(columns), schema=ENVELOPE_COLUMNS)
 
 
 def records(messages: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
@@ -117,7 +125,7 @@ def records(messages: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
     for piece in _pieces(messages):
         pieces.append(piece)
         size += piece.payload.nbytes + _ROW_BYTES * len(piece.payload)
-        size += 0 if piece.attributes is None else piece.attributes.nbytes
+        size += 0 if piece.envelopes is None else piece.envelopes.nbytes
         if size >= BATCH_BYTES:
             yield _joined(messages, pieces)
             pieces, size = [], 0
@@ -127,46 +135,52 @@ def records(messages: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
 
 def _pieces(messages: pa.RecordBatch) -> Iterator[_Piece]:
     payloads, omitted = messages["payload"], messages["omitted"]
-    attributes = messages["attributes"] if "attributes" in messages.schema.names else None
+    with_columns = "attributes" in messages.schema.names
 
     def plain(first: int, end: int) -> Iterator[_Piece]:
         if end > first:
-            own = None if attributes is None else attributes[first:end]
+            own = messages.select(ENVELOPE_COLUMNS.names)[first:end] if with_columns else None
             numbers = np.zeros(end - first, _NUMBERS.dtype)
             yield _Piece(np.arange(first, end), numbers, payloads[first:end], own)
 
     done = 0
     for row in pc.indices_nonzero(messages["pack"]).to_pylist():
-        if (found := _cells(payloads[row].as_buffer())) is not None:
-            yield from plain(done, row)
-            size, cells = found
-            own = None if attributes is None else _maps(cells[size:], size)
-            piece = _Piece(np.full(size, row), _NUMBERS[:size], cells[:size], own)
-            yield piece.without(omitted[row].as_py()) if omitted[row].is_valid else piece
-            done = row + 1
+        yield from plain(done, row)
+        piece = _of_pack(payloads[row].as_py(), row, with_columns=with_columns)
+        yield piece.without(omitted[row].as_py()) if omitted[row].is_valid else piece
+        done = row + 1
     yield from plain(done, messages.num_rows)
 
 
-def _cells(payload: pa.Buffer) -> tuple[int, pa.Array] | None:
-    """Return the number of records and all cells, as `records.pack.layout` accepts them."""
-    if (found := counts(payload[:ENDS_AT].to_pybytes(), payload.size)) is None:
-        return None
-    count, cells = found
-    data_at = ENDS_AT + END_BYTES * cells
-    offsets = np.zeros(cells + 1, np.uint32)
-    offsets[1:] = np.frombuffer(payload, ">u4", cells, ENDS_AT)
-    if offsets[-1] != payload.size - data_at or (offsets[1:] < offsets[:-1]).any():
-        return None
-    buffers = [None, pa.py_buffer(offsets), payload[data_at:]]
-    return count, pa.Array.from_buffers(pa.binary(), cells, buffers)
+def _of_pack(blob: bytes, row: int, *, with_columns: bool) -> _Piece:
+    """Return the records of a blob that begins as a pack; a malformed one is one plain record."""
+    if (head := pack_head(blob)) is None or (values := _values(head, blob)) is None:
+        envelope, payload = unwrap(blob)
+        own = _envelope_columns([envelope]) if with_columns else None
+        return _Piece(np.full(1, row), np.zeros(1, _NUMBERS.dtype), pa.array([payload]), own)
+    count, own = head.records, None
+    if with_columns:
+        cells = values[count:] if head.width > 1 else pa.repeat(b"", count)
+        distinct = cells.dictionary_encode()
+        delay_ms = head.envelope.delay_ms
+        envelopes = [envelope_in(cell, delay_ms) for cell in distinct.dictionary.to_pylist()]
+        own = _envelope_columns(envelopes).take(distinct.indices)
+    return _Piece(np.full(count, row), _NUMBERS[:count], values[:count], own)
 
 
-def _maps(cells: pa.Array, count: int) -> pa.Array:
-    if not len(cells):
-        return pa.nulls(count, _MAP)
-    distinct = cells.dictionary_encode()
-    decoded = [list(decode_attributes(x).items()) or None for x in distinct.dictionary.to_pylist()]
-    return pa.array(decoded, _MAP).take(distinct.indices)
+def _values(head: PackHead, blob: bytes) -> pa.Array | None:
+    """Return what `PackHead.columns` returns as one array, without an object for each record."""
+    if (table := head.table(blob)) is None:
+        return None
+    count = head.records * head.width
+    numbers = np.frombuffer(table, ">u4", count)
+    offsets = np.zeros(count + 1, np.int64)
+    offsets[1:] = numbers if head.body is None else numbers.cumsum(dtype=np.int64)
+    data = pa.py_buffer(table)[numbers.nbytes :]
+    if offsets[-1] != data.size or (offsets[1:] < offsets[:-1]).any():
+        return None
+    buffers = [None, pa.py_buffer(offsets.astype(np.int32)), data]
+    return pa.Array.from_buffers(pa.binary(), count, buffers)
 
 
 def _joined(messages: pa.RecordBatch, pieces: list[_Piece]) -> pa.RecordBatch:
@@ -177,7 +191,8 @@ def _joined(messages: pa.RecordBatch, pieces: list[_Piece]) -> pa.RecordBatch:
         INDEX.name: pa.array(np.maximum(numbers - 1, 0)),
     }
     if "attributes" in messages.schema.names:
-        own["attributes"] = pa.concat_arrays([each.attributes for each in pieces])
+        envelopes = pa.concat_batches([each.envelopes for each in pieces])
+        own |= zip(envelopes.schema.names, envelopes.columns, strict=True)
     left_out = {*own, "pack", "omitted"}
     result = messages.select([x for x in messages.schema.names if x not in left_out]).take(rows)
     result = result.rename_columns({"content_id": PACK_ID.name})

@@ -226,7 +226,9 @@ HEADER_COLUMNS: Final = (
 PACK_COLUMNS: Final = (
     Column("records", ColumnKind.INT, "records that the row holds; null if they were not counted"),
     Column(EXCERPT, ColumnKind.BINARY, "proves the rest of a pack with erased records, or null"),
-    Column("remainder", ColumnKind.BINARY, "that pack with the erased records empty, or null"),
+    Column(
+        "remainder", ColumnKind.BINARY, "the records of such a pack, or of one of format 2, for SQL"
+    ),
     Column("omitted", ColumnKind.LONGS, "indexes of the erased records, or null"),
 )
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from luxrelay.bus.records.envelope import DELAY_MS_MAX, MessageEnvelope
+from luxrelay.bus.records.envelope import DELAY_MS_MAX, MessageEnvelope, take_key
 from luxrelay.errors import BusArgumentError
 
 EnvelopeCells = tuple[Sequence[tuple[bytes, bytes | None]] | None, bytes | None, Any]
@@ -49,7 +49,9 @@ def envelope_of(cells: EnvelopeCells) -> MessageEnvelope | None:
     if not (attributes or delay_ms) and job_id is None:
         return None
     name = None if job_id is None else _text(job_id)
-    return MessageEnvelope(attributes, name, math.ceil(round(delay_ms, 3)))
+    key, deleted = take_key(attributes)  # as the source shows them
+    whole_ms = math.ceil(round(delay_ms, 3))
+    return MessageEnvelope(attributes, name, whole_ms, key=key, deleted=deleted)
 
 
 def _text(value: bytes) -> str:

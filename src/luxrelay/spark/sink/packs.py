@@ -13,7 +13,8 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from luxrelay.bus.records.envelope import ATTRIBUTES_MAX, ENVELOPE_BYTES_MAX, NAME_PATTERN
-from luxrelay.bus.records.pack import BEFORE_ATTRIBUTES, cuts, pack_of_cells
+from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES
+from luxrelay.bus.records.pack import cuts, pack_of_cells
 
 BYTES: Final = pa.large_binary()
 """The type of all cells; Spark's strings need not be UTF-8."""

@@ -5,8 +5,7 @@ from typing import Final
 
 from luxrelay.base.gate import is_loopback
 from luxrelay.bus import constants as c
-from luxrelay.bus.records.excerpt import EXCERPT_MARKER
-from luxrelay.bus.records.pack import RECORDS_MAX, stated_count
+from luxrelay.bus.records.pack import excerpt_shape, stated_count
 from luxrelay.spark.source.client import SourceClient
 from luxrelay.spark.source.options import SourceOptions, file_for, value_for
 from luxrelay.spark.tokens import token_file, variable_token
@@ -95,7 +94,7 @@ def timestamp_of(message: WireMessage) -> int:
 def records_of(message: WireMessage) -> int:
     """Return how many records a message has at most, given its payload or the mark of that."""
     if message.excerpt:
-        return max(1, min(int.from_bytes(message.excerpt[len(EXCERPT_MARKER) :][:2]), RECORDS_MAX))
+        return excerpt_shape(message.excerpt)[0]
     return stated_count(message.blob, _payload_bytes(message)) if len(message.blob) > 1 else 1
 
 

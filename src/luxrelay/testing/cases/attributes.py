@@ -18,62 +18,84 @@ from luxrelay.testing.cases.case import Case, Json
 def files() -> Iterator[tuple[str, list[Case]]]:
     """Yield the files."""
     most = [(b"a%d" % number, b"") for number in range(ATTRIBUTES_MAX)]
-    room = ENVELOPE_BYTES_MAX - len(_head((b"a", b"")))
+    room = ENVELOPE_BYTES_MAX - len(unchecked_envelope((b"a", b"")))
     json_type = b"content-type", b"application/json"
     valid = (
-        ("one attribute", _head(json_type), b"{}"),
-        ("an id", _head(job_id=b"order-17"), b"x"),
-        ("a delay", _head(delay_ms=60_000), b"x"),
-        ("all three", _head(json_type, (b"b", b"2"), job_id=b"17", delay_ms=1), b"{}"),
-        ("a dead letter that was put back", _head(json_type, job_id=b"17", flags=1), b"{}"),
-        ("an empty value and no payload", _head((b"a", b"")), b""),
-        ("names that differ in case", _head((b"b", b"1"), (b"B", b"2")), b"x"),
-        ("names of JavaScript's objects", _head((b"__proto__", b"1"), (b"toString", b"2")), b"x"),
-        ("any text", _head((b"a", "\ufeffé\n\x1b[0m😀".encode()), job_id="\ufeffü".encode()), b"x"),
-        ("a payload that begins with the marker", _head(), _head(job_id=b"inner") + b"x"),
-        ("the longest name and id", _head((b"n" * 255, b"v"), job_id=b"i" * 255), b"x"),
-        ("the longest delay", _head(delay_ms=DELAY_MS_MAX), b"x"),
-        ("the most attributes", _head(*most), b"x"),
-        ("the largest envelope", _head((b"a", b"v" * room)), b"x"),
+        ("one attribute", unchecked_envelope(json_type), b"{}"),
+        ("an id", unchecked_envelope(job_id=b"order-17"), b"x"),
+        ("a delay", unchecked_envelope(delay_ms=60_000), b"x"),
+        ("all three", unchecked_envelope(json_type, (b"b", b"2"), job_id=b"17", delay_ms=1), b"{}"),
+        (
+            "a dead letter that was put back",
+            unchecked_envelope(json_type, job_id=b"17", flags=1),
+            b"{}",
+        ),
+        ("an empty value and no payload", unchecked_envelope((b"a", b"")), b""),
+        ("names that differ in case", unchecked_envelope((b"b", b"1"), (b"B", b"2")), b"x"),
+        (
+            "names of JavaScript's objects",
+            unchecked_envelope((b"__proto__", b"1"), (b"toString", b"2")),
+            b"x",
+        ),
+        (
+            "any text",
+            unchecked_envelope((b"a", "\ufeffé\n\x1b[0m😀".encode()), job_id="\ufeffü".encode()),
+            b"x",
+        ),
+        (
+            "a payload that begins with the marker",
+            unchecked_envelope(),
+            unchecked_envelope(job_id=b"inner") + b"x",
+        ),
+        (
+            "the longest name and id",
+            unchecked_envelope((b"n" * 255, b"v"), job_id=b"i" * 255),
+            b"x",
+        ),
+        ("the longest delay", unchecked_envelope(delay_ms=DELAY_MS_MAX), b"x"),
+        ("the most attributes", unchecked_envelope(*most), b"x"),
+        ("the largest envelope", unchecked_envelope((b"a", b"v" * room)), b"x"),
     )
     cases = [
         _case(name, head + payload, payload=to_hex(payload), written=to_hex(head + payload))
         for name, head, payload in valid
     ]
-    cases.append(_case("unknown flags", _head(job_id=b"17", flags=0xFC) + b"x", retry=False))
-    cases.append(_case("an empty envelope", _head() + b"x", written=to_hex(b"x")))
+    cases.append(
+        _case("unknown flags", unchecked_envelope(job_id=b"17", flags=0xFC) + b"x", retry=False)
+    )
+    cases.append(_case("an empty envelope", unchecked_envelope() + b"x", written=to_hex(b"x")))
     yield "valid-envelopes", cases
     malformed = (
         ("no marker", b"payload"),
-        ("another version", _head(json_type).replace(b"envelope.1", b"envelope.2")),
+        ("another version", unchecked_envelope(json_type).replace(b"envelope.1", b"envelope.2")),
         ("the marker alone", MARKER),
         ("a delay that is cut", MARKER + bytes(5)),
         ("no id length", MARKER + bytes(9)),
-        ("an id that is cut", _head(job_id=b"order-17")[:-2]),
-        ("no count", _head()[:-1]),
-        ("a missing attribute", _head()[:-1] + b"\x01"),
-        ("a value length that is cut", _head((b"a", b""))[:-1]),
-        ("a value that is cut", _head(json_type)[:-1]),
-        ("an empty name", _head((b"", b"v"))),
-        ("a name with a space", _head((b"a b", b"v"))),
-        ("a name with an equals sign", _head((b"a=b", b"v"))),
-        ("a name that ends in a line feed", _head((b"a\n", b"v"))),
-        ("a name that is not ASCII", _head(("é".encode(), b"v"))),
-        ("a repeated name", _head((b"a", b"1"), (b"a", b"1"))),
-        ("a value that is not UTF-8", _head((b"a", b"\xff"))),
-        ("a value with a surrogate", _head((b"a", b"\xed\xa0\x80"))),
-        ("a value with a zero byte", _head((b"a", b"x\0"))),
-        ("an id that is not UTF-8", _head(job_id=b"\xc3")),
-        ("an id with a zero byte", _head(job_id=b"\0")),
-        ("too long a delay", _head(delay_ms=DELAY_MS_MAX + 1)),
-        ("too many attributes", _head(*most, (b"z", b""))),
-        ("too large an envelope", _head((b"a", b"v" * (room + 1)))),
+        ("an id that is cut", unchecked_envelope(job_id=b"order-17")[:-2]),
+        ("no count", unchecked_envelope()[:-1]),
+        ("a missing attribute", unchecked_envelope()[:-1] + b"\x01"),
+        ("a value length that is cut", unchecked_envelope((b"a", b""))[:-1]),
+        ("a value that is cut", unchecked_envelope(json_type)[:-1]),
+        ("an empty name", unchecked_envelope((b"", b"v"))),
+        ("a name with a space", unchecked_envelope((b"a b", b"v"))),
+        ("a name with an equals sign", unchecked_envelope((b"a=b", b"v"))),
+        ("a name that ends in a line feed", unchecked_envelope((b"a\n", b"v"))),
+        ("a name that is not ASCII", unchecked_envelope(("é".encode(), b"v"))),
+        ("a repeated name", unchecked_envelope((b"a", b"1"), (b"a", b"1"))),
+        ("a value that is not UTF-8", unchecked_envelope((b"a", b"\xff"))),
+        ("a value with a surrogate", unchecked_envelope((b"a", b"\xed\xa0\x80"))),
+        ("a value with a zero byte", unchecked_envelope((b"a", b"x\0"))),
+        ("an id that is not UTF-8", unchecked_envelope(job_id=b"\xc3")),
+        ("an id with a zero byte", unchecked_envelope(job_id=b"\0")),
+        ("too long a delay", unchecked_envelope(delay_ms=DELAY_MS_MAX + 1)),
+        ("too many attributes", unchecked_envelope(*most, (b"z", b""))),
+        ("too large an envelope", unchecked_envelope((b"a", b"v" * (room + 1)))),
     )
     rejected = [Case(x, {"blob": to_hex(blob)}, {"wellFormed": False}) for x, blob in malformed]
     yield "reject-envelopes", rejected
 
 
-def _head(
+def unchecked_envelope(
     *attributes: tuple[bytes, bytes], job_id: bytes = b"", delay_ms: int = 0, flags: int = 0
 ) -> bytes:
     """Return an envelope without checking it."""

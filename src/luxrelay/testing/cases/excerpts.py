@@ -8,8 +8,10 @@ from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus.crypto.schemes import SignatureScheme
 from luxrelay.bus.header import MsgHeader, NamespaceId, sha3_commitment
 from luxrelay.bus.keys import SigningKey
-from luxrelay.bus.records.excerpt import EXCERPT_MARKER, SEED_BYTES, Excerpt, sign_pack
-from luxrelay.bus.records.pack import Row, encode_attributes, pack, record_id
+from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.leaves import SEED_BYTES
+from luxrelay.bus.records.pack import EXCERPT_MARKERS, encode_attributes, pack, record_id
 from luxrelay.errors import ProofError
 from luxrelay.testing.cases.case import Case, Json
 
@@ -24,8 +26,8 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     """Yield the files."""
     few = [(b"a", b""), (b"", b""), (b"{}", encode_attributes({"type": "json"}))]
     many = [(b"%d" % index, b"") for index in range(130)]
-    signing = (("one record", few[:1]), ("attributes", few), ("three branches", many))
-    yield "valid-signatures", [_signing(name, rows) for name, rows in signing]
+    signed = (("one record", few[:1]), ("attributes", few), ("three branches", many))
+    yield "valid-signatures", [signing(name, pack(rows)) for name, rows in signed]
     valid: tuple[tuple[str, list[Row], list[int]], ...] = (
         ("one of three", few, [2]),
         ("all but one", few, [0, 2]),
@@ -35,12 +37,12 @@ def files() -> Iterator[tuple[str, list[Case]]]:
         ("one branch of three", many, [70]),
     )
     yield "valid-excerpts", [_valid(*each) for each in valid]
-    header, data = _excerpt(few, [0, 2])
+    header, data = excerpt_of(pack(few), [0, 2])
     other = SigningKey.from_seed(SignatureScheme.ED25519, bytes([SignatureScheme.ED25519, 2]) * 16)
-    count_at = len(EXCERPT_MARKER)
+    count_at = len(EXCERPT_MARKERS[0])
     shown_at = count_at + 2 + len(header.signature)
     rejected = (
-        ("another version", header, data.replace(b"excerpt.1", b"excerpt.2")),
+        ("another version", header, data.replace(b"excerpt.1", b"excerpt.3")),
         ("cut", header, data[:-1]),
         ("bytes after the end", header, data + b"?"),
         ("a changed payload", header, data[:-1] + b"]"),
@@ -52,7 +54,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
         ("another length", _key().sign_header(replace(header, blob_len=1000)), data),
         ("another sender", other.sign_header(header), data),
     )
-    cases = [Case(name, _given(of, excerpt), {"valid": False}) for name, of, excerpt in rejected]
+    cases = [Case(name, given_of(of, excerpt), {"valid": False}) for name, of, excerpt in rejected]
     yield "reject-excerpts", cases
 
 
@@ -60,9 +62,10 @@ def _key() -> SigningKey:
     return SigningKey.from_seed(SignatureScheme.ED25519, _KEY_SEED)
 
 
-def _excerpt(rows: Sequence[Row], indexes: Sequence[int]) -> tuple[MsgHeader, bytes]:
+def excerpt_of(unsigned_pack: bytes, indexes: Sequence[int]) -> tuple[MsgHeader, bytes]:
+    """Sign a pack; return its header and an excerpt."""
     blob = sign_pack(
-        pack(rows), _key(), namespace=_NAMESPACE, seq=_SEQ, timestamp=_TIMESTAMP, seed=_SEED
+        unsigned_pack, _key(), namespace=_NAMESPACE, seq=_SEQ, timestamp=_TIMESTAMP, seed=_SEED
     )
     unsigned = MsgHeader(
         namespace_id=_NAMESPACE,
@@ -77,19 +80,21 @@ def _excerpt(rows: Sequence[Row], indexes: Sequence[int]) -> tuple[MsgHeader, by
     return header, b"" if whole is None else whole.only(indexes).encode()
 
 
-def _given(header: MsgHeader, excerpt: bytes) -> Json:
+def given_of(header: MsgHeader, excerpt: bytes) -> Json:
+    """Return the input of a case."""
     return {"header": to_hex(header.encode()), "excerpt": to_hex(excerpt)}
 
 
 def _valid(name: str, rows: Sequence[Row], indexes: Sequence[int]) -> Case:
     payloads = [to_hex(rows[index][0]) for index in indexes]
     expected = {"valid": True, "count": len(rows), "indexes": indexes, "payloads": payloads}
-    return Case(name, _given(*_excerpt(rows, indexes)), expected)
+    return Case(name, given_of(*excerpt_of(pack(rows), indexes)), expected)
 
 
-def _signing(name: str, rows: Sequence[Row]) -> Case:
+def signing(name: str, unsigned: bytes) -> Case:
+    """Return the case of a pack that gets its second signature."""
     given = {
-        "pack": to_hex(pack(rows)),
+        "pack": to_hex(unsigned),
         "keySeed": to_hex(_KEY_SEED),
         "namespaceId": to_hex(_NAMESPACE),
         "seq": _SEQ,

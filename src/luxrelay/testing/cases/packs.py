@@ -6,7 +6,7 @@ from itertools import accumulate
 from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus.records.envelope import MARKER
 from luxrelay.bus.records.pack import (
-    PACK_MARKER,
+    PACK_MARKERS,
     RECORDS_MAX,
     decode_attributes,
     encode_attributes,
@@ -48,10 +48,10 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     yield "valid-packs", cases
     whole = _blob([b"a", b"bc"])
     malformed = (
-        ("no envelope", whole[whole.index(PACK_MARKER) :]),
+        ("no envelope", whole[whole.index(PACK_MARKERS[0]) :]),
         ("no flag", _blob([b"a"], flags=0)),
-        ("another version", whole.replace(b"pack.1", b"pack.2")),
-        ("a count that is cut", whole[: whole.index(PACK_MARKER) + len(PACK_MARKER) + 1]),
+        ("another version", whole.replace(b"pack.1", b"pack.3")),
+        ("a count that is cut", whole[: whole.index(PACK_MARKERS[0]) + len(PACK_MARKERS[0]) + 1]),
         ("no records", _blob([])),
         ("too many records", _blob([b""] * (RECORDS_MAX + 1))),
         ("three columns", _blob([b"a", b"", b""], columns=3)),
@@ -71,7 +71,7 @@ def _blob(
     """Return a pack without checking it."""
     counts = (len(cells) // columns).to_bytes(2) + bytes([columns])
     table = b"".join(end.to_bytes(4) for end in ends or accumulate(map(len, cells)))
-    return MARKER + bytes([flags]) + bytes(10) + PACK_MARKER + counts + table + b"".join(cells)
+    return MARKER + bytes([flags]) + bytes(10) + PACK_MARKERS[0] + counts + table + b"".join(cells)
 
 
 def _case(name: str, blob: bytes, cells: Sequence[bytes], **more: object) -> Case:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import groupby
 from operator import itemgetter
 
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.core.sealable import SealableList
 
 

@@ -17,7 +17,8 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.bus.model.pacing import MIN_BYTES_PER_S
-from luxrelay.bus.records.pack import Row, pack, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import pack, rows_of
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.activity import (

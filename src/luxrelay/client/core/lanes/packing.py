@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from luxrelay.bus.records.envelope import wrap
-from luxrelay.bus.records.pack import BEFORE_ATTRIBUTES, PACK_BYTES_MAX, Row, packs
+from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES, Row
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, packs
 
 PACKING_FROM: Final = 1024
 """About a third of a second of plain messages; a short burst keeps a sequence for each record."""

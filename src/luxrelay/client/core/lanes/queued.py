@@ -8,7 +8,8 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus.crypto.kzg_blob import claimed
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
 from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE
-from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.lanes.proof import ShownSlot

@@ -28,8 +28,9 @@ from typing import Final, NamedTuple
 from luxrelay.bus import Code, MsgHeader, VerdictKind
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import MIN_HEADER_BYTES
-from luxrelay.bus.records.excerpt import SEED_BYTES
-from luxrelay.bus.records.pack import Row, rows_of
+from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.leaves import SEED_BYTES
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.lanes.packing import Packing, plain_blobs
 from luxrelay.client.core.lanes.queued import QueuedMessage, content_bytes, rows_bytes

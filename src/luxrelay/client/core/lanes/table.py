@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any, Final
 
 from luxrelay.bus import TFHECiphertext
-from luxrelay.bus.records.pack import Row
+from luxrelay.bus.records.fields import Row
 from luxrelay.client.core.activity import FairSemaphore
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.lanes.lane import PublishLane, close_lanes

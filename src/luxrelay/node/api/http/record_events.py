@@ -8,8 +8,8 @@ from dataclasses import replace
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import Row, record_id
-from luxrelay.bus.records.stored_records import plain_blob
+from luxrelay.bus.records.fields import Row, plain_blob
+from luxrelay.bus.records.pack import delay_of, record_id
 from luxrelay.node.api.http.event_json import notice_json
 from luxrelay.node.api.http.messages import message_json
 from luxrelay.node.core.subscriptions.values import MessageEvent
@@ -35,8 +35,13 @@ def record_events(
     shared["packId"] = shared.pop("contentId")
     start = _encoded({"type": "message", **shared, **named})[:-1]
     last = None if message.excerpt else max(rows, default=None)
+    delay_ms = delay_of(message.blob, message.excerpt)
     for index, row in rows.items():
-        own = to_hex(record_id(pack_id, index)).encode(), index, b64encode(plain_blob(row))
+        own = (
+            to_hex(record_id(pack_id, index)).encode(),
+            index,
+            b64encode(plain_blob(row, delay_ms)),
+        )
         text = b'%b,"contentId":"%b","index":%d,"blob":"%b"}' % (start, *own)
         yield text, None if index == last else index + 1
     if message.excerpt:

@@ -157,15 +157,15 @@ def _slots(rows: pa.RecordBatch) -> Iterator[_Slot]:
 
 
 def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
-    if good["remainder"].null_count < len(good):
-        kept = pc.coalesce(good["blob"], good["remainder"])
-        good = good.set_column(good.schema.get_field_index("blob"), "blob", kept)
     made = {
         "sender": [address and address.hex() for address in good["sender_address"].to_pylist()],
     }
     if pc.any(pc.greater(pc.binary_length(good["blob"]), good["blob_len"])).as_py():  # KZG proofs
         pairs = zip(good["blob"].to_pylist(), good["blob_len"].to_pylist(), strict=True)
         made["payload"] = [blob and blob[:size] for blob, size in pairs]
+    if good["remainder"].null_count < len(good):
+        blobs = pa.array(made["payload"], pa.binary()) if "payload" in made else good["blob"]
+        made["payload"] = pc.coalesce(blobs, good["remainder"]).to_pylist()
     names = [*_DECODED, *{REFUSED.name}.intersection(good.schema.names)]
     arrays = [
         pa.array(made[name], MESSAGE_ROWS.field(name).type)

@@ -20,7 +20,8 @@ from typing import Any, Final, NamedTuple
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
-from luxrelay.bus.records.pack import decode_attributes, first_record, rows_of
+from luxrelay.bus.records.fields import decode_fields
+from luxrelay.bus.records.pack import first_payload, rows_of
 from luxrelay.gossip import PeerId
 from luxrelay.node.api.http.dashboard.troubles import troubles
 from luxrelay.node.api.http.group_routes import group_json
@@ -276,16 +277,15 @@ def _newest_first(message: Preview) -> Iterator[_Content]:
         yield _Content(None, blob_len)
     elif rows := rows_of(blob):
         for index, (payload, cell) in reversed(list(enumerate(rows))):
-            envelope = MessageEnvelope(decode_attributes(cell)) if cell else None
+            envelope = decode_fields(cell).envelope() if cell else None
             yield _Content(payload, len(payload), envelope, index)
     else:
         envelope, size = read_envelope(blob) or (None, 0)
-        is_cut = envelope is not None and envelope.pack and len(blob) < blob_len
-        first = first_record(blob[size:], blob_len - size) if is_cut else None
+        first = first_payload(blob, blob_len) if len(blob) < blob_len else None
         if first is None:
             yield _Content(blob[size:], blob_len - size, envelope)
         else:  # a pack that is too large to keep, which has one large record
-            yield _Content(first[1], blob_len - size, None, 0)
+            yield _Content(first, blob_len - size, None, 0)
 
 
 def _preview_json(

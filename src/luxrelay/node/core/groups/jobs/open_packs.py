@@ -12,16 +12,13 @@ records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other recor
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import suppress
 from itertools import islice
 from typing import Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.erasure.orders import separable
-from luxrelay.bus.records.envelope import MARKER, PACK_FLAG, read_envelope
-from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import INDEX_BYTES, layout, record_index
-from luxrelay.errors import ProofError
+from luxrelay.bus.records.pack import INDEX_BYTES, record_index
+from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, PackOfJobs
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job, save_jobs, saved_pack
@@ -34,16 +31,7 @@ BEGUN_WAIT_S: Final = 60.0
 
 def records_in(message: StoredMessage) -> int:
     """Return a bit for each record that a message has; 0 unless it is a pack or an excerpt."""
-    if message.excerpt:
-        with suppress(ProofError):  # a damaged one is reported like a payload that is missing
-            return _bits(Excerpt.decode(message.header, message.excerpt).rows)
-    blob = message.blob or b""
-    if not (blob.startswith(MARKER) and len(blob) > len(MARKER) and blob[len(MARKER)] & PACK_FLAG):
-        return 0
-    blob = blob[: message.header.blob_len]  # KZG proofs may follow
-    found = read_envelope(blob)
-    packed = None if found is None else layout(blob[found[1] :])
-    return 0 if packed is None else (1 << packed[0]) - 1
+    return _bits(pack_indexes(message))
 
 
 class OpenPacks:
@@ -337,6 +325,8 @@ class OpenPacks:
 
 
 def _bits(indexes: Iterable[int]) -> int:
+    if isinstance(indexes, range):
+        return (1 << indexes.stop) - (1 << indexes.start)
     return sum(1 << index for index in indexes)
 
 

@@ -14,9 +14,10 @@ from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.policy import NamespacePolicy, WritersMode, default_policy_hash
 from luxrelay.bus.records.dead_letter import DeadLetter, messages_of
-from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus.records.envelope import unwrap, wrap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import Row, decode_attributes, record_id, rows_of
+from luxrelay.bus.records.fields import Row, decode_fields
+from luxrelay.bus.records.pack import record_id, rows_of
 from luxrelay.errors import BusArgumentError
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.letters.retried import RetriedLetters
@@ -143,12 +144,13 @@ class _FailedPacks:
             return replace(letter, excerpt=held.only([index]).encode())
         if held is None or (envelope := unwrap(blob)[0]) is None:
             return letter
-        payload, attributes = held[index]
+        payload, cell = held[index]
+        fields = decode_fields(cell)
         # If the pack is a retry, its envelope names the originals whose erasure covers this letter.
-        own = replace(envelope, attributes=decode_attributes(attributes), pack=False)
+        own = replace(envelope, **fields._asdict(), pack=False)
         with suppress(BusArgumentError):
             return replace(letter, payload=wrap(payload, own))
-        return replace(letter, payload=wrap(payload, MessageEnvelope(own.attributes)))
+        return replace(letter, payload=wrap(payload, fields.envelope()))
 
     def _open(self, header: MsgHeader, blob: bytes, excerpt: bytes) -> Excerpt | list[Row] | None:
         """Return an excerpt of the failed records; without a second signature, all rows."""

@@ -1,0 +1,145 @@
+"""A record's cell: its attributes, id and key, as a pack has them beside the payload. No I/O.
+
+    cell := kind ‖ id ‖ 0x00 ‖ key ‖ for each attribute: 0x00 ‖ name ‖ 0x00 ‖ value
+
+No text of a record has a zero byte, so one ``split`` reads a cell. A cell of format 1 is an
+envelope from its count on; that count is below every kind, so a row needs no version.
+
+*A cell says no more than an envelope could*, because a retry and an event stream give each record
+as a message of its own. A malformed cell says nothing, and its record keeps the payload.
+
+Source: docs/reference/wire-formats.md.
+"""
+
+from collections.abc import Mapping
+from itertools import chain
+from typing import Final, NamedTuple
+
+from luxrelay.bus.records.envelope import (
+    ATTRIBUTES_MAX,
+    ID_BYTES_MAX,
+    MessageEnvelope,
+    are_own_names,
+    read_envelope,
+    wrap,
+)
+from luxrelay.errors import BusArgumentError
+
+type Row = tuple[bytes, bytes]
+"""A record's payload, and its cell."""
+
+BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
+"""Makes an envelope of a cell of format 1."""
+RECORD_KIND: Final = "R"
+DELETION_KIND: Final = "D"
+_SHORT_BYTES: Final = ID_BYTES_MAX
+_FEW_PARTS: Final = ATTRIBUTES_MAX
+"""A cell within both of these breaks no limit, so nothing else has to be measured."""
+
+
+class Fields(NamedTuple):
+    """What a sender says about a record."""
+
+    attributes: Mapping[str, str]
+    id: str | None = None
+    key: str | None = None
+    deleted: bool = False
+
+    def envelope(self, delay_ms: int = 0) -> MessageEnvelope:
+        """Return the envelope of the record as a message of its own."""
+        return MessageEnvelope(
+            self.attributes, self.id, delay_ms, key=self.key, deleted=self.deleted
+        )
+
+
+def encode_fields(
+    attributes: Mapping[str, str] | None = None,
+    id: str | None = None,  # noqa: A002  as in `Client.send`
+    key: str | None = None,
+    deleted: bool = False,
+) -> bytes:
+    """Return a record's cell; raises as `MessageEnvelope.encode` does."""
+    if (cell := _short_cell(attributes, id, key)) is not None and not deleted:
+        return cell
+    fields = Fields({} if attributes is None else attributes, id, key, deleted)
+    fields.envelope().encode()
+    if not any(fields):
+        return b""
+    kind = DELETION_KIND if deleted else RECORD_KIND
+    parts = kind + (id or ""), key or "", *chain.from_iterable(fields.attributes.items())
+    return "\0".join(parts).encode()
+
+
+def _short_cell(
+    attributes: Mapping[str, str] | None, job_id: str | None, key: str | None
+) -> bytes | None:
+    """Return the cell of a usual record; None for one that needs all checks, or has no fields."""
+    if job_id == "" or key == "":
+        return None
+    try:
+        parts = [
+            RECORD_KIND if job_id is None else RECORD_KIND + job_id,
+            "" if key is None else key,
+        ]
+        if attributes is not None:
+            if type(attributes) is not dict or not are_own_names(tuple(attributes)):
+                return None
+            for pair in attributes.items():
+                parts += pair
+        cell = "\0".join(parts).encode()
+    except TypeError, UnicodeEncodeError:
+        return None
+    is_short = len(RECORD_KIND) + 1 < len(cell) <= _SHORT_BYTES and len(parts) <= _FEW_PARTS
+    return cell if is_short and cell.count(0) == len(parts) - 1 else None
+
+
+def decode_fields(cell: bytes) -> Fields:
+    """Return what a cell of either format says."""
+    if not is_old_cell(cell):
+        return _decode_text(cell) or Fields({})
+    if not cell or (found := read_envelope(BEFORE_ATTRIBUTES + cell)) is None:
+        return Fields({})
+    envelope = found[0]
+    return Fields(envelope.attributes, None, envelope.key, envelope.deleted)
+
+
+def _decode_text(cell: bytes) -> Fields | None:
+    try:
+        first, key, *rest = cell.decode().split("\0")
+    except ValueError:
+        return None
+    deleted = first[0] == DELETION_KIND
+    if not (key if deleted else first[0] == RECORD_KIND):
+        return None
+    attributes = {}
+    if rest:
+        attributes = dict(zip(rest[::2], rest[1::2], strict=False))
+        if 2 * len(attributes) != len(rest) or not are_own_names(tuple(attributes)):
+            return None
+    fields = Fields(attributes, first[1:] or None, key or None, deleted)
+    if len(cell) > _SHORT_BYTES or len(rest) > _FEW_PARTS:
+        try:
+            fields.envelope().encode()
+        except BusArgumentError:
+            return None
+    return fields
+
+
+def is_old_cell(cell: bytes) -> bool:
+    """Return whether a cell is empty, or of format 1."""
+    return not cell or cell[0] <= ATTRIBUTES_MAX
+
+
+def old_cell(cell: bytes) -> bytes | None:
+    """Return a cell as format 1 has it; None if it has an id, for which that has no room."""
+    if is_old_cell(cell):
+        return cell
+    if (fields := decode_fields(cell)).id is not None:
+        return None
+    return fields.envelope().encode()[len(BEFORE_ATTRIBUTES) :] if any(fields) else b""
+
+
+def plain_blob(row: Row, delay_ms: int = 0) -> bytes:
+    """Return the blob that a record would have as a message of its own."""
+    payload, cell = row
+    return wrap(payload, decode_fields(cell).envelope(delay_ms) if cell or delay_ms else None)

@@ -1,0 +1,139 @@
+"""`Packer`: cuts a lane's records into blobs. No I/O.
+
+Only the compression tells how many records fit a pack. So a lane remembers how well its last pack
+shrank, aims a little below the limit, and tries again with fewer records if it has missed.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import accumulate, groupby, islice, repeat
+from operator import add
+from typing import Final, cast
+
+from luxrelay.bus.constants import MAX_BLOB_BYTES
+from luxrelay.bus.records.body import EXPANDED_BYTES_MAX, EXPANSION_MAX, LENGTH_BYTES
+from luxrelay.bus.records.fields import Row, old_cell, plain_blob
+from luxrelay.bus.records.pack import FIXED_BYTES, PACK_BYTES_MAX, RECORDS_MAX, new_pack, packs
+
+_AIM: Final = 0.9
+"""Of the limit; the padding takes up to a sixteenth."""
+_FIRST_RATIO: Final = 4.0
+"""Usual for text."""
+_UNTRIED_PACKS: Final = 7
+"""After a pack that did not shrink, so many are not compressed."""
+_SAVED_BYTES_MIN: Final = 1024
+"""A lone record is worth a second signature if its compression saves this much."""
+
+
+class Packer:
+    """Of one lane."""
+
+    def __init__(self) -> None:
+        self._ratio = _FIRST_RATIO
+        self._untried = 0
+
+    def blobs(
+        self,
+        payloads: Sequence[bytes],
+        cells: Sequence[bytes] | None,
+        *,
+        version: int,
+        bytes_max: int,
+        compress: bool = False,
+        delay_ms: int = 0,
+        lone_is_plain: bool = True,
+    ) -> Iterator[tuple[bytes, int]]:
+        """Yield unsigned packs and plain messages in the records' order, each with its count.
+
+        Args:
+            payloads: Of the records.
+            cells: Their `encode_fields`; None if none has any.
+            version: The format that the relay offers; 0 for plain messages.
+            bytes_max: Of a pack with several records.
+            compress: Whether the topic allows that.
+            delay_ms: Of all the records.
+            lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
+        """
+        if version > 1:
+            found = self._new_packs(payloads, cells, bytes_max, compress, delay_ms)
+        elif version and not delay_ms:
+            found = _old_packs(payloads, cells, bytes_max)
+        else:
+            found = repeat((b"", 1), len(payloads))
+        # What the caller keeps free of a pack's limit is also needed in the largest blob.
+        blob_bytes_max = MAX_BLOB_BYTES - max(0, PACK_BYTES_MAX - bytes_max)
+        first = 0
+        for blob, count in found:
+            if count > 1:
+                yield blob, count
+            else:
+                payload = payloads[first]
+                is_wanted = not lone_is_plain or len(blob) + _SAVED_BYTES_MIN < len(payload)
+                if is_wanted and 0 < len(blob) <= blob_bytes_max:
+                    yield blob, 1
+                else:
+                    yield plain_blob((payload, cells[first] if cells else b""), delay_ms), 1
+            first += count
+
+    def _new_packs(
+        self,
+        payloads: Sequence[bytes],
+        cells: Sequence[bytes] | None,
+        bytes_max: int,
+        compress: bool,
+        delay_ms: int,
+    ) -> Iterator[tuple[bytes, int]]:
+        sizes = map(add, map(len, payloads), repeat(LENGTH_BYTES * (2 if cells else 1)))
+        later_ends = accumulate(map(add, sizes, map(len, cells), strict=True) if cells else sizes)
+        ends = [0]
+        room = bytes_max - FIXED_BYTES
+        first = 0
+        count_max = RECORDS_MAX
+        while first < len(payloads):
+            tries = compress and not self._untried
+            aim = min(EXPANDED_BYTES_MAX, _AIM * self._ratio * room) if tries else 0
+            ends += islice(later_ends, first + RECORDS_MAX + 1 - len(ends))
+            end = bisect_right(ends, ends[first] + max(room, aim), first) - 1
+            end = max(first + 1, min(end, first + count_max))
+            columns = payloads[first:end], cells[first:end] if cells else None
+            blob = new_pack(columns, compress=tries, delay_ms=delay_ms)
+            size = ends[end] - ends[first]
+            if not tries:
+                self._untried = max(0, self._untried - 1)
+            elif 2 * size >= room:  # the padding of a small pack would mislead
+                self._ratio = min(EXPANSION_MAX, size / (len(blob) - FIXED_BYTES))
+                self._untried = _UNTRIED_PACKS if self._ratio <= 1 else 0
+            if len(blob) > bytes_max and end > first + 1:
+                count_max = max(1, int(_AIM * (end - first)))
+                continue
+            yield blob, end - first
+            first = end
+            count_max = RECORDS_MAX
+
+
+def _old_packs(
+    payloads: Sequence[bytes], cells: Sequence[bytes] | None, bytes_max: int
+) -> Iterator[tuple[bytes, int]]:
+    """Yield packs of format 1, and an empty blob for each record that it cannot hold."""
+    converted = map(lru_cache(old_cell), cells) if cells else repeat(b"")
+    records = zip(payloads, converted, strict=False)
+    for has_id, run in groupby(records, lambda each: each[1] is None):
+        if has_id:
+            yield from ((b"", 1) for _ in run)
+        else:
+            yield from _cut(cast("Iterator[Row]", run), bytes_max)
+
+
+def _cut(later: Iterator[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
+    """Yield as `packs` does, but look only at the records of the next few packs."""
+    rows: list[Row] = []
+    while rows := rows + list(islice(later, 2 * RECORDS_MAX - len(rows))):
+        is_last = len(rows) < 2 * RECORDS_MAX
+        done = 0
+        for blob, count in packs(rows, bytes_max):
+            yield blob, count
+            done += count
+            if done >= RECORDS_MAX and not is_last:
+                break
+        del rows[:done]
