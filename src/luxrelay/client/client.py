@@ -107,8 +107,9 @@ class AsyncClient(OpensOnUse):
         lazy: Connect at the first use, so that it opens at once while the relays are away. A wrong
             address or token then shows only in that call.
         pack: Whether ``send`` puts the records that are waiting into one signed message. By
-            default it does while they queue up, if the relay allows that for the topic. With True
-            it always does, and only ``queue_bytes_max`` limits them. With ``kzg`` it never does.
+            default it does while the client is busy, if the relay allows that for the topic. With
+            True it always does, and only ``queue_bytes_max`` limits them. With ``kzg`` it never
+            does.
         owners: The address of the owner of each of some topics. There, subscribers, pages, workers
             and requests take a message only if the newest version of the owner's signed policy
             admits its sender, or the owner's closure lists it; others are reported as `Refused`.

@@ -32,8 +32,9 @@ class PublisherConfig:
     queue_max: int = QUEUE_MAX
     """Most messages without a final receipt; `send` and `publish` wait while the queue is full.
 
-    Each record of a pack counts, except with ``pack=True``. The default grows to 16,384 while
-    `send` packs unasked.
+    Each record of a pack counts, except with ``pack=True``. The default grows to the records that
+    a topic has stored in the last half second. A topic may always use an equal share of both
+    limits, even if one that is stuck has filled the queue.
     """
     queue_bytes_max: int = 32 * 1024 * 1024
     """Most payload bytes in the queue; a single message always fits."""

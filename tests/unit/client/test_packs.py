@@ -58,7 +58,7 @@ async def test_waiting_records_fill_packs(payloads, count):
     assert (relay.payloads(), len(relay.log)) == (payloads, count)
     assert max(len(each.blob) for each in relay.log) <= PACK_BYTES_MAX
     assert all(Excerpt.of_pack(each.header, each.blob) for each in relay.log)
-    assert (lanes.stats.stored, lanes.sender.queued_bytes) == (len(payloads), 0)
+    assert (lanes.stats.stored, lanes.sender.queue.size_bytes) == (len(payloads), 0)
 
 
 @virtual
@@ -97,26 +97,21 @@ async def test_other_messages_keep_their_place_and_their_form():
 async def test_a_thread_changes_topics_without_waiting_for_the_loop():
     """A wait for each record would leave a few records in each pack."""
     _, lanes = await opened(relay := Relay())
-    await lanes.lane(other := f"{TOPIC}/other").publish(b"first")
-    await trio.sleep(60)  # its task has ended
-    relay.log.clear()
-    await lanes.lane(TOPIC).send(row := (LINES[0], b""))
-    lanes.lane(TOPIC).open_intake(row)
+    for topic in (TOPIC, other := f"{TOPIC}/other"):
+        await lanes.send(topic, (LINES[0], b""))
     for line in LINES[1:100]:
         assert all(lanes.send_here(topic, (line, b"")) for topic in (TOPIC, other))
     await trio.sleep(1)
-    assert sorted(relay.payloads()) == sorted([*LINES[:100], *LINES[1:100]])
+    assert sorted(relay.payloads()) == sorted(2 * LINES[:100])
     assert (len(relay.log), lanes.stats.stored) == (2, 200)
 
 
 @virtual
 async def test_a_threads_record_does_not_wait_for_a_topic_that_is_stuck():
     _, lanes = await opened(relay := Relay())
-    await lanes.lane(TOPIC).publish(b"first")
-    stuck = lanes.lane(f"{TOPIC}/stuck")
-    await stuck.send(row := (b"stuck", b""))
+    await lanes.send(TOPIC, (b"first", b""))
+    await lanes.send(f"{TOPIC}/stuck", (b"stuck", b""))
     await trio.sleep(10)
-    stuck.open_intake(row)
     assert lanes.send_here(TOPIC, (b"second", b""))
     await trio.sleep(1)
     assert relay.payloads() == [b"first", b"second"]

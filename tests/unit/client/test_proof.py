@@ -10,6 +10,7 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.channel.runtime.lanes import _not_stored
 from luxrelay.client import LaneSigner
 from luxrelay.client.core.lanes.inline import InlineLane
+from luxrelay.client.core.lanes.lane import close_lanes
 from luxrelay.client.core.lanes.table import PublishLaneTable
 from luxrelay.client.core.network import ChosenChecks
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, PublishError
@@ -199,6 +200,24 @@ async def test_a_lone_liar_gains_one_copy_at_most(lie, signed):
     with pytest.raises(PublishError, match="may have been stored"):
         await lane.publish(b"order")
     assert numbers(liar) == signed
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("call", ["publish", "flush", "close"])
+@virtual
+async def test_no_error_advises_to_repeat_a_message_that_may_be_stored(call):
+    lane, _ = await with_key_file(liar := Relay(denials=99, reads="hidden"))
+    if call == "publish":
+        ending = lane.publish(b"order")
+    else:
+        await lane.send(b"order")
+        await lane.drain()
+        ending = lane.raise_failed() if call == "flush" else close_lanes([lane], None)
+    with pytest.raises(PublishError, match="only if a duplicate is harmless") as caught:
+        await ending
+    assert "again" not in caught.value.hint
+    assert (caught.value.payloads, caught.value.withdrawn) == ((b"order",), False)
+    assert numbers(liar) == [1]
 
 
 @pytest.mark.parametrize("reads", ["forbidden", "expired"])

@@ -98,7 +98,7 @@ def test_a_message_that_no_relay_has_is_withdrawn_from_among_others(fault, value
         setattr(relay, fault, not value)
         await lanes.flush()
         assert stored(relay) == [b"first", b"before", b"after"]
-        assert (lanes.stats.stored, lanes.stats.refused, lanes.sender.queued_bytes) == (3, 1, 0)
+        assert (lanes.stats.stored, lanes.stats.refused, lanes.sender.queue.size_bytes) == (3, 1, 0)
 
     in_virtual_time(test)
 

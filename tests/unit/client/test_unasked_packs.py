@@ -15,14 +15,14 @@ from luxrelay.bus import Code
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import encode_attributes, pack, record_count, rows_of
 from luxrelay.client.core.envelope import PayloadWrapper, arguments_of
-from luxrelay.client.core.lanes.packing import PACKING_FROM
+from luxrelay.client.core.lanes.packing import BUSY_FROM, PACE_S
 from luxrelay.errors import PublishError
 from luxrelay.node.core.commit.payload_limit import PayloadLimit
 
 from . import one_key
 from .test_core import TOPIC, virtual
 from .test_packs import LINES, Relay
-from .virtual import opened
+from .virtual import ROUND_TRIP_S, opened
 
 
 @dataclass(eq=False)
@@ -52,7 +52,7 @@ async def send_all(lanes, payloads, topic=TOPIC):
 @virtual
 async def test_a_short_burst_is_plain_and_a_long_one_is_packed():
     lanes = await unasked(relay := PackingRelay())
-    await send_all(lanes, short := LINES[: PACKING_FROM - 1])
+    await send_all(lanes, short := LINES[: BUSY_FROM - 1])
     await lanes.flush()
     assert [each.blob for each in relay.log] == short
 
@@ -62,27 +62,48 @@ async def test_a_short_burst_is_plain_and_a_long_one_is_packed():
     packed = relay.log[len(short) :]
     assert len(packed) < 30
     assert all(Excerpt.of_pack(each.header, each.blob) for each in packed)
-    assert (lanes.stats.stored, lanes.sender.queued) == (len(short) + 4 * len(LINES), 0)
+    assert (lanes.stats.stored, lanes.sender.queue.records) == (len(short) + 4 * len(LINES), 0)
 
 
 @virtual
-async def test_a_sender_that_slows_down_is_plain_again():
+async def test_a_sender_that_flushes_often_packs_until_it_pauses():
     lanes = await unasked(relay := PackingRelay())
-    await send_all(lanes, LINES)
-    await lanes.flush()
-    await send_all(lanes, LINES[:100])  # a steady sender keeps packing
-    await lanes.flush()
-    await send_all(lanes, LINES[:10])
-    await lanes.flush()
-    await send_all(lanes, LINES[:100])
-    await lanes.flush()
-    assert relay.counts()[-111:] == [100, *110 * [1]]
+    for _ in range(40):
+        await send_all(lanes, LINES[:10])
+        await lanes.flush()
+    assert relay.counts() == 250 * [1] + 15 * [10]
+    assert trio.current_time() < 40 * PACE_S  # a caller that waits is not paced
 
-    await send_all(lanes, LINES)
     await trio.sleep(60)
     await send_all(lanes, LINES[:100])
     await lanes.flush()
     assert relay.counts()[-100:] == 100 * [1]
+
+
+@pytest.mark.parametrize("topics", [1, 4])
+@virtual
+async def test_a_steady_sender_packs_and_makes_few_requests(topics):
+    lanes = await unasked(relay := PackingRelay())
+    for number, line in enumerate(LINES[:2000]):
+        if number == 1000:
+            relay.calls.clear()
+            before = len(relay.log)
+        await send_all(lanes, [line], f"{TOPIC}/{number % topics}")
+        await trio.sleep(0.001)
+    await trio.sleep(2 * PACE_S)
+    assert sorted(relay.payloads()) == LINES[:2000]
+    assert len(relay.calls) <= topics * (1 / PACE_S + 3)
+    assert len(relay.log) - before <= topics * (1 / PACE_S + 3)
+
+
+@virtual
+async def test_a_lone_record_of_a_busy_sender_leaves_at_once_and_plain():
+    lanes = await unasked(relay := PackingRelay())
+    await send_all(lanes, LINES)
+    await lanes.flush()
+    await send_all(lanes, [b"alone"])
+    await trio.sleep(1.1 * ROUND_TRIP_S)
+    assert relay.log[-1].blob == b"alone"
 
 
 @virtual
@@ -116,32 +137,6 @@ async def test_a_kill_loses_no_more_records_than_the_queue_holds(allows):
             assert count - sum(relay.counts()) <= 1500
     await lanes.flush()
     assert relay.payloads() == LINES
-
-
-@pytest.mark.parametrize(
-    ("allows", "queue_max"), [(True, 16_384), pytest.param(False, 4096, marks=pytest.mark.slow)]
-)
-@virtual
-async def test_the_default_queue_is_longer_only_for_packs(allows, queue_max):
-    lanes, longest = await unasked(PackingRelay(allows=allows)), 0
-    for _ in range(queue_max // 100 * (3 if allows else 1) + 10):
-        await send_all(lanes, LINES[:100])
-        longest = max(longest, lanes.stats.queued + lanes.stats.unanswered)
-    await lanes.flush()
-    assert queue_max - 100 <= longest <= queue_max
-
-
-@pytest.mark.regression
-@pytest.mark.parametrize(("limits", "longest"), [({}, 16_384), ({"queue_max": 4096}, 4096)])
-@virtual
-async def test_only_the_default_queue_grows_and_only_until_the_packs_have_left(limits, longest):
-    lanes, seen = await unasked(PackingRelay(), **limits), set()
-    assert lanes.sender.config.queue_max == 4096
-    for _ in range(60):
-        await send_all(lanes, LINES[:100])
-        seen.add(lanes.sender.queue_max)
-    await lanes.flush()
-    assert (max(seen), lanes.sender.queue_max) == (longest, 4096)
 
 
 @virtual

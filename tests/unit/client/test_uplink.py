@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from luxrelay.bus.model.pacing import FIRST_BYTES, LEAST_BYTES, FairOrder, SendWindow
 from luxrelay.client.core.lanes.uplink import Uplink
 from luxrelay.client.io.runtime import AnyioRuntime
@@ -31,6 +33,18 @@ def test_a_long_round_trip_is_not_taken_for_a_slow_link_even_if_it_comes_later()
     window = SendWindow()
     assert batches(window, 1e8, 0.3, 4)[-1] == MIB
     assert batches(window, 1e8, 2.0, 30, now=100)[-1] == MIB
+
+
+@pytest.mark.parametrize(("first_s", "size_bytes"), [(3.0, MIB), (0.01, MIB // 6)])
+def test_a_late_answer_shrinks_it_only_if_the_bytes_have_delayed_it(first_s, size_bytes):
+    window = SendWindow()
+    batches(window, 1e8, 0.01, 5)
+    ahead = window.ping(100)
+    window.sent(MIB, 100)
+    behind = window.ping(100)
+    window.answered(ahead, 100 + first_s)
+    window.answered(behind, 103.02)
+    assert min(window.size_bytes, MIB) == pytest.approx(size_bytes, rel=0.05)
 
 
 def test_timeouts_shrink_it_at_once():
@@ -64,7 +78,12 @@ def test_backlogs_wait_unsigned_and_a_small_batch_passes_them():
         uplink.give_back(first)
         await second
         assert not third.done()
-        uplink.count_delivered(FIRST_BYTES)  # the second waits for replicas
+        uplink.unanswered_bytes = uplink.window.sent(FIRST_BYTES, 0)
+        uplink.grant()
+        await asyncio.sleep(0)
+        assert not third.done()
+        uplink.window.arrived(FIRST_BYTES, 0)  # the second waits for replicas
+        uplink.grant()
         await third
         assert uplink.taken_bytes == 2 * FIRST_BYTES
 

@@ -8,6 +8,8 @@ link carries in a round trip and a short while more.
 *Only the far end can say what has arrived.* The sender puts a WebSocket ping behind its
 bytes, and the answer confirms them. The shortest round trip is the link's own; the rest of a longer
 one was spent in a queue. The window grows while that queue is short, and shrinks when it is not.
+*A busy far end* answers late too, and smaller batches would only add to its work. So the time for
+which a ping with nothing ahead of it was late is no reason to shrink for the pings behind it.
 *Does not know* sockets or clocks. `clients/js/src/uplink.ts` follows the same rules.
 
 Source: docs/reference/failover.md; the idea is that of LEDBAT (RFC 6817).
@@ -56,6 +58,8 @@ class SendWindow:
         """Its bytes, and their time beyond the round trip."""
         self._sent = self._pinged = self._confirmed = 0
         self._since = 0.0
+        self._held_until = -math.inf
+        """Until then, a ping would have been late without any bytes ahead of it."""
         self._pings: deque[_Ping] = deque()
         self.last_ping = self.last_answered = 0
 
@@ -71,16 +75,27 @@ class SendWindow:
         step = self.size_bytes // (8 if self._pings else 2)
         return self._sent - self._pinged >= max(step, LEAST_BYTES)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing that was sent could delay a ping."""
+        return not self._pings and self.unconfirmed_bytes < LEAST_BYTES
+
     def wants_round_trip(self, now: float) -> bool:
         """Return whether one is due ahead of the next bytes, while nothing can delay it."""
-        idle = not self._pings and self.unconfirmed_bytes < LEAST_BYTES
-        return idle and self._doubts_round_trip(now)
+        return self.is_idle and self._doubts_round_trip(now)
 
-    def sent(self, size_bytes: int, now: float) -> None:
-        """Count bytes that are handed to the connection."""
+    def sent(self, size_bytes: int, now: float) -> int:
+        """Count bytes that are handed to the connection; return the offset of their end."""
         if not self.unconfirmed_bytes:
             self._since = now
         self._sent += size_bytes
+        return self._sent
+
+    def arrived(self, offset: int, now: float) -> None:
+        """Learn that the bytes up to an offset have arrived, as from the answer to a request."""
+        if self._confirmed < offset <= self._sent:
+            self._confirmed = offset
+            self._since = now
 
     def ping(self, now: float) -> int:
         """Return the number of a ping that is sent now."""
@@ -94,10 +109,11 @@ class SendWindow:
         """Handle the answer to a ping, which covers the earlier ones too (RFC 6455 §5.5.3)."""
         while self._pings and self._pings[0].number <= number:
             ping = self._pings.popleft()
-            if ping.offset > self._confirmed:
-                self._confirmed, self._since = ping.offset, now
+            self.arrived(ping.offset, now)
             self.last_answered = ping.number
             self.measured(ping.ahead_bytes, now - ping.at, now, span_s=now - ping.since)
+            if ping.ahead_bytes < LEAST_BYTES:
+                self._held_until = now - self._round_trip_s
 
     def measured(self, size_bytes: int, took_s: float, now: float, span_s: float = 0.0) -> None:
         """Learn that an answer took so long behind bytes, which were sent within ``span_s``."""
@@ -108,10 +124,12 @@ class SendWindow:
         own_s = self._round_trip_s
         # A lane waits a round trip after each batch, so its batches must be longer than that.
         allowed_s = own_s + min(max(_QUEUE_S, 2 * own_s), 2 * _QUEUE_S)
+        link_s = min(took_s, now - self._held_until)
         if not small:  # whose time is mostly the relay's
-            self._queued, self._sample = took_s > allowed_s, (size_bytes, took_s - own_s)
+            self._queued = link_s > allowed_s
+            self._sample = size_bytes, took_s - own_s
         if self._queued and not small:
-            size = min(self.size_bytes, size_bytes * allowed_s / took_s)
+            size = min(self.size_bytes, size_bytes * allowed_s / link_s)
         else:
             spent_s = max(took_s, span_s)
             hardly_queued = 8 * (spent_s - own_s) <= allowed_s - own_s

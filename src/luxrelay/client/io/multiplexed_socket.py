@@ -164,6 +164,7 @@ class MultiplexedSocket:
             if pong := self._mux.frames.pong:
                 self._mux.frames.pong = b""
                 self._window.answered(int.from_bytes(pong), self._heard_at)
+                self._uplink.grant()
                 self._ponged.notify()
             self._flush()
 
@@ -253,11 +254,18 @@ class MultiplexedSocket:
         self._require_open()
         answered, patience = self._runtime.flag(), self._patience("the answer")
         pending, began = PendingRequest(answered.set), self._runtime.now()
-        self._send(size_bytes, lambda: self._mux.request(frame, body, pending))
-        await self._await_answer(answered, patience, size_bytes, is_request=True)
+        offset = self._send(size_bytes, lambda: self._mux.request(frame, body, pending))
+        self._uplink.unanswered_bytes += size_bytes
+        try:
+            await self._await_answer(answered, patience, is_request=True)
+        finally:
+            self._uplink.unanswered_bytes -= size_bytes
         if pending.answer is not None:
             patience.moved(0)
-            self._window.round_trip_within(self._runtime.now() - began)
+            now = self._runtime.now()
+            self._window.round_trip_within(now - began)
+            if not self.ended:  # the window may be the next socket's
+                self._window.arrived(offset, now)
             return pending
         if self.ended:
             raise ClientUnreachableError(self.ended, where=self._where)
@@ -278,41 +286,41 @@ class MultiplexedSocket:
             self._give_up(patience)
         self._require_open()
 
-    def _send(self, size_bytes: int, queue: Callable[[], None]) -> None:
-        """Have a frame queued, between the pings that measure the link."""
+    def _send(self, size_bytes: int, queue: Callable[[], None]) -> int:
+        """Have a frame queued, between the pings that measure the link; return its offset."""
         window, now = self._window, self._runtime.now()
-        if size_bytes >= LEAST_BYTES and window.wants_round_trip(now):
+        # A busy relay delays both pongs, and a slow link only the second.
+        is_enclosed = size_bytes >= LEAST_BYTES and window.is_idle
+        if is_enclosed:
             self._ping()
         queue()
-        window.sent(size_bytes, now)
+        offset = window.sent(size_bytes, now)
         self._pinged_at = -math.inf
-        if window.wants_ping:
+        if is_enclosed or window.wants_ping:
             self._ping()
         self._flush()
+        return offset
 
     def _ping(self) -> None:
         self._pinged_at = now = self._runtime.now()
         self._mux.frames.ping(self._window.ping(now).to_bytes(8))
 
     async def _await_answer(
-        self, answered: Flag, patience: Patience, size_bytes: int = 0, *, is_request: bool = False
+        self, answered: Flag, patience: Patience, *, is_request: bool = False
     ) -> None:
         """Return when it has come, the connection has ended, or the relay has had its time."""
         limit_s = patience.waits()
         prompt_s = min(_PROMPT_S, limit_s / 4)
         if await answered.wait(prompt_s) or not await self._round_trip(limit_s, answered):
             return
-        self._uplink.count_delivered(size_bytes)
-        try:
-            step_s, more_s = limit_s - prompt_s, self.answer_s() - limit_s if is_request else 0.0
-            while not await answered.wait(step_s) and await self._round_trip(limit_s, answered):
-                if more_s <= 0 or Service.PUBLISH in self.impaired:
-                    return
-                step_s = min(limit_s / 4, more_s)
-                more_s -= step_s + _LOOK_S  # seeing the pong takes that long
-                patience.prolong(step_s + _LOOK_S)
-        finally:
-            self._uplink.count_delivered(-size_bytes)
+        step_s = limit_s - prompt_s
+        more_s = self.answer_s() - limit_s if is_request else 0.0
+        while not await answered.wait(step_s) and await self._round_trip(limit_s, answered):
+            if more_s <= 0 or Service.PUBLISH in self.impaired:
+                return
+            step_s = min(limit_s / 4, more_s)
+            more_s -= step_s + _LOOK_S  # seeing the pong takes that long
+            patience.prolong(step_s + _LOOK_S)
 
     async def _round_trip(self, silence_s: float, answered: Flag | None = None) -> bool:
         """Return True at the pong to a new ping; False if the line fails or the answer comes."""

@@ -25,6 +25,7 @@ from luxrelay.client.config import PublisherConfig
 from luxrelay.client.connection import Connection
 from luxrelay.client.core.lanes.lane import PublishLane
 from luxrelay.client.core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.room import QueueTotals
 from luxrelay.client.core.lanes.sender import SenderContext, guards_sequences
 from luxrelay.client.core.topics import namespace_of
 from luxrelay.client.io.connected_core import ConnectedCore
@@ -258,7 +259,7 @@ class LogShipper:
             if not route.destination.sender:
                 sender.key = self._spool_key()
             sender.config = PublisherConfig(wait_s=_STUCK_S, remember=self._turn is not None)
-            sender.queued = sender.queued_bytes = 0
+            sender.queue = QueueTotals()
             self._lane = PublishLane(self._core, sender, topic, namespace_of(topic))
         return self._lane
 

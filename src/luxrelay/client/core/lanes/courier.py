@@ -125,7 +125,7 @@ class Courier:
             rng=core.runtime.rng,
         )
         if sender.packs_unasked:
-            self.backlog.packing = Packing(lambda: sender.queued, sender.packed_queue_max)
+            self.backlog.packing = Packing(sender.is_busy)
         self.recorder = sender.recorder(self.backlog)
         self.end = LaneEnd(core, sender, self.relays, self.backlog, self.recorder)
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)

@@ -2,7 +2,7 @@
 
 A task drives the `Courier` while there are messages, and goes on trying while the relays are away:
 only the callers' waits have an end. A second task signs the next batch meanwhile. An idle lane has
-no task, timer or descriptor. While any lane is busy, application threads queue through an `Intake`.
+no task, timer or descriptor. Application threads queue through its `SendBuffer`.
 """
 
 import math
@@ -18,7 +18,7 @@ from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.bus.model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import pack, rows_of
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, pack, rows_of
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.activity import (
@@ -33,13 +33,16 @@ from luxrelay.client.core.activity import (
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.envelope import arguments_of
+from luxrelay.client.core.lanes.buffer import NO_ROOM, SendBuffer
 from luxrelay.client.core.lanes.courier import Courier
-from luxrelay.client.core.lanes.intake import Intake
-from luxrelay.client.core.lanes.queued import QueuedMessage, row_bytes
+from luxrelay.client.core.lanes.packing import PACE_S
+from luxrelay.client.core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.room import QueueShare
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.proof_file import provable
 from luxrelay.client.values import checked_payload
 from luxrelay.errors import (
+    CATALOGUE,
     BusArgumentError,
     ClientArgumentError,
     LuxRelayError,
@@ -58,6 +61,7 @@ KEPT_IN_OUTBOX: Final = (
     "so publishing it again makes a duplicate"
 )
 _WITHDRAWN: Final = "any relay that got it says that it has not stored it: publish it again"
+_IN_DOUBT: Final = "send them a second time only if a duplicate is harmless"
 _OVERTIME_S: Final = 0.25
 """Most time, and a tenth of a call's timeout, for the answer that is under way at its end."""
 _IN_TRANSIT_S: Final = MAX_BLOB_BYTES / MIN_BYTES_PER_S
@@ -65,8 +69,6 @@ _IN_TRANSIT_S: Final = MAX_BLOB_BYTES / MIN_BYTES_PER_S
 _DRAFTS_AT_ONCE: Final = 16
 """Signatures between two turns of the event loop, which has the request to write."""
 _WANTED_EVERY_S: Final = 0.25
-_INTAKE_SIZE_MIN: Final = 4096
-"""Payloads up to this size, or twice that of the last one, need no call to the event loop."""
 _IDLE_S: Final = 1.0
 """Seconds without messages after which the stored ones leave the state file, and the task ends."""
 
@@ -101,8 +103,13 @@ class PublishLane(Activity):
         self.id: NamespaceId = self._backlog.signer.namespace_id
         self._arrivals = Signal(core.runtime)
         self._counts: Counter[str] = Counter()
-        self._counted = 0, 0, 0
-        """Messages and bytes of this lane in the sender's totals."""
+        self._share = QueueShare(sender.queue, sender.config)
+        self.buffer = NO_ROOM
+        """Application threads put the payloads of `send` there, and call `send` if that fails."""
+        self._wake_from_thread: Callable[[], None] | None = None
+        """Set by the first `send`; a lane that only publishes needs no buffer."""
+        self._paced_until = 0.0
+        """When the next request may begin, while the lane packs."""
         self._unreported: QueuedMessage | None = None
         """The first failed message of `send`; the application's next call raises for it."""
         self._unwanted: list[QueuedMessage] = []
@@ -122,14 +129,13 @@ class PublishLane(Activity):
     @property
     def stats(self) -> PublisherStats:
         """Counts of the messages so far, by outcome."""
-        self.collect(seal=False)
         backlog, courier = self._backlog, self._courier
         in_flight = courier.submitter.in_flight
         unanswered = sum(x.count for x in tuple(backlog.signed) if x.in_doubt or x in in_flight)
         return PublisherStats(
             **self._counts,
             unanswered=unanswered + sum(each.count for each in backlog.parked),
-            queued=backlog.records - unanswered,
+            queued=backlog.records + len(self.buffer) - unanswered,
             retries=courier.retries,
             last_seq=courier.end.last_seq,
         )
@@ -147,7 +153,8 @@ class PublishLane(Activity):
     @property
     def is_idle(self) -> bool:
         """Whether it has no task, and nothing to send or to report."""
-        return not (self._tasks or self._backlog or self._backlog.failed or self._backlog.parked)
+        backlog = self._backlog
+        return not (self._tasks or self.buffer or backlog or backlog.failed or backlog.parked)
 
     async def open(self) -> None:
         """Find the end of the lane, and send what an earlier run has left.
@@ -266,6 +273,9 @@ class PublishLane(Activity):
             await self._queue_records([payload], wait_s)
         else:
             await self._queue(payload, ciphertext, wait_s)
+        if self._wake_from_thread is None and not self._sender.kzg:
+            self._wake_from_thread = self._runtime.from_any_thread(self._collect)
+            self._collect()
 
     async def send_pack(self, blob: bytes, count: int) -> None:
         """Queue the records of a finished pack; it stays one if `send` would pack them now."""
@@ -274,6 +284,7 @@ class PublishLane(Activity):
         if self._sender.packs_unasked and not (self._backlog.packing.is_on and count > 1):
             await self._queue_records(rows_of(blob) or [], None)
         else:
+            self._sender.note_sent(count, self._runtime.now())
             await self._queue(blob, None, None, count=count)
 
     async def _raise_earlier(self, blob: bytes) -> None:
@@ -290,8 +301,8 @@ class PublishLane(Activity):
     async def _queue_records(self, rows: list[Row], wait_s: float | None) -> None:
         await self._wait_for_room(self._backlog.size_of(rows), wait_s)
         self._add_records(rows)
-        self._count()
         self._wake()
+        self._count()
 
     async def drain(self) -> None:
         """Wait until every message has an outcome."""
@@ -304,55 +315,20 @@ class PublishLane(Activity):
             self._unreported = None
             raise self._give_back(error, self._unclaimed())
 
-    def open_intake(self, last: bytes | Row) -> None:
-        """Let application threads fill the remaining room of the queue."""
-        sender, config = self._sender, self._sender.config
-        if self._backlog and not self._closing and not sender.kzg:
-            self.collect(seal=True)
-            # With pack=True only bytes limit records, so each reserves little more than it takes.
-            size = 2 * (row_bytes(last) if isinstance(last, tuple) else len(last))
-            if sender.packs_unasked or not isinstance(last, tuple):
-                size = max(size, _INTAKE_SIZE_MIN)
-            size_max = min(size, MAX_BLOB_BYTES)
-            reserved = size_max + self._backlog.size_of([(b"", b"")])
-            fitting = (config.queue_bytes_max - sender.queued_bytes) // reserved
-            wake = self._runtime.from_any_thread(partial(self.collect, seal=False))
-            sender.intake = Intake(min(sender.queue_max - sender.queued, fitting), size_max, wake)
-
-    def send_here(self, payload: bytes | Row) -> bool:
-        """Queue a payload in an application thread; False if the loop has to, or has an error."""
-        intake = self._sender.intake
-        if intake is None or self._closing or self._unreported or self.failure is not None:
-            return False
-        if not intake.put(self, payload):
-            return False
-        # After the put, so a lane that is busy now will still collect it.
-        if not self._backlog.records:
-            intake.wake()
-        return True
-
-    def collect(self, *, seal: bool) -> None:
-        """Move what is in the sender's intake to the backlogs of its lanes."""
-        if (intake := self._sender.intake) is not None:
-            for lane, payloads in intake.collect(seal=seal).items():
-                lane.take(payloads)
-            if seal:
-                self._sender.intake = None
+    def hurry(self) -> None:
+        """Begin the next request as soon as possible, because a caller waits."""
+        self._paced_until = 0.0
+        self._arrivals.notify()
 
     def take(self, payloads: list[bytes | Row]) -> None:
         """Queue payloads whose number and size the caller has limited."""
-        for kind, items in groupby(payloads, type):
-            if kind is tuple:
-                self._add_records(cast("list[Row]", list(items)))
-            else:
-                for payload in items:
-                    self._add(QueuedMessage(cast("bytes", payload)))
-        self._count()
+        self._add_all(payloads)
         self._wake()
+        self._count()
 
     def warn_of_unsent(self) -> None:
         """Log what is queued, if anything: it will not be flushed."""
-        if self._backlog:
+        if self._backlog or self.buffer:
             words = "the publisher of %s is closing without a flush: %s"
             LOG.warning(words, self.topic, self.stats)
 
@@ -361,15 +337,20 @@ class PublishLane(Activity):
         return self.failure is None and not self._is_empty()
 
     def _is_empty(self) -> bool:
-        if self._sender.intake is not None:
-            self.collect(seal=False)
-            if not self._sender.queued:
-                self.collect(seal=True)
+        if self._wake_from_thread is not None:
+            self._count()
         return not self._backlog
 
     def _is_flushed(self) -> bool:
-        self.collect(seal=True)
         return len(self._backlog) <= sum(not each.outcome for each in self._unwanted)
+
+    def _add_all(self, payloads: list[bytes | Row]) -> None:
+        for kind, items in groupby(payloads, type):
+            if kind is tuple:
+                self._add_records(cast("list[Row]", list(items)))
+            else:
+                for payload in items:
+                    self._add(QueuedMessage(cast("bytes", payload)))
 
     def _add(self, message: QueuedMessage) -> None:
         message.number = self._numbered + 1
@@ -377,18 +358,35 @@ class PublishLane(Activity):
         self._backlog.add(message)
 
     def _add_records(self, rows: list[Row]) -> None:
+        self._sender.note_sent(len(rows), self._runtime.now())
         self._backlog.add_records(rows, self._numbered + 1)
         self._numbered += len(rows)
 
+    def _collect(self) -> None:
+        """Move what application threads have queued to the backlog."""
+        if self._wake_from_thread is not None:
+            self._count()
+
     def _count(self) -> None:
-        sender, backlog = self._sender, self._backlog
-        count, size, to_pack = self._counted
-        queued = backlog.records if sender.packs_unasked else len(backlog)
-        is_packing = sender.packs_unasked and backlog.packing.is_on
-        self._counted = queued, backlog.size_bytes, queued if is_packing else 0
-        sender.queued += queued - count
-        sender.queued_bytes += self._counted[1] - size
-        sender.queued_to_pack += self._counted[2] - to_pack
+        """Empty the buffer, enter the backlog in the queue's totals, and offer the room left."""
+        backlog = self._backlog
+        if self.buffer is not NO_ROOM:
+            payloads = self.buffer.take()
+            self.buffer = NO_ROOM
+            if payloads:
+                self._add_all(payloads)
+                self._wake()
+        queued = backlog.records if self._sender.packs_unasked else len(backlog)
+        self._share.update(queued, backlog.size_bytes)
+        if self._wake_from_thread is None or self._closing or self._unreported is not None:
+            return
+        count_max, bytes_max = self._share.grant(is_packing=backlog.packing.is_on)
+        self.buffer = SendBuffer(
+            count_max if self._working else 1,  # an idle lane has no part in the limits
+            bytes_max,
+            backlog.size_of([(b"", b"")]),
+            None if backlog else self._wake_from_thread,  # a lane with messages looks again anyway
+        )
 
     async def _queue(
         self,
@@ -408,20 +406,16 @@ class PublishLane(Activity):
         message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext, count=count)
         await self._wait_for_room(message.size_bytes, wait_s, due)
         self._add(message)
-        self._count()
         self._wake()
+        self._count()
         return message
 
     async def _wait_for_room(self, size: int, wait_s: float | None, due: float = math.inf) -> None:
-        sender, config = self._sender, self._sender.config
-
         def room() -> bool:
-            self.collect(seal=True)  # its messages came first, and its room is taken back
-            fits = sender.queued_bytes + size <= config.queue_bytes_max
-            # An empty lane takes one, so that a topic that is stuck does not stop the others.
-            return self.failure is None and (
-                not self._backlog or (sender.queued < sender.queue_max and fits)
-            )
+            if self._wake_from_thread is not None:
+                self._count()  # what is in the buffer came first
+            is_packing = self._backlog.packing.is_on
+            return self.failure is None and self._share.fits(size, is_packing=is_packing)
 
         if not room():
             if self._backlog.packing.is_on and self._courier.submitter.may_sign_ahead:
@@ -456,6 +450,8 @@ class PublishLane(Activity):
                 raise self._error(f"the publisher has ended: {cause.what}", cause.hint) from cause
             if cause is not None:
                 raise cause
+            if self._paced_until:
+                self.hurry()
             # A lane that has not had its turn yet waits as long as the others make progress.
             others_at = -math.inf if courier.trouble else self._sender.progress_at
             since = max(began, courier.progress_at, others_at)
@@ -465,15 +461,7 @@ class PublishLane(Activity):
             since = max(since, min(max(courier.uplink.moved_at, busy_at), since + _IN_TRANSIT_S))
             left_s = since + wait_s - (now := runtime.now())
             if left_s <= 0:
-                self.gave_up = True
-                if self._closing and hint is _STILL_QUEUED:
-                    hint = _CLOSING
-                if courier.submitter.shortfall is not None:
-                    raise self._too_few_copies(
-                        courier.submitter.shortfall, hint, f"for {wait_s:g} s"
-                    )
-                why = courier.trouble or "no answer"
-                raise self._error(f"no message was stored for {wait_s:g} s: {why}", hint)
+                raise self._give_up_waiting(hint, wait_s)
             if wanted is not None and not wanted():
                 what = f"the wait was ended: {courier.trouble or 'no answer'}"
                 raise self._error(what, "it is dropped if it is still queued at closing")
@@ -489,6 +477,15 @@ class PublishLane(Activity):
         if hint is _STILL_QUEUED:
             self._mention_outbox(error)
         return error
+
+    def _give_up_waiting(self, hint: str, wait_s: float) -> PublishError:
+        self.gave_up = True
+        if self._closing and hint is _STILL_QUEUED:
+            hint = _CLOSING
+        if (shortfall := self._courier.submitter.shortfall) is not None:
+            return self._too_few_copies(shortfall, hint, f"for {wait_s:g} s")
+        why = self._courier.trouble or "no answer"
+        return self._error(f"no message was stored for {wait_s:g} s: {why}", hint)
 
     def _mention_outbox(self, error: PublishError) -> None:
         is_kept = self._courier.recorder.keeps_in_outbox(self._courier.submitter.in_flight)
@@ -535,6 +532,8 @@ class PublishLane(Activity):
 
     def _give_back(self, error: PublishError, messages: Sequence[QueuedMessage]) -> PublishError:
         """Put messages into an error that the application is about to get."""
+        if any(each.outcome == "unknown" for each in messages):
+            error.hint = _hint_in_doubt(error)
         given = [call for each in messages for call in arguments_of(each.give_back())]
         error.payloads = (*error.payloads, *(payload for payload, _ in given))
         error.options = (*error.options, *(options for _, options in given))
@@ -550,11 +549,14 @@ class PublishLane(Activity):
         self._arrivals.notify()
         if not self._working and self.failure is None:
             self._working = True
+            self._share.activate()
             self._spawn(self._work)
 
     async def _work(self) -> None:
         courier, failures = self._courier, 0
         while not self._is_empty() or await self._linger():
+            if self._wake_from_thread is not None:
+                await self._keep_pace()
             before = courier.progress_at
             try:
                 retry_after_s = await courier.attempt(self._start)
@@ -563,7 +565,7 @@ class PublishLane(Activity):
                     raise
                 self._explain(denial)
                 self._denial = denial
-                self.collect(seal=True)
+                self._collect()
                 courier.give_up_all(denial.what)
                 continue
             failures = failures + 1 if courier.progress_at == before else 0
@@ -575,6 +577,22 @@ class PublishLane(Activity):
                 wait = self._core.outage.wait if away else self._runtime.sleep
                 await wait(retry_after_s or self._core.pause_s(max(1, failures)))
         self._working = False
+        self._share.deactivate()
+        self._collect()
+
+    async def _keep_pace(self) -> None:
+        """Let records gather until the next request is due."""
+        backlog = self._backlog
+        while (
+            (left_s := self._paced_until - self._runtime.now()) > 0
+            and backlog.wants_packs
+            and backlog.size_bytes < PACK_BYTES_MAX
+        ):
+            is_early = await self._arrivals.wait(left_s)
+            self._collect()
+            if not is_early:
+                break
+        self._paced_until = self._runtime.now() + PACE_S if backlog.packing.is_on else 0.0
 
     async def _start(self) -> None:
         starts = self._starts or FairSemaphore(self._runtime, 1)
@@ -590,7 +608,6 @@ class PublishLane(Activity):
         recorder = self._courier.recorder
         while True:
             if not await self._arrivals.wait(_IDLE_S):
-                self._backlog.packing.decide(0)
                 await recorder.record()
                 if self._is_empty() and not recorder.is_outdated:
                     return False
@@ -609,7 +626,7 @@ class PublishLane(Activity):
         while self._backlog.may_draft(min(2 * len(submitter.in_flight), submitter.window_max)):
             self._backlog.draft(_DRAFTS_AT_ONCE, timestamps.now_ms())
             await self._runtime.sleep(0)
-            self.collect(seal=False)
+            self._collect()
         self._drafting = False
 
     async def _watch_holders(self) -> None:
@@ -622,11 +639,13 @@ class PublishLane(Activity):
 
     def _settled(self, ended: Sequence[QueuedMessage]) -> None:
         self.gave_up &= not ended
+        stored = 0
         for message in ended:
             self._counts[message.outcome] += message.count
             receipt = message.receipt
             assert receipt is not None
             if receipt.stored:
+                stored += message.count
                 # The relay warns, for example that no peer has the message. Log when that begins.
                 if not receipt.code:
                     if receipt.reason and not self._warning:
@@ -637,10 +656,12 @@ class PublishLane(Activity):
                 LOG.warning(words, receipt.reason)
             elif not message.awaited:
                 self._unreported = self._unreported or message
+        if stored:
+            self._share.note_stored(stored, self._courier.progress_at)
         if self._backlog.failed:
             config = self._sender.config
-            # Not `queue_max`, which falls when a queue of packs has failed as a whole.
-            count_max = 2 * self._sender.packed_queue_max
+            # A whole queue may fail at once, and it may have been longer than `queue_max`.
+            count_max = 2 * max(config.queue_max, self._sender.queue.records_peak)
             self._backlog.limit_failed(count_max, 2 * config.queue_bytes_max)
         if self._backlog.parked and not self._watching and self._courier.relays.several:
             self._watching = True
@@ -653,7 +674,17 @@ class PublishLane(Activity):
     def seal(self) -> None:
         """Let application threads queue no more."""
         self._closing = True
-        self.collect(seal=True)
+        self._collect()
+        self.hurry()
+
+    def retire(self) -> bool:
+        """`seal` it if it is idle, and return whether it is; a thread may be about to queue."""
+        was_closing = self._closing
+        self._closing = True
+        self._collect()
+        is_idle = self.is_idle
+        self._closing = was_closing or is_idle
+        return is_idle
 
     async def flush_at_close(self, *, wait: bool) -> PublishError | None:
         """Wait for the queue if ``wait``; return the error for what is not stored."""
@@ -700,6 +731,15 @@ async def close_lanes(lanes: Sequence[PublishLane], error: BaseException | None)
         if ours is not None:
             for lane in lanes:
                 lane.abandon(ours)
+
+
+def _hint_in_doubt(error: PublishError) -> str:
+    """Return the hint of an error that gives back messages which a relay may have."""
+    if _IN_DOUBT in error.hint:
+        return error.hint
+    # The catalogue's remedy is to publish again.
+    own = "" if error.hint == CATALOGUE[error.code].remedy else f"{error.hint}; "
+    return f"{own}messages that count as unknown may be stored: {_IN_DOUBT}"
 
 
 def _check_ciphertext(ciphertext: TFHECiphertext) -> None:

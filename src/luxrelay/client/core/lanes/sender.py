@@ -4,14 +4,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from luxrelay.bus import FeePayer, MsgHeader, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.client.config import DefaultLimit, PublisherConfig
+from luxrelay.client.config import PublisherConfig
 from luxrelay.client.core.lanes.backlog import PublishBacklog
 from luxrelay.client.core.lanes.encryption import EncryptedTopics
-from luxrelay.client.core.lanes.intake import Intake
+from luxrelay.client.core.lanes.packing import BUSY_FROM, PAUSE_S
+from luxrelay.client.core.lanes.room import QueueTotals
 from luxrelay.client.core.ports import LaneRelay
 from luxrelay.errors import ClientRefusedError
 
@@ -20,8 +21,6 @@ if TYPE_CHECKING:
 
 REPLICAS_WAIT_S: Final = 2.0
 """How long a relay first waits for replicas before it answers; it doubles with each shortfall."""
-_PACKED_QUEUE_MAX: Final = 16_384
-"""Half of it fills a request with small records; a longer queue saves no further requests."""
 _SIGNED_MAX: Final = 8192
 _signed: Final[OrderedDict[bytes, object]] = OrderedDict()
 """The newest messages that lanes of this process have signed."""
@@ -62,19 +61,16 @@ class SenderContext:
     trusted_relays: Sequence[str] = ()
     kzg: bool = False
     packs_unasked: bool = False
-    """Records are packed only while they queue up, and each counts against ``queue_max``."""
+    """Records are packed only while it is busy, and each counts against ``queue_max``."""
     encrypted: EncryptedTopics = field(default_factory=EncryptedTopics)
     policy_hash: bytes = b""
     """Signed in place of the one that the relay names, if not empty."""
     bound_network: str = ""
     """Likewise, the network that signatures are bound to."""
 
-    queued: int = 0
-    """Messages in all its lanes, which share the limits of ``config``."""
-    queued_bytes: int = 0
-    queued_to_pack: int = 0
-    """The part of ``queued`` in lanes that are packing unasked."""
-    intake: Intake[Any] | None = None
+    queue: QueueTotals = field(default_factory=QueueTotals)
+    """Of all its lanes, which share the limits of ``config``."""
+    sent_since_pause: int = 0
     progress_at: float = float("-inf")
     """When any lane last settled a message."""
     quotas_followed: bool = False
@@ -85,17 +81,15 @@ class SenderContext:
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
 
-    @property
-    def packed_queue_max(self) -> int:
-        """`queue_max` while a lane is packing unasked."""
-        limit = self.config.queue_max
-        may_grow = self.packs_unasked and isinstance(limit, DefaultLimit)
-        return _PACKED_QUEUE_MAX if may_grow else limit
+    def note_sent(self, records: int, now: float) -> None:
+        """Count records that are about to be queued."""
+        if not self.queue.records and now - self.progress_at > PAUSE_S:
+            self.sent_since_pause = 0
+        self.sent_since_pause += records
 
-    @property
-    def queue_max(self) -> int:
-        """The limit of ``queued``; the same for all lanes, or one that packs would starve them."""
-        return self.packed_queue_max if self.queued_to_pack else self.config.queue_max
+    def is_busy(self) -> bool:
+        """Return whether its lanes pack unasked, where their relay allows it."""
+        return self.sent_since_pause >= BUSY_FROM
 
     def note_progress(self, now: float) -> None:
         """Note that a lane has settled a message."""

@@ -120,11 +120,10 @@ class SigningQueue:
 
     @property
     def wants_packs(self) -> bool:
-        """Whether the next records would be packed if the relay allowed it."""
-        return self._has_records and self.packing.is_wanted(self._waiting())
-
-    def _waiting(self) -> int:
-        return self.records - sum(each.count for each in self.signed)
+        """Whether several records wait, and would be packed if the relay allowed it."""
+        if not (self._has_records and self.packing.is_wanted):
+            return False
+        return self.records - sum(each.count for each in self.signed) > 1
 
     def _enter(self, message: QueuedMessage) -> None:
         self.records += message.count
@@ -137,7 +136,6 @@ class SigningQueue:
     def _cut_batch(self, count_max: int) -> None:
         """Make messages of the records that the next batch may take."""
         if self._has_records:
-            self.packing.decide(self._waiting())
             self._cut(0, count_max)
 
     def _cut_all(self) -> None:
@@ -157,6 +155,7 @@ class SigningQueue:
             is_large = whole.count > 1 and whole.size_bytes > self.packing.bytes_max
             if rows := whole.run or (rows_of(whole.payload) if is_large else None):
                 may_grow = keeps_rest and not left and whole.run is not None
+                may_grow &= bool(self.signed) or not self._relay_keeps_order
                 is_behind = bool(self.signed) or (bool(made) and made[-1].count > 1)
                 wanted = end - first - len(made)
                 made += self._parts(whole, rows, wanted, may_grow=may_grow, is_behind=is_behind)
@@ -258,7 +257,7 @@ class SigningQueue:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
             self._cut_batch(count_max)
-            size = pack_bytes = packed = 0
+            size = pack_bytes = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
                 if self._unsigned[0].run or self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
                     break
@@ -271,11 +270,9 @@ class SigningQueue:
                     continue
                 self._header_bytes = len(message.header)
                 size += len(message.header) + message.size_bytes
-                if message.count > 1:
-                    if not self._relay_keeps_order:
-                        pack_bytes = max(pack_bytes, message.size_bytes)
-                    packed += message.count
-                if message.size_bytes > self._largest or packed >= self.packing.batch_records_max:
+                if message.count > 1 and not self._relay_keeps_order:
+                    pack_bytes = max(pack_bytes, message.size_bytes)
+                if message.size_bytes > self._largest:
                     break
         for message in self.signed[:count_max]:
             message.sendings += 1
@@ -300,8 +297,6 @@ class SigningQueue:
         if self.signer._is_prepaid or drafted >= min(drafts_max, len(self._unsigned)):  # noqa: SLF001
             return False
         if self._unsigned[drafted].run:
-            if not self.packing.is_on:  # only a batch that leaves can stop the packing
-                self.packing.decide(self._waiting())
             self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX))
         return not self._unsigned[drafted].run
 

@@ -54,21 +54,14 @@ class PublishLaneTable:
 
     def _forget_idle(self) -> None:
         if len(self._lanes) >= LANES_MAX:
-            self._collect()
             for topic, lane in list(islice(self._lanes.items(), _SCANNED_MAX)):
-                if lane.is_idle and not lane.courier.recorder.has_state_file:
-                    lane.seal()  # a thread may have looked it up already
+                if not lane.courier.recorder.has_state_file and lane.retire():
                     stats = self._lanes.pop(topic).stats
                     self._forgotten.update(asdict(stats))
                     self._last_seq = max(self._last_seq, stats.last_seq)
                     self.sender.key_is_new = False
                 else:  # or a few stuck lanes would keep all later ones
                     self._lanes.move_to_end(topic)
-
-    def _collect(self) -> None:
-        """Seal the intake: a lane looks idle while its messages are there."""
-        for lane in islice(self._lanes.values(), 1):
-            lane.collect(seal=True)
 
     async def send(
         self,
@@ -77,14 +70,16 @@ class PublishLaneTable:
         ciphertext: TFHECiphertext | None = None,
         wait_s: float | None = None,
     ) -> None:
-        """Queue a payload as `PublishLane.send` does, and let `send_here` take the next ones."""
+        """Queue a payload as `PublishLane.send` does; `send_here` may take the next ones."""
         await self.lane(topic).send(payload, ciphertext, wait_s)
-        self.lane(topic).open_intake(payload)
 
-    def send_here(self, topic: object, payload: bytes | Row) -> bool:
+    def send_here(self, topic: str | bytes, payload: bytes | Row) -> bool:
         """Queue a payload without waiting, in any thread; False if `send` has to."""
-        lane = self._lanes.get(topic) if isinstance(topic, str | bytes) else None
-        return lane is not None and lane.send_here(payload)
+        try:
+            lane = self._lanes[topic]
+        except KeyError, TypeError:  # `send` says what is wrong with the topic
+            return False
+        return lane.failure is None and lane.buffer.put(payload)
 
     @property
     def stats(self) -> PublisherStats:
@@ -103,8 +98,9 @@ class PublishLaneTable:
 
     async def flush(self) -> None:
         """Wait for all lanes; raise for the first that has failed messages."""
-        self._collect()
         busy = [lane for lane in self._lanes.values() if not lane.is_idle]
+        for lane in busy:
+            lane.hurry()
         for lane in busy:
             await lane.drain()
         for lane in busy:

@@ -48,7 +48,10 @@ class Uplink:
         """Makes the transport measure the link with the given number of bytes."""
         self.moved_at = -math.inf
         """Until when a request or its answer was known, or is expected, to be in transit."""
-        self.taken_bytes = self._small_bytes = self._delivered_bytes = 0
+        self.taken_bytes = 0
+        self.unanswered_bytes = 0
+        """Of the requests that have left. Once confirmed, they are the relay's and take no room."""
+        self._small_bytes = 0
         self._waiting: FairOrder[Room] = FairOrder()
 
     async def take(self, size_bytes: int) -> Room:
@@ -63,7 +66,7 @@ class Uplink:
             room.granted = granted = self._runtime.flag()
             self._waiting.add(room, size_bytes)
             try:
-                self._grant()
+                self.grant()
                 await granted.wait()
             except BaseException:
                 self.give_back(room)
@@ -79,12 +82,7 @@ class Uplink:
         else:
             self.taken_bytes -= room.size_bytes
         if not room.is_small:  # which had room of its own
-            self._grant()
-
-    def count_delivered(self, size_bytes: int) -> None:
-        """Count bytes that the relay has and is slow to answer, or with a minus no longer."""
-        self._delivered_bytes += size_bytes
-        self._grant()
+            self.grant()
 
     async def lead_ms(self, size_bytes: int) -> int:
         """Return how far to date a batch ahead, so that it is not too old when it has arrived."""
@@ -95,9 +93,11 @@ class Uplink:
 
     @property
     def _has_room(self) -> bool:
-        return self.taken_bytes - self._delivered_bytes < self.window.size_bytes
+        delivered_bytes = max(0, self.unanswered_bytes - self.window.unconfirmed_bytes)
+        return self.taken_bytes - delivered_bytes < self.window.size_bytes
 
-    def _grant(self) -> None:
+    def grant(self) -> None:
+        """Give the free room to the lanes that wait; call it when bytes were confirmed."""
         while self._waiting and self._has_room:
             room = self._waiting.pop()
             assert room.granted is not None
