@@ -151,10 +151,19 @@ def test_peers_of_another_network_are_told_beside_those_that_stay(network: Netwo
     assert found.text.startswith("4 of 7 peers that came are of another network or version")
 
 
-def test_the_offset_is_handed_on_at_each_look(network: Network) -> None:
-    """Receipts speak of the clock as it was a second ago at most."""
-    network.off(40_000)
-    network.health.look(1.0)
+def test_the_offset_is_handed_on_at_each_look(network: Network, lines: Any) -> None:
+    """The status and the log have the offset of this look, not that of an earlier one."""
+    shown = []
+    for look, offset_ms in enumerate((6_000, -40_000, 0), 1):
+        network.off(offset_ms)
+        network.health.look(look * LOG_MIN_S)
+        shown.append(network.health.view()["clock"]["offset_ms"])
+
+    assert shown == [6_000, -40_000, 0]
+    ahead, behind, right = lines()
+    assert "6.0 s ahead" in ahead["what"]
+    assert "40.0 s behind" in behind["what"]
+    assert right["event"] == "the clock agrees with the peers' again"
 
 
 def test_a_warning_is_said_once_and_again_after_a_while(network: Network, lines: Any) -> None:

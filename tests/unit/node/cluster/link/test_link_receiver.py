@@ -54,7 +54,7 @@ class Relay:
         )
         stack.enter_context(closing(validator))
         paths = IngestPaths(store, validator, lambda: self.now, ttl_ms=HOUR, names=self.names)
-        parts = StreamParts(
+        self.parts = parts = StreamParts(
             store=store,
             names=self.names,
             hosted=hosted,
