@@ -1,9 +1,11 @@
 """One command revokes an end user at every relay of a cluster."""
 
+import os
 import shutil
+import signal
 import time
 import tomllib
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import jwt
 import pytest
@@ -89,6 +91,7 @@ def test_a_revoked_token_ends_at_every_relay_also_at_one_restored_from_old_keys(
     early = revoke(relays, 1, token_id, action="revoke", wait_s=0)
     assert (early.returncode, "it is not connected" in early.stderr) == (1, True)
     Cluster.start(relays, 3)
+    assert not admits(relays, 3, token=leaked)
     assert revoke(relays, 1, token_id, action="revoke").returncode == 0
     assert not any(admits(relays, each, token=leaked) for each in (1, 2, 3))
     assert token_id not in token_file.read_text()
@@ -101,6 +104,27 @@ def test_a_revoked_token_ends_at_every_relay_also_at_one_restored_from_old_keys(
     Cluster.start(relays, 2)
     eventually(lambda: token_id not in token_file.read_text(), WAIT_S)
     assert not admits(relays, 3, token=leaked)
+
+
+def test_a_returning_relay_takes_no_token_before_it_has_asked_its_peers(relays):
+    """The peer that knows is frozen while the relay starts, so its answer comes late."""
+    relays.start(1, 2, 3)
+    assert admits(relays, 3, token=relays.token)
+    relays.kill(2)
+    relays.kill(3)
+    revoke(relays, 1, relays.token.split("_")[1], action="revoke", wait_s=0)
+    relays.edit(r"\nerase_keys = .*", "", 3)  # or it opens no port while it waits for orders
+
+    os.kill(informed := relays.at(1).pid, signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        try:
+            Cluster.start(relays, 3)
+            asked = pool.submit(admits, relays, 3, token=relays.token)
+            wait([asked], timeout=0.3)
+        finally:
+            os.kill(informed, signal.SIGCONT)
+
+    assert not asked.result()
 
 
 def test_two_new_stores_vouch_for_each_other_only_at_their_first_start(relays, eventually):

@@ -1,7 +1,7 @@
 """`RevocationStreams`: sends a list of revocations to the configured peers, and takes theirs.
 
-A relay that starts asks each peer for its list, and admits end users once they have answered.
-It does not wait long for a peer that is down, or one lost relay would lock every user out. But a
+A relay that starts asks each peer for its list, and takes tokens once they have answered.
+It does not wait long for a peer that is down, or one lost relay would lock every caller out. But a
 relay with a new or restored store waits until one peer has vouched for its list, all have answered,
 or the operator deletes its pending file. It vouches for nothing meanwhile.
 
@@ -52,7 +52,7 @@ _UNSURE: Final = b'"unsure"'
 _FIRST: Final = b'"first"'
 _VOUCHED: Final = b"{}"
 CONNECT_WAIT_S: Final = 3.0
-"""How long after the start end users wait for a peer that is not connected."""
+"""How long after the start callers wait for a peer that is not connected."""
 FETCH_WAIT_S: Final = 15.0
 """The same for one that is connected and has not answered."""
 _LOOK_S: Final = 1.0

@@ -51,9 +51,6 @@ class RevocationParts:
             bool(config.erase_keys) and self.tokens.pending() is Pending.RESTORED
         )
         self._keeps_ports_closed = False
-        if not self.tokens.is_pending():
-            # Every revocation that has succeeded is in its file, so a restart delays no operator.
-            self.tokens.fetched.set()
 
     def listen(self) -> None:
         """See `RevocationStreams.listen`."""

@@ -5,7 +5,7 @@ to some time. Of two revocations of one user the later counts, so relays can mer
 order. Users are listed by a hash of their name, the one by which a group records its owner.
 
 A running relay forgets no revocation because its file has lost it. One that starts may have missed
-some, or lost its file, so it admits no end user before it has asked its peers. One with a new
+some, or lost its file, so it takes no token before it has asked its peers. One with a new
 or restored store may lack any of them, and waits for as long as its *pending file* exists.
 """
 
