@@ -11,6 +11,7 @@ call may be waiting for that task. Each counter has one writer: the lock's holde
 import _thread
 import errno
 import math
+import os
 import shutil
 import time
 from collections import deque
@@ -45,10 +46,18 @@ _STEP_BYTES: Final = 4 * 1024 * 1024
 _RESERVE_SHARE: Final = 0.05
 _RESERVE_BYTES_MAX: Final = 1024**3
 """So much of the disk is left to the application and the system."""
+_POD_RESERVE_SHARE: Final = 0.2
+"""By default the kubelet evicts pods, and deletes their spools, once less than 15 % is free."""
 _SEGMENTS_WANTED: Final = 32
 """A long queue gets larger segments, because each new one costs a listing of the folder."""
 _RETRY_S: Final = 1.0
 """Time between two attempts to use a spool that has failed."""
+
+
+def _reserve_bytes(disk_bytes: int) -> float:
+    if "KUBERNETES_SERVICE_HOST" in os.environ:  # the kubelet sets it in every container
+        return disk_bytes * _POD_RESERVE_SHARE
+    return min(disk_bytes * _RESERVE_SHARE, _RESERVE_BYTES_MAX)
 
 
 class SpoolWriter:
@@ -190,7 +199,7 @@ class SpoolWriter:
         if self._follows_disk and self._slot_bytes >= self._bytes_max:
             with suppress(OSError):
                 total, _, free = shutil.disk_usage(self._spool.folder)
-                if free > min(total * _RESERVE_SHARE, _RESERVE_BYTES_MAX) + _STEP_BYTES:
+                if free > _reserve_bytes(total) + _STEP_BYTES:
                     self._disk_bytes = self._slot_bytes - self._bytes_max + _STEP_BYTES
 
     def _measure(self) -> None:

@@ -239,16 +239,22 @@ def test_a_spool_moves_out_of_the_temporary_folder_once_it_is_not_served(homeles
     assert (ship(new), old.folder.exists()) == ([b"a", b"b"], False)
 
 
-def test_the_queue_grows_until_the_disk_is_nearly_full(spool, monkeypatch):
+@pytest.mark.parametrize(("in_pod", "dropped"), [(False, 60), (True, 210)])
+def test_the_queue_grows_until_the_disk_is_nearly_full(spool, monkeypatch, in_pod, dropped):
+    """5 % stay free, and less than a step; in a pod 20 %, since the kubelet evicts it at 15 %."""
+
     def disk_usage(_):
         used = sum(each.stat().st_size for each in spool.folder.glob("*.records"))
         return 100_000, used, 100_000 - used
 
     monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    if not in_pod:
+        monkeypatch.delenv("KUBERNETES_SERVICE_HOST")
     monkeypatch.setattr(writing, "_MEMORY_BYTES_MAX", 10_000)
     monkeypatch.setattr(writing, "_STEP_BYTES", 1_000)
     write(spool, *[bytes(100 - FRAME_BYTES)] * 1_000, bytes_max=None)
-    assert ship(spool)[940:] == [60]  # 5 % stay free, and less than a step
+    assert ship(spool)[1_000 - dropped :] == [dropped]
 
     spool.folder.parent.rename(spool.folder.parent.with_name("gone"))
     spool.folder.parent.touch()
