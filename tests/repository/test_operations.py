@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from luxrelay.node.deployment.plan import KEYS_FOLDER
+
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
 NAMES = re.compile(r"\b(?:luxrelay|relay|luxda)_[a-z0-9_]+\b")
@@ -85,13 +87,13 @@ def test_the_service_checks_its_file_before_it_starts() -> None:
     assert checked == run
 
 
-def test_the_service_can_write_only_its_state() -> None:
+def test_the_service_can_write_only_its_state_and_its_keys_folder() -> None:
     """Under ProtectSystem=strict, each of systemd's managed directories is writable."""
     unit = (DEPLOY / "systemd" / "luxrelay.service").read_text()
 
     assert "\nProtectSystem=strict\n" in unit
-    writable = re.findall(r"^(\w+Directory|ReadWritePaths)=", unit, flags=re.MULTILINE)
-    assert writable == ["StateDirectory"]
+    writable = re.findall(r"^(?:\w+Directory|ReadWritePaths)=.*", unit, flags=re.MULTILINE)
+    assert writable == ["StateDirectory=luxrelay", f"ReadWritePaths=-/etc/luxrelay/{KEYS_FOLDER}"]
 
 
 def test_a_reload_of_the_service_checks_the_file_and_then_tells_the_node() -> None:

@@ -45,6 +45,8 @@ def mounted(files, folder):
     config = load_config(folder / "relay.toml")
     assert not config.warnings
     assert {each.name for each in config.keys_dir.iterdir()} == {"identity.pem", "tokens.json"}
+    assert config.max_storage_bytes == 8 * 1024**3  # whatever the size of the file system
+    assert f" {config.data_dir.parent} {config.spare_dir}\n" in CONTAINERFILE  # the user owns both
     return config
 
 
@@ -70,6 +72,8 @@ def test_compose_gives_each_relay_its_files_a_name_and_a_port(run):
         assert "7642" in service["healthcheck"]["test"][-1]
         assert config.sync_peers == tuple(f"{x}:7641" for x in names if x != name)
         assert f"{name}-data:{config.data_dir.parent}" in service["volumes"]
+        assert f"{name}-spare:{config.spare_dir}" in service["volumes"]
+        assert f"{name}-spare" in project["volumes"]
         assert int(service["stop_grace_period"][:-1]) * 1000 > config.stop_grace_ms
         assert list(service["depends_on"]) == ["secrets"]
     assert len(set(said["published"])) == 3
@@ -120,6 +124,9 @@ def test_kubernetes_gives_each_pod_its_files_and_the_name_that_its_peers_dial(
         "Parallel",
     )
     assert budget["spec"] == {"maxUnavailable": 1, "selector": spec["selector"]}
+    claims = [each["metadata"]["name"] for each in spec["volumeClaimTemplates"]]
+    writable = {x["name"]: x["mountPath"] for x in container["volumeMounts"] if "readOnly" not in x}
+    assert [Path(writable[each]) for each in claims] == [config.data_dir.parent, config.spare_dir]
     hook = container["lifecycle"]["preStop"]["exec"]["command"][-1]
     wait_s = int(re.search(r"--wait-s (\d+)", hook)[1])
     assert pod["terminationGracePeriodSeconds"] > wait_s + config.stop_grace_ms / 1000

@@ -33,7 +33,7 @@ from luxrelay.node.core.access.tokens import TOKENS_FILE, TokenFile
 from luxrelay.node.deployment.authority import CERTIFICATE_DAYS
 from luxrelay.node.deployment.certificates import CertificateHolder, create
 from luxrelay.node.deployment.compose import compose_deployment, compose_relays
-from luxrelay.node.deployment.containers import DATA_DIR, Deployment
+from luxrelay.node.deployment.containers import DATA_DIR, SPARE_VOLUME, Deployment
 from luxrelay.node.deployment.folder import grown_file
 from luxrelay.node.deployment.kubernetes import kubernetes_deployment, kubernetes_relays
 from luxrelay.node.deployment.plan import (
@@ -214,7 +214,7 @@ def _init(arguments: argparse.Namespace) -> int:
         data_dir=DATA_DIR if in_containers else str(arguments.data_dir),
         tls=arguments.tls or not relays[0].is_local,
         in_containers=in_containers,
-        under_compose=bool(arguments.compose),
+        spare_dir=SPARE_VOLUME if in_containers else "",
     )
     plan = _cluster_roster.joined(plan, arguments)
     if lone is not None:

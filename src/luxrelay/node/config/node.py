@@ -81,6 +81,9 @@ class NodeConfig:
     keys_dir: Path | None = setting(None, key="node.keys_dir", unit="path", check=path_text())
     """Folder that has identity.pem and tokens.json instead of data_dir, so that the relay keeps its
     peer id and its tokens when it loses its data. Move both files there before you set it."""
+    spare_dir: Path | None = setting(None, key="node.spare_dir", unit="path", check=path_text())
+    """Writable folder that outlasts data_dir, for copies of a consortium's newest roster and of
+    the erasure orders of a firm's only relay. Empty means keys_dir."""
     log_level: str = setting(
         "info",
         key="node.log_level",
@@ -249,6 +252,11 @@ class NodeConfig:
     def tokens_dir(self) -> Path:
         """The folder of the token file."""
         return self.keys_dir or self.data_dir
+
+    @property
+    def copies_dir(self) -> Path | None:
+        """The folder for copies that outlast the data folder, if there is one."""
+        return self.spare_dir or self.keys_dir
 
     @property
     def in_cluster(self) -> bool:

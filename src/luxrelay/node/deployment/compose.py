@@ -6,6 +6,7 @@ from typing import Final
 from luxrelay.node.deployment.containers import (
     COMPOSE_FILE,
     CONFIG_DIR,
+    SPARE_VOLUME,
     STOP_S,
     USER,
     VOLUME,
@@ -96,6 +97,7 @@ _SERVICE: Final = """\
     ports: ["{published}:{port}"]
     volumes:
       - {name}-data:{volume}
+      - {name}-spare:{spare_volume}
       - {name}-config:{config_dir}:ro
 """
 
@@ -136,6 +138,7 @@ def compose_deployment(plan: ClusterPlan, image: str) -> Deployment:
             published=outside.address(),
             port=relay.port,
             volume=VOLUME,
+            spare_volume=SPARE_VOLUME,
             config_dir=CONFIG_DIR,
         )
         for relay, outside in zip(plan.relays, published, strict=True)
@@ -156,7 +159,7 @@ def compose_deployment(plan: ClusterPlan, image: str) -> Deployment:
             f"      - {{source: {_secret_name(source)}, target: /run/secrets/{path}}}"
             for path, source in sources.items()
         ),
-        volumes="\n".join(f"  {x}-data:\n  {x}-config:" for x in names),
+        volumes="\n".join(f"  {x}-data:\n  {x}-spare:\n  {x}-config:" for x in names),
         secrets="\n".join(
             f"  {_secret_name(x)}: {{file: ./{x}}}" for x in dict.fromkeys(sources.values())
         ),

@@ -24,6 +24,8 @@ USER: Final = 10641
 VOLUME: Final = "/var/lib/luxrelay"
 DATA_DIR: Final = f"{VOLUME}/data"
 """Below the mount point, which may belong to root and contain ``lost+found``."""
+SPARE_VOLUME: Final = "/var/lib/luxrelay-spare"
+"""A second volume, since the keys are mounted read-only; it stays when the first is replaced."""
 CONFIG_DIR: Final = "/etc/luxrelay"
 STOP_S: Final = 30
 """From SIGTERM to SIGKILL; above the default of ``node.stop_grace_ms``."""

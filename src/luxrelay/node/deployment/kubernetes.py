@@ -6,6 +6,7 @@ from typing import Final
 from luxrelay.node.deployment.containers import (
     CONFIG_DIR,
     KUSTOMIZATION_FILE,
+    SPARE_VOLUME,
     STOP_S,
     USER,
     VOLUME,
@@ -180,6 +181,7 @@ spec:
             capabilities: {{drop: [ALL]}}
           volumeMounts:
             - {{name: data, mountPath: {volume}}}
+            - {{name: spare, mountPath: {spare_volume}}}
             - {{name: tmp, mountPath: /tmp}}
             # The pods share one template, so each mounts the files of all. A subPath would hide
             # the others', but never receives an update.
@@ -193,9 +195,16 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # The store takes 40 % of it, unless store.max_storage_bytes is set.
+        # Keep store.max_storage_bytes in each relay.toml at 40 % of this, or less.
         resources:
           requests: {{storage: 20Gi}}
+    # Copies of the roster and of erasure orders. Keep it when you replace the other volume.
+    - metadata:
+        name: spare
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {{storage: 1Gi}}
 """
 
 _VOLUME: Final = """\
@@ -271,6 +280,7 @@ def _resources(plan: ClusterPlan, image: str) -> str:
         replicas=len(plan.relays),
         user=USER,
         volume=VOLUME,
+        spare_volume=SPARE_VOLUME,
         config_dir=CONFIG_DIR,
         config_file=CONFIG_FILE,
         gossip_port=first.gossip_port,

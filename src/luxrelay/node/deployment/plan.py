@@ -24,8 +24,9 @@ _GOSSIP, _SYNC, _HTTP, _ADMIN = -3, -2, -1, 1
 """The other listeners, relative to the gateway's port."""
 _TTL_MS: Final = 7 * DAY_MS
 """The default, written out so that joining the open network later deletes no message."""
-_COMPOSE_STORE_SIZE: Final = "8GiB"
-"""Compose's volumes share one file system, whose size is not known when the files are written."""
+_CONTAINER_STORE_SIZE: Final = "8GiB"
+"""A container's volume may be a folder of a shared file system, whatever size was claimed. The
+default, a share of that file system, would then be far too large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +136,7 @@ class ClusterPlan:
     """Those of the topics that are queues, with their groups."""
     patterns: Sequence[str] = ()
     in_containers: bool = False
-    under_compose: bool = False
+    spare_dir: str = ""
     erase_keys: Sequence[str] = ()
     roster: str = ""
     """The roster's path as each relay's file gives it."""
@@ -166,8 +167,9 @@ class ClusterPlan:
         files = {"tls_certificate": CERTIFICATE_FILE, "tls_key": CERTIFICATE_KEY_FILE}
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
-        yield "[node]", node | own["node"] | {"erase_keys": list(self.erase_keys), "packs": True}
-        size = {"max_storage_bytes": _COMPOSE_STORE_SIZE} if self.under_compose else {}
+        node |= own["node"] | ({"spare_dir": self.spare_dir} if self.spare_dir else {})
+        yield "[node]", node | {"erase_keys": list(self.erase_keys), "packs": True}
+        size = {"max_storage_bytes": _CONTAINER_STORE_SIZE} if self.in_containers else {}
         yield "[store]", {"ttl_ms": _TTL_MS, **size}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]
         yield "[gossip]", own["gossip"] | {"peers": gossip}

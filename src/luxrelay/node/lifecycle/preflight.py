@@ -1,5 +1,6 @@
 """Loads what a start loads beyond the configuration, with the start's code, and changes nothing."""
 
+import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -87,8 +88,13 @@ def peer_doubts(config: NodeConfig) -> Iterator[str]:
 
 def _roster_doubts(config: NodeConfig, own: bytes | None, peers: list[PeerId]) -> Iterator[str]:
     if (path := config.consortium.roster) is not None:
+        if (spare := config.copies_dir) is not None and not os.access(spare, os.W_OK):
+            yield (
+                f"{spare} cannot be written, so the relay can forget removed members and erasures "
+                "with its data folder; name a writable folder on another volume in node.spare_dir"
+            )
         with suppress(ConfigError):  # `start_problems` reports it
-            files = RosterFiles(path, config.data_dir, keys_dir=config.keys_dir)
+            files = RosterFiles(path, config.data_dir, spare_dir=config.copies_dir)
             cluster = list(map(peer_text, peers))
             share = config.consortium.share
             for each in roster_problems(files.at_start, peer_text(own or b""), cluster, share):

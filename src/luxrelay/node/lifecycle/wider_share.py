@@ -37,7 +37,7 @@ def _replaced(config: NodeConfig) -> str:
     if config.consortium.roster is None:
         return ""
     try:
-        files = RosterFiles(config.consortium.roster, config.data_dir, keys_dir=config.keys_dir)
+        files = RosterFiles(config.consortium.roster, config.data_dir, spare_dir=config.copies_dir)
     except ConfigError:  # the start reports it
         return ""
     if (last := files.last_share()) is None:  # its record is missing or damaged

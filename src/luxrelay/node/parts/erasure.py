@@ -35,8 +35,8 @@ def erasure_of(
             partners.records_erased()
 
     peers, spare = listed_peers(config), None
-    if base.roster and config.keys_dir and peers <= {base.host.peer_id}:
-        spare = SpareOrders(OrderFile(config.keys_dir / ORDERS_FILE), book)
+    if base.roster and config.copies_dir and peers <= {base.host.peer_id}:
+        spare = SpareOrders(OrderFile(config.copies_dir / ORDERS_FILE), book)
     eraser = Eraser(base.store, book, damaged, swept, spare)
     # The id of a relay ends with its Ed25519 key.
     relays = (*peers, base.host.peer_id)

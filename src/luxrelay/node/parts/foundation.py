@@ -107,7 +107,7 @@ def base_of(
     path = config.consortium.roster
     roster = None
     if path is not None:
-        roster = RosterFiles(path, config.data_dir, config.consortium.share, config.keys_dir)
+        roster = RosterFiles(path, config.data_dir, config.consortium.share, config.copies_dir)
     offered = None if roster is None else config.consortium.share
     membership = PeerMembership(
         peer_id_of(identity.public_field[1:]),

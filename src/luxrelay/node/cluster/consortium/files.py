@@ -2,13 +2,13 @@
 
 The configured file says at each start whose signature counts. The relay never writes it.
 While a roster has several branches, a second file beside it has them all.
-``node.keys_dir`` outlasts the data folder, so it gets a copy of the newest if it can be written.
+A spare folder outlasts the data folder, and gets a copy of the newest.
 """
 
 import json
+import logging
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,9 @@ from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ConfigError
 from luxrelay.node.cluster.consortium.branches import BRANCHES_MAX, SEPARATOR, RosterBranches
 from luxrelay.node.cluster.consortium.roster import BYTES_MAX, Roster, read_roster
+from luxrelay.node.core.log import field_log
+
+log = field_log(logging.getLogger("luxrelay._cluster.consortium.versions"))
 
 SAVED_ROSTER: Final = "newest.roster"
 _CONFLICTS: Final = ".conflicts"
@@ -30,6 +33,8 @@ _JOIN: Final = (
     "roster that comes back under this name"
 )
 _REPLACE: Final = "copy the steward's newest roster over it"
+_NO_COPY: Final = "the newest roster has no copy outside the data folder"
+_NAME_A_FOLDER: Final = "name a writable folder on another volume in node.spare_dir"
 
 
 def conflicts_of(path: Path) -> Path:
@@ -74,12 +79,12 @@ class RosterFiles:
         configured: Path,
         data_dir: Path,
         share: Sequence[str] = (),
-        keys_dir: Path | None = None,
+        spare_dir: Path | None = None,
     ) -> None:
         self._share, self._share_is_saved = share, False
         self.configured, self._path = configured, data_dir / SAVED_ROSTER
         self._lock = threading.Lock()
-        self._spare = None if keys_dir is None else keys_dir / SAVED_ROSTER
+        self._spare = None if spare_dir is None else spare_dir / SAVED_ROSTER
         self._spare_is_saved = False
         self.at_start = self.read()
         """What all files say together."""
@@ -120,8 +125,10 @@ class RosterFiles:
                 self.saved, self._spare_is_saved = joined, False
             if self._spare is not None and not self._spare_is_saved:
                 self._spare_is_saved = True
-                with suppress(OSError):  # a mounted secret is read-only
+                try:
                     write_branches(self._spare, joined)
+                except OSError as error:
+                    log(logging.WARNING, _NO_COPY, error=str(error), remedy=_NAME_A_FOLDER)
             if not self._share_is_saved:
                 write_whole(self._path.with_name(_SAVED_SHARE), json.dumps(self._share).encode())
                 self._share_is_saved = True

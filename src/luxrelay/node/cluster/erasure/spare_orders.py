@@ -40,6 +40,6 @@ class SpareOrders:
         except NodeError as error:
             log(
                 logging.WARNING,
-                "the erasure orders have no copy in node.keys_dir",
+                "the erasure orders have no copy outside the data folder",
                 error=str(error),
             )

@@ -174,7 +174,7 @@ def test_a_lost_data_folder_does_not_bring_an_older_version_back(tmp_path):
         (tmp_path / name).mkdir()
 
     def start(data):
-        return RosterFiles(tmp_path / "file", tmp_path / data, keys_dir=tmp_path / "keys")
+        return RosterFiles(tmp_path / "file", tmp_path / data, spare_dir=tmp_path / "keys")
 
     start("data").save(RosterBranches(roster(3)))
     assert start("new-data").at_start.newest == roster(3)
