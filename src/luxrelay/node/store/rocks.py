@@ -18,6 +18,7 @@ from typing import Final
 
 from rocksdict import (
     AccessType,
+    BlockBasedIndexType,
     BlockBasedOptions,
     BottommostLevelCompaction,
     Cache,
@@ -732,6 +733,11 @@ def _family_options(cache: Cache, write_buffer_bytes: int, *, paused: bool = Fal
     blocks.set_block_cache(cache)
     blocks.set_block_size(BLOCK_BYTES)
     blocks.set_bloom_filter(BLOOM_BITS_PER_KEY, block_based=False)
+    # RocksDB keeps a whole index and filter in memory for each open file: 8 bytes a message.
+    # Partitions are read through the block cache instead. Caching whole ones is no substitute: the
+    # filter of a file of 0.8.0 can exceed a shard of the cache, and would be read at each lookup.
+    blocks.set_index_type(BlockBasedIndexType.two_level_index_search())
+    blocks.set_partition_filters(True)
     options = Options(raw_mode=True)
     options.set_block_based_table_factory(blocks)
     options.set_write_buffer_size(write_buffer_bytes)

@@ -290,3 +290,19 @@ def test_a_stalled_disk_is_waited_for_outside_the_binding(tmp_path, monkeypatch,
         monkeypatch.setattr("os.fsync", lambda _: during.append(manifest_and_options()))
         getattr(database, step)({"create": "c", "drop": "a"}.get(step, frozenset("a")))
         assert during == [before] != [manifest_and_options()]
+
+
+def test_the_indexes_and_filters_of_files_stay_out_of_memory(tmp_path: Path) -> None:
+    """Otherwise a row would take more than a byte beside the block cache, whatever its size."""
+    rng = random.Random(1)
+    keys = [rng.randbytes(32) for _ in range(100_000)]
+    with closing(open_at(tmp_path / "db")) as database:
+        batch = database.batch()
+        batch.put_rows(database.table("a"), [(key, key) for key in sorted(keys)])
+        database.write(batch)
+    with closing(open_at(tmp_path / "db")) as database:
+        table = database.table("a")
+
+        assert all(table.get(key) == key for key in keys[::100])
+        assert table.file_bytes() > 32 * len(keys)
+        assert table.rows.property_int_value("rocksdb.estimate-table-readers-mem") < len(keys) // 5
