@@ -31,6 +31,7 @@ PARTS = {
     "mesh": ("network.mesh",),
     "consortium": ("network.consortium",),
     "large-store": ("relay.large_store",),
+    "store-size": ("relay.store_size",),
     "group": ("client.group",),
     "crowd": ("client.crowd",),
     "crowd-clients": ("client.crowd clients",),
@@ -58,7 +59,7 @@ PARTS = {
 """Each part's programs, as modules of this package, with their arguments."""
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "footprint", "large-store",
-    "spark-reads", "pipeline", "release", "speedups", "whole",
+    "spark-reads", "pipeline", "release", "speedups", "store-size", "whole",
 }  # fmt: skip
 """Parts that are measured only when they are named: each takes about ten minutes or more."""
 TIMEOUT_S = 5_400

@@ -30,16 +30,25 @@ class RelayProcess:
     def start(self) -> tuple[RuntimeInfo, float]:
         """Return where it listens and the seconds until it was ready."""
         began = time.perf_counter()
+        self.launch()
+        return self.wait_started(), time.perf_counter() - began
+
+    def launch(self) -> None:
+        """Start the process."""
         with (self.folder / "log").open("ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "luxrelay", "node", "run", "--config",
                  str(self.folder / "relay.toml")],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.variables,
             )  # fmt: skip
+
+    def wait_started(self) -> RuntimeInfo:
+        """Return where it listens, once it does."""
+        began = time.perf_counter()
         while time.perf_counter() - began < START_S:
             runtime = read_runtime(self.folder / "data")
             if runtime is not None and runtime.pid == self.process.pid:
-                return runtime, time.perf_counter() - began
+                return runtime
             if self.process.poll() is not None:
                 break
             time.sleep(0.01)
