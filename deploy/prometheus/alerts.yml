@@ -86,6 +86,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: its disk is nearly full, or will be within six hours"
           action: "free or add space, or lower store.max_storage_bytes"
+      - alert: RelayMemoryRunsOut
+        expr: luxrelay_memory_used_bytes >= 0.75 * luxrelay_memory_limit_bytes
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} uses three quarters of its memory, and refuses publishers at 90 %"
+          action: "give it more memory, or lower store.lanes_max, store.hot_bytes_max or gateway.subscribers_max"
       - alert: RelayStoreDamaged
         expr: luxrelay_store_damaged == 1
         labels: {severity: page}

@@ -63,6 +63,8 @@ tests:
       - {series: 'luxrelay_trouble{job="luxrelay", instance="a", trouble="disk-full"}', values: "0x90"}
       - {series: 'luxrelay_disk_free_bytes{job="luxrelay", instance="a"}', values: "300x90"}
       - {series: 'luxrelay_disk_size_bytes{job="luxrelay", instance="a"}', values: "1000x90"}
+      - {series: 'luxrelay_memory_used_bytes{job="luxrelay", instance="a"}', values: "740x90"}
+      - {series: 'luxrelay_memory_limit_bytes{job="luxrelay", instance="a"}', values: "1000x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="a", le="100.0"}', values: "0+990x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="a", le="500.0"}', values: "0+999x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="a", le="1000.0"}', values: "0+1000x90"}
@@ -107,6 +109,7 @@ tests:
       - {eval_time: 80m, alertname: RelayRefusesService}
       - {eval_time: 80m, alertname: RelayDiskFails}
       - {eval_time: 80m, alertname: RelayDiskRunsOut}
+      - {eval_time: 80m, alertname: RelayMemoryRunsOut}
       - {eval_time: 80m, alertname: RelayStoreDamaged}
       - {eval_time: 80m, alertname: CertificateExpiresSoon}
       - {eval_time: 80m, alertname: CertificateAboutToExpire}
@@ -149,6 +152,8 @@ tests:
       - {series: 'luxrelay_trouble{job="luxrelay", instance="b", trouble="periods-unknown"}', values: "1x90"}
       - {series: 'luxrelay_disk_free_bytes{job="luxrelay", instance="b"}', values: "400-2x90"}
       - {series: 'luxrelay_disk_size_bytes{job="luxrelay", instance="b"}', values: "1000x90"}
+      - {series: 'luxrelay_memory_used_bytes{job="luxrelay", instance="b"}', values: "760x90"}
+      - {series: 'luxrelay_memory_limit_bytes{job="luxrelay", instance="b"}', values: "1000x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="b", le="500.0"}', values: "0+900x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="b", le="1000.0"}', values: "0+950x90"}
       - {series: 'relay_message_latency_ms_bucket{job="luxrelay", instance="b", le="5000.0"}', values: "0+1000x90"}
@@ -190,7 +195,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 38}]
+        exp_samples: [{labels: "{}", value: 39}]
   - name: a hung job is one alert, which names the worker
     interval: 1m
     input_series:

@@ -58,6 +58,7 @@ from luxrelay.node.health.displacements import Displacements
 from luxrelay.node.health.evictions import Evictions
 from luxrelay.node.health.filling import filling_problems
 from luxrelay.node.health.lanes import lane_problems
+from luxrelay.node.health.memory import MemoryWatch
 from luxrelay.node.health.network import NetworkHealth
 from luxrelay.node.health.problems import Health
 from luxrelay.node.health.provider import provider_problems
@@ -160,6 +161,7 @@ class Parts:
     fitness: FitnessMonitor
     peer_fitness: PeerFitness
     disk: DiskWatch
+    memory: MemoryWatch
     displacements: Displacements
     displaced_sync: DisplacedSync
     first: FirstCatchUp
@@ -335,6 +337,7 @@ def assemble(
         fitness=checks.fitness,
         peer_fitness=checks.peers,
         disk=checks.disk,
+        memory=checks.memory,
         network=network_health_of(base, ingest.counts, driver),
         displacements=Displacements(store, base.hosted, base.clock.now_ms),
     )

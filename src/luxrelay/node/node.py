@@ -357,6 +357,7 @@ class Node:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._faults.keep, "fitness", parts.fitness.keep)
             nursery.start_soon(self._faults.keep, "disk", parts.disk.keep)
+            nursery.start_soon(self._faults.keep, "memory", parts.memory.keep)
             nursery.start_soon(self._faults.keep, "erasure", parts.eraser.keep_sweeping)
             nursery.start_soon(self._faults.keep, "erased files", parts.eraser.keep_purging)
             if self._config.gateway.listen:

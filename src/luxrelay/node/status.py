@@ -92,6 +92,7 @@ def views_of(
             faults=rounds.faults.counts,
             standing=partial(_standing, config, parts),
             disk=lambda: parts.disk.stats,
+            memory=lambda: parts.memory.stats,
             gateway=gateway,
             pages=pages,
             certificates=parts.certificates.stats,

@@ -123,6 +123,10 @@ class NodeConfig:
     )
     """Time allowed for shutdown after SIGTERM. After it the process logs what hangs and exits with
     code 3; no acknowledged message is lost."""
+    memory_bytes_max: int = setting(0, key="node.memory_bytes_max", unit="bytes", high=2**50)
+    """Memory that the relay may use, if it shares a machine or a cgroup with other programs. 0
+    means the cgroup's limit, or else the machine's memory. The relay warns at 75 % of it, and
+    refuses publishers at 90 %."""
     traces: str = setting(
         "",
         key="node.traces",

@@ -1,4 +1,4 @@
-"""The defaults of ``[store]`` that depend on the network and on the volume."""
+"""The defaults of ``[store]`` that depend on the network, the volume and the memory."""
 
 import shutil
 from contextlib import suppress
@@ -8,6 +8,7 @@ from typing import Any, Final
 from luxrelay.base.settings.load import Document
 from luxrelay.errors import ConfigError
 from luxrelay.node.config.gossip import on_open_network
+from luxrelay.node.config.memory_budget import MemoryBudget
 from luxrelay.node.config.settings import OPEN_NETWORK, PROFILES
 from luxrelay.node.store.config import GIB, MIB
 
@@ -17,6 +18,7 @@ add, and for an upgrade of the layout."""
 _SIZE: Final = "store.max_storage_bytes"
 _QUOTAS_IN_STORE: Final = 4
 _STORE_BYTES_MAX: Final = 2**50
+_MEMORY_BYTES_MIN: Final = 64 * MIB
 
 
 def complete_store(values: dict[str, Any], document: Document, base: Path) -> None:
@@ -26,6 +28,7 @@ def complete_store(values: dict[str, Any], document: Document, base: Path) -> No
         for key in OPEN_NETWORK.keys() - profile.keys():
             if not document.sets(key):
                 values[key] = OPEN_NETWORK[key]
+    _fit_memory(values, document)
     if not values[_SIZE]:
         share = _volume_bytes(base / values["node.data_dir"]) * VOLUME_PERCENT // 100
         share //= 1 + _peers_on_this_host(values)
@@ -41,6 +44,21 @@ def complete_store(values: dict[str, Any], document: Document, base: Path) -> No
         quota = values["store.namespace_quota_bytes"]
         if quota > GIB:  # the least default would not hold one such topic
             values[_SIZE] = min(max(values[_SIZE], _QUOTAS_IN_STORE * quota), _STORE_BYTES_MAX)
+
+
+def _fit_memory(values: dict[str, Any], document: Document) -> None:
+    configured_bytes = values["node.memory_bytes_max"]
+    if 0 < configured_bytes < _MEMORY_BYTES_MIN:
+        what = f"memory_bytes_max = {configured_bytes} is too little for a relay"
+        hint = "expected 64MiB or more, or 0 for the memory that the system allows"
+        document.report(
+            ConfigError(what, where=document.where("node", "memory_bytes_max"), hint=hint)
+        )
+        return
+    budget = MemoryBudget.of(configured_bytes)
+    for key, most in ("store.hot_bytes_max", budget.hot_bytes), ("store.lanes_max", budget.lanes):
+        if not document.sets(key):
+            values[key] = min(values[key], most)
 
 
 def _peers_on_this_host(values: dict[str, Any]) -> int:

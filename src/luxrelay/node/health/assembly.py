@@ -15,6 +15,7 @@ from luxrelay.node.core.groups.storage.file import GROUPS_FOLDER
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.node.health.damage import damage_problems
 from luxrelay.node.health.disk import DiskWatch
+from luxrelay.node.health.memory import MemoryWatch
 from luxrelay.node.health.network import NetworkHealth, NetworkSources
 from luxrelay.node.health.problems import Health
 from luxrelay.node.lifecycle.repair import names_peers
@@ -29,12 +30,13 @@ class HealthParts(NamedTuple):
 
     health: Health
     disk: DiskWatch
+    memory: MemoryWatch
     peers: PeerFitness
     fitness: FitnessMonitor
 
 
 def health_parts_of(base: BaseParts) -> HealthParts:
-    """Return the monitor of a relay, with the checks of its disk and its store."""
+    """Return the monitor of a relay, with the checks of its disk, its store and its memory."""
     config, store, has_peers = base.config, base.store, base.expects_peers
     folder = config.data_dir / STORE_FOLDER
     disk = DiskWatch(
@@ -44,6 +46,8 @@ def health_parts_of(base: BaseParts) -> HealthParts:
         stall_s=config.disk_stall_ms / 1000,
     )
     health = Health(disk.problems, partial(damage_problems, store, has_peers=has_peers))
+    memory = MemoryWatch(config.memory_bytes_max)
+    health.add(memory.problems)
     peers = PeerFitness(
         base.host,
         listed_peers(config),
@@ -58,7 +62,7 @@ def health_parts_of(base: BaseParts) -> HealthParts:
     fitness = FitnessMonitor(
         health.problems, peers.offered, has_peers=has_peers, incomplete=base.repair.impairment
     )
-    return HealthParts(health, disk, peers, fitness)
+    return HealthParts(health, disk, memory, peers, fitness)
 
 
 def network_health_of(

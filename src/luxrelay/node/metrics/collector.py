@@ -24,6 +24,7 @@ from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.provider.checks import ProviderChecks
 from luxrelay.node.health.disk import DiskStats
+from luxrelay.node.health.memory import MemoryStats
 from luxrelay.node.health.network import MostRefused
 from luxrelay.node.health.provider import provider_metrics
 from luxrelay.node.mesh.catch_up.state import CatchUpTotals
@@ -103,6 +104,7 @@ class Sources:
     provider_held: Callable[[], int] = lambda: 0
     standing: Callable[[], Standing] = Standing
     disk: Callable[[], DiskStats] = DiskStats
+    memory: Callable[[], MemoryStats] = MemoryStats
     tasks: Callable[[], int] = lambda: 0
     """Tasks of the event loop."""
 
@@ -140,7 +142,7 @@ class NodeCollector(Collector):
         yield from gateway_metrics(sources.gateway())
         pages = sources.pages()
         yield from declared(pages, pages.pages, *sources.replicas, sources.standing())
-        yield from declared(sources.certificates(), sources.disk())
+        yield from declared(sources.certificates(), sources.disk(), sources.memory())
         yield from topic_metrics(sources.topics)
 
     def describe(self) -> Families:

@@ -9,6 +9,7 @@ from luxrelay.bus.policy import RetentionClass
 from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ConfigError, StoreError
 from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.config.memory_budget import MemoryBudget
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.store import RelayStore, RelayStoreConfig, TimeQuery
 from luxrelay.node.store.stats import DeclaredRate
@@ -17,9 +18,11 @@ from luxrelay.node.store.topic_rules import TopicRules
 
 def store_config_of(config: NodeConfig) -> RelayStoreConfig:
     """Return the bounds of the store."""
+    defaults = RelayStoreConfig()
+    rocksdb_bytes = MemoryBudget.of(config.memory_bytes_max).rocksdb_bytes
     store = RelayStoreConfig(
         # The window ends every message's life, so it must not be shorter than the TTL.
-        retention_window_ms=max(config.longest_ttl_ms, RelayStoreConfig().retention_window_ms),
+        retention_window_ms=max(config.longest_ttl_ms, defaults.retention_window_ms),
         namespace_quotas={
             entry.namespace_id: entry.quota_bytes
             for entry in config.namespaces
@@ -34,6 +37,8 @@ def store_config_of(config: NodeConfig) -> RelayStoreConfig:
         thin_ratios={
             entry.namespace_id: entry.thin_ratio for entry in config.namespaces if entry.thin_ratio
         },
+        write_buffer_bytes=min(defaults.write_buffer_bytes, rocksdb_bytes),
+        block_cache_bytes=min(defaults.block_cache_bytes, rocksdb_bytes),
         gc_interval_ms=config.expire_interval_ms,
         # A subscription asks the archive only for the lanes that the store lists.
         lasting_heads_max=config.store_limits.namespaces_max if config.gateway.archive else None,

@@ -65,7 +65,7 @@ class RelayStoreConfig:
     hot_bytes_max: int = setting(
         128 * MIB, key="store.hot_bytes_max", unit="bytes", low=1, high=2**50
     )
-    """Maximum size of the memory cache."""
+    """Maximum size of the memory cache. By default at most a sixteenth of the relay's memory."""
     hot_ttl_ms: int = setting(
         MINUTE_MS, key="store.hot_ttl_ms", unit="milliseconds", low=1, high=YEAR_MS
     )
@@ -103,7 +103,8 @@ class RelayStoreConfig:
     )
     """Maximum lanes with messages, one for each sender in each topic; a message of a further one
     is refused. Outside the open network, no topic and no pattern's new topics take more than seven
-    eighths of what the others leave. End users open no lane of a pattern in the last quarter."""
+    eighths of what the others leave. End users open no lane of a pattern in the last quarter.
+    With less than 2 GiB of memory, the default is at most one for each 16 KiB above 256 MiB."""
     forgotten_max: int = 1_000_000
     """The most heads of empty lanes that are cached on disk (about 200 bytes each) when their
     messages have expired everywhere; never more than ten times namespaces_max."""

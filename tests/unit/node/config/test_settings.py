@@ -32,6 +32,7 @@ COMPONENTS = {
     "pacing": lambda config: config.channel.rate_limit_config,
     "segments": lambda config: config.channel.segmentation_config,
 }
+LEAST_ABOVE_ZERO = {"store.max_storage_bytes": 2**20, "node.memory_bytes_max": 2**26}
 
 
 def parse(line=""):
@@ -46,7 +47,7 @@ def changed(setting):
     if isinstance(value, bool):
         return f"{setting.key} = {toml_value(not value)}"
     if isinstance(value, int):
-        least = 2**20 if setting.key == "store.max_storage_bytes" else 0
+        least = LEAST_ABOVE_ZERO.get(setting.key, 0)
         return f"{setting.key} = {max(value + 1, least) if value < setting.high else value - 1}"
     return None
 

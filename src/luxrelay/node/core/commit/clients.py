@@ -25,7 +25,7 @@ from luxrelay.node.core.commit.receipts import ReceiptIssuer
 from luxrelay.node.core.commit.shared_lanes import ContestedLanes
 from luxrelay.node.core.commit.startup import StartupBarrier
 from luxrelay.node.core.fitness.assessment import RETRY_MS, Fitness
-from luxrelay.node.core.fitness.rules import DISK_FULL
+from luxrelay.node.core.fitness.rules import DISK_FULL, MEMORY_FULL
 from luxrelay.node.core.log import field_log
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
@@ -227,8 +227,8 @@ def _add_warnings(guard: OnlyCopyGuard, commit: Commit, receipts: list[Receipt])
 
 
 def _drains(batch: Batch, fitness: Fitness) -> bool:
-    """Return whether a batch is the relay's own on a full disk: a job ends as a dead letter."""
-    return batch.own and fitness.impaired[Service.PUBLISH].trouble == DISK_FULL
+    """Return whether a batch is a full relay's own: a job ends as a dead letter."""
+    return batch.own and fitness.impaired[Service.PUBLISH].trouble in {DISK_FULL, MEMORY_FULL}
 
 
 def _refused(batch: Batch, fitness: Fitness) -> Batch:

@@ -46,6 +46,7 @@ class Rule:
 
 READERS: Final = (Service.GROUPS, Service.SUBSCRIBE, Service.HISTORY)
 DISK_FULL: Final = "disk-full"
+MEMORY_FULL: Final = "memory-full"
 CUT_OFF: Final = "cut-off"
 REFILL: Final = "refill"
 UNFILLED: Final = "unfilled"
@@ -98,6 +99,8 @@ RULES: Final = {
         {Service.PUBLISH: Effect.REFUSED, Service.TIME: Effect.REPORTED},
         grace_s=3.0,
     ),
+    # Peers' copies are still stored: they have a receipt, and the limit on lanes bounds their cost.
+    MEMORY_FULL: Rule("its memory is full", {Service.PUBLISH: Effect.REFUSED}, also_warning=True),
     "certificate": Rule("its certificate is not valid", _FOR_CLIENTS, quiet_s=0.0),
     # A subscription gets the older messages as they arrive, and a page never would. On a slow link
     # the peer's word waits behind those messages.

@@ -1,0 +1,52 @@
+"""The memory that this process uses, and the amount beyond which the system would kill it."""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+_ROOT: Final = Path("/")
+_LIMIT_FILES: Final = {"": "memory.max", "memory": "memory.limit_in_bytes"}
+"""By the name of the hierarchy, which is empty for cgroup v2."""
+
+
+def used_bytes() -> int:
+    """Return the resident memory that no file backs; 0 on systems other than Linux.
+
+    The pages of files are left out, because the kernel drops them before it kills a process.
+    """
+    try:
+        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
+    except OSError:
+        return 0
+    return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
+def limit_bytes(root: Path = _ROOT) -> int:
+    """Return the least of the machine's memory and the limits of the process's cgroups."""
+    if not hasattr(os, "sysconf"):  # Windows runs no relay, but may check its configuration
+        return sys.maxsize
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for path in _limit_files(root):
+        with suppress(OSError, ValueError):  # a missing file, or "max"
+            limits.append(int(path.read_bytes()))
+    return min(limits)
+
+
+def _limit_files(root: Path) -> Iterator[Path]:
+    """Yield the places where a limit can be: in the process's cgroup, and in each above it.
+
+    A container may see its own cgroup as the top one, under a path that does not exist there.
+    """
+    try:
+        lines = os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines()
+    except OSError:  # this is not Linux
+        return
+    for line in lines:
+        _, hierarchy, name = line.split(":", 2)
+        if hierarchy in _LIMIT_FILES:
+            group = PurePosixPath(name.lstrip("/"))
+            for each in (group, *group.parents):
+                yield root / "sys/fs/cgroup" / hierarchy / each / _LIMIT_FILES[hierarchy]

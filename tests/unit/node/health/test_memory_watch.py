@@ -1,0 +1,79 @@
+"""A relay warns before its memory is full, and its default limits follow from that memory."""
+
+import pytest
+import trio
+
+from luxrelay.base.os import memory
+from luxrelay.errors import ConfigError
+from luxrelay.node.config.loading import parse_config
+from luxrelay.node.health.memory import MemoryStats, MemoryWatch
+from luxrelay.node.parts.store import store_config_of
+
+MIB = 1024 * 1024
+
+
+def limits(folder, more=""):
+    config = parse_config(f'node.data_dir = "data"\n{more}', source="relay.toml", base=folder)
+    store = store_config_of(config)
+    caches = store.hot_bytes_max, store.write_buffer_bytes, store.block_cache_bytes
+    return store.namespaces_max, [each // MIB for each in caches]
+
+
+@pytest.mark.parametrize(
+    ("limit_mib", "expected"),
+    [
+        (65_536, (100_000, [128, 64, 64])),
+        (2048, (100_000, [128, 64, 64])),
+        (1024, (49_152, [64, 32, 32])),
+        (256, (1_000, [16, 8, 8])),
+    ],
+)
+def test_the_defaults_fit_the_memory(tmp_path, monkeypatch, limit_mib, expected):
+    monkeypatch.setattr(memory, "limit_bytes", lambda: limit_mib * MIB)
+    assert limits(tmp_path) == expected
+    assert limits(tmp_path, 'node.memory_bytes_max = "1TiB"') == expected
+
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 2**50)
+    assert limits(tmp_path, f'node.memory_bytes_max = "{limit_mib}MiB"') == expected
+
+
+def test_an_operator_s_limits_stay(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 512 * MIB)
+    given = 'store.lanes_max = 100000\nstore.hot_bytes_max = "128MiB"'
+    assert limits(tmp_path, given) == (100_000, [128, 16, 16])
+
+
+def test_a_limit_without_its_unit_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="memory_bytes_max = 4096 is too little"):
+        limits(tmp_path, "node.memory_bytes_max = 4096")
+
+
+def test_it_warns_then_refuses_and_follows_a_raised_limit(monkeypatch, eventually):
+    now = {"used": 0, "limit": 1000}
+    monkeypatch.setattr(memory, "used_bytes", lambda: now["used"] * MIB)
+    monkeypatch.setattr(memory, "limit_bytes", lambda: now["limit"] * MIB)
+    monkeypatch.setattr("luxrelay.node.health.memory.LOOK_S", 0.001)
+    watch = MemoryWatch(0)
+
+    def is_measured():
+        return watch.stats == MemoryStats(
+            used_bytes=now["used"] * MIB, limit_bytes=now["limit"] * MIB
+        )
+
+    async def after(**changes):
+        now.update(changes)
+        await trio.to_thread.run_sync(eventually, is_measured)
+        return [(each.check, each.failing) for each in watch.problems()]
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch.keep)
+            assert await after(used=749) == []
+            assert await after(used=750) == [("memory", False)]
+            assert await after(used=899) == [("memory", False)]
+            assert await after(used=900) == [("memory-full", False)]
+            assert "90 % of its 1,000 MiB" in watch.problems()[0].text
+            assert await after(limit=2000) == []
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
