@@ -218,9 +218,6 @@ class Erasure(Messages):
         self.run.note("erase", relay=relay.name, what=" ".join(words))
         self.orders += 1
         anyway = "--allow-unmatched", "--keep-copies"  # this relay may have lost its disk
-        if words[0] == "--message":
-            preview = "node", "erase", *words, *anyway, "--dry-run"
-            wait_for(lambda: "cannot check" not in relay.command(*preview).stderr, "the message")
         return self._erase(relay, *words, *anyway, "--wait-s", wait_s)
 
     def _until_confirmed(self, words: tuple[str, str]) -> None:

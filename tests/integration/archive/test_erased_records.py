@@ -108,8 +108,11 @@ def test_the_archive_erases_a_record_alone_and_keeps_the_others_once(spark, tmp_
         with pytest.raises(ArchiveArgumentError, match="only as a whole"):
             take(*orders)
         assert payloads() == b"a secret b private secret bystander c"
-        done = take(*orders, whole_pack=True)
-        assert (done.messages, done.records, payloads()) == (1, 1, b"a b private c")
+        with pytest.raises(ArchiveArgumentError, match="single id"):
+            take(*orders, whole_pack=True)
+        assert erase(spark, out=out, content_ids=[orders[1].target], whole_pack=True).messages == 1
+        done = take(*orders)
+        assert (done.messages, done.records, payloads()) == (0, 1, b"a b private c")
         assert files_with(out, b"secret") == []
         assert (gaps(), all_rows(open_folder(out), NAMESPACES)[0]["records"]) == ([], 4)
         assert open_gaps(open_folder(out)) == []

@@ -51,7 +51,7 @@ def served(relays, number, signer):
 
 
 @pytest.mark.long
-def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, signer):
+def test_a_record_goes_alone_and_readers_get_an_erased_gap(relays, signer):
     relays.start(1, 2, 3)
     first, records = plain(signer, b"first"), signed_pack(signer, b"a", SECRET, b"c")
     publish(relays, 1, first, records, plain(signer, b"last"))
@@ -73,10 +73,18 @@ def test_a_record_goes_alone_and_a_client_of_0_7_0_gets_an_erased_gap(relays, si
         page = client.history(ROOM)
         assert [each.payload for each in page] == [b"first", b"a", b"c", b"last"]
         assert client.subscribe(ROOM, start=Last(2)).receive(WAIT_S).payload == b"c"
+    ordered = []
+    gateways = [relays.at(each).gateway for each in relays.numbers]
+    with (
+        Client(connect(gateways, relays.token)) as client,
+        client.subscribe(ROOM, ordered=True, on_event=ordered.append) as reader,
+    ):
+        assert [reader.receive(WAIT_S).payload for _ in read] == [x.payload for x in read]
     streamed = event_stream(relays.relay(2), f"topic={ROOM}")
     assert [x.get("index") for x in streamed if x["type"] == "message"] == [None, 0, 2, None]
     assert [x["records"] for x in streamed if x["type"] == "gap"] == [[1]]
-    for gaps in (page.gaps, [each for each in told if isinstance(each, Gap)]):
+    for events in page.gaps, told, ordered:
+        gaps = [each for each in events if isinstance(each, Gap)]
         assert [(x.first, x.final, x.erased, x.records) for x in gaps] == [(2, True, True, (1,))]
     assert [each.payload for each in read] == [b"first", b"a", b"c", b"last"]
     assert read[2].header.content_id.hex() == id_of(records, 2)
@@ -151,6 +159,43 @@ def test_the_rest_reaches_a_relay_that_was_away_is_wiped_or_is_restored(
         assert files_with_secret(relays) == []
         Cluster.start(relays, number)
         eventually(lambda x=number: served(relays, x, signer) == [kept], WAIT_S)
+
+
+def test_no_option_for_one_id_widens_another(relays, signer):
+    relays.start(1, 2, 3)
+    publish(relays, 1, records := signed_pack(signer, b"a", SECRET, b"c"))
+    both = "--message", id_of(records, 1), "--message", "ab" * 32
+
+    error = erase(relays, *both, "--yes").stderr.splitlines()[-1]
+    assert ("add --allow-unmatched" in error, "pack" in error) == (True, False)
+    for words in both, (*both[:2], "--allow-unmatched"):
+        assert "leave it out" in erase(relays, *words, "--whole-pack", "--yes").stderr
+    done = confirmed(relays, *both, "--allow-unmatched")
+
+    assert (done["records"], done["unmatched"], files_with_secret(relays)) == (1, ["ab" * 32], [])
+    assert served(relays, 2, signer) == [b"a", b"c"]
+
+
+@pytest.mark.long
+def test_a_pack_that_only_goes_whole_waits_for_the_operator(relays, signer, eventually):
+    relays.start(1, 2, 3)
+    unsigned = signed_pack(signer, SECRET, b"other", twice=False)
+    whole = "--message", id_of(unsigned), "--whole-pack"
+
+    def is_asked_for():
+        done = erase(relays, "--wait-s", 0)
+        return done.returncode == 1 and done.stdout.count(" ".join(whole)) == 3
+
+    confirmed(relays, "--message", id_of(unsigned, 0), "--allow-unmatched")
+    publish(relays, 1, unsigned)
+    eventually(is_asked_for, WAIT_S)
+    relays.stop(1)
+    relays.start(1)
+    eventually(is_asked_for, WAIT_S)
+    assert served(relays, 1, signer) == [SECRET, b"other"]
+
+    assert confirmed(relays, *whole)["packedRecords"] == 2
+    assert files_with_secret(relays) == []
 
 
 @pytest.mark.long

@@ -55,7 +55,7 @@ def test_what_is_dated_ahead_goes_and_new_messages_still_pass(relays, monkeypatc
     first, *_ = [import_ahead(relays, key, n) for key, n in zip(keys, (1, 2, 3), strict=True)]
     sender = "--sender", keys[1].public_field.hex()
     # The second relay has no message yet, so the orders that are given there know no date.
-    for words in (("--message", first, "--whole-pack"), sender):
+    for words in (("--message", first), sender):
         erase(relays, *words, "--yes", "--allow-unmatched", number=2)
     relays.start(1, 2)
 

@@ -213,9 +213,7 @@ def test_a_second_process_of_a_key_does_not_publish_into_an_erased_slot(relays):
         one.publish(ROOM, b"first")
         secret = two.publish(ROOM, SECRET)
         targets = "--message", secret.content_id.hex(), "--message", "ab" * 32
-        unchecked = erase(relays, *targets, "--allow-unmatched", "--yes")
-        assert (unchecked.returncode, "take a whole pack along" in unchecked.stderr) == (1, True)
-        done = confirmed(relays, *targets, "--allow-unmatched", "--whole-pack")
+        done = confirmed(relays, *targets, "--allow-unmatched")
         assert (done["messages"], done["unmatched"]) == (1, ["ab" * 32])
         last = one.publish(ROOM, b"last")
         assert (secret.seq, last.seq) == (2, 3)

@@ -100,8 +100,7 @@ def test_the_rest_of_a_pack_is_reported_and_comes_once_both_firms_have_erased(fi
     until_said(shipper, "member-refuses", "the rest of a pack")
     assert carrier.payloads(ORDERS) == {b"plain"}
 
-    unseen = "--allow-unmatched", "--whole-pack"
-    assert carrier.erase("--message", id_of(records, 0), *unseen).returncode == 0
+    assert carrier.erase("--message", id_of(records, 0), "--allow-unmatched").returncode == 0
     wait_for(lambda: len(carrier.messages(ORDERS)) == 2, "the rest", 90)
     served = [payloads_of(x.header, x.blob, x.excerpt) for x in carrier.messages(ORDERS)]
     assert sorted(served) == [[b"kept"], [b"plain"]]

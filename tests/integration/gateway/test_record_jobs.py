@@ -130,6 +130,26 @@ def test_an_erased_record_is_finished_and_its_neighbours_run_once(works, is_open
     relay.eventually(lambda: relay.status().lag == 0)
 
 
+@pytest.mark.parametrize("in_memory_max", [2, 1000])
+def test_an_erased_record_that_waits_is_not_counted_without_members(
+    works, monkeypatch, in_memory_max
+):
+    monkeypatch.setattr(waiting, "IN_MEMORY_MAX", in_memory_max)
+    relay = works()
+    (sent,) = send_pack(relay, sender(), 6)
+    fail_odd(relay, 6)
+    relay.checked()
+    relay.stand.stop()
+    relay.start()
+    pack_id = MsgHeader.decode(sent.header).content_id
+
+    orders = [order_for(record_id(pack_id, x))._replace(slot=pack_id) for x in (2, 3)]
+    relay.stand.store.eraser.enforce(orders)
+    relay.stand.store.eraser.sweep(orders)
+
+    relay.eventually(lambda: (relay.status().lag, relay.status().delayed) == (2, 2))
+
+
 def test_records_wait_on_disk_at_every_relay_and_are_counted_there(works, monkeypatch):
     monkeypatch.setattr(waiting, "IN_MEMORY_MAX", 8)
     monkeypatch.setattr(failure_outbox, "FAILURES_MAX", 7)

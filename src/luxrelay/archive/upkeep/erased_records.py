@@ -14,7 +14,7 @@ import pyarrow as pa
 from luxrelay.archive.rows.schema import MESSAGES, REJECTS
 from luxrelay.archive.tables.commits import Run, execute, merge, table_name
 from luxrelay.archive.tables.delta import among
-from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope, separable
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.records.pack import INDEX_BYTES, record_count, record_id
 from luxrelay.errors import HeaderError
@@ -38,7 +38,7 @@ class NamedPack(NamedTuple):
     goes_whole: bool
     """No record is left, so its row is deleted like a message's."""
     takes_others: bool
-    """It goes with records that no order names."""
+    """It would have to go with records that no order names."""
     as_ordered: bool
     """See `CutPack`."""
 
@@ -84,16 +84,21 @@ class RecordErasure:
                 self.matched.add(header.content_id)
                 if count > 1:
                     yield NamedPack(header, 0, goes_whole=True, takes_others=True, as_ordered=True)
+            elif self._erasures.cannot_cut(header, blob):
+                named = [x for x in self._erasures.records_of(header.content_id) if x < count]
+                self.matched.update(record_id(header.content_id, x) for x in named)
+                yield NamedPack(
+                    header, len(named), goes_whole=False, takes_others=True, as_ordered=False
+                )
             elif (cut := cut_pack(self._erasures, header, blob, excerpt)) is not None:
                 size = cut.records + len(cut.omitted) if cut.omitted else count
                 named = [x for x in self._erasures.records_of(header.content_id) if x < size]
                 self.matched.update(record_id(header.content_id, x) for x in named)
-                is_joined = blob is not None and separable(header, blob) is None
                 yield NamedPack(
                     header,
                     records=count - cut.records,
                     goes_whole=cut.excerpt is None and cut.as_ordered,
-                    takes_others=is_joined and len(named) < count,
+                    takes_others=False,
                     as_ordered=cut.as_ordered,
                 )
 

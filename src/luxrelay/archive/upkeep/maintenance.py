@@ -327,8 +327,8 @@ def erase(
             commit names are then deleted too, as what a killed writer has left.
         allow_unmatched: Accept a namespace, a sender or an id of which the archive has nothing.
         content_ids: Of messages or records, 32 bytes each.
-        whole_pack: Erase a whole pack where its sender has not signed its records singly, or
-            where ``content_ids`` has the pack's own id.
+        whole_pack: With a single id in ``content_ids``: erase the whole pack that has this id, or
+            that has this record and cannot be cut.
 
     Raises:
         ArchiveArgumentError: a value is out of range, matches nothing, or would erase other records
@@ -346,6 +346,12 @@ def erase(
         raise ArchiveArgumentError(
             f"name a namespace or 1 to {SENDERS_MAX:,} addresses, of 20 bytes each", where="erase"
         )
+    if whole_pack and (len({*content_ids}) != 1 or orders or sizes):
+        raise ArchiveArgumentError(
+            "a pack is erased whole only with a single id, so nothing was erased",
+            where="--whole-pack",
+            hint="leave it out to erase only the named records",
+        )
     began = time.monotonic()
     with running(session.spark, out, "erase", now_ms=now_ms) as run:
         if not dry_run:
@@ -357,6 +363,9 @@ def erase(
         erasure = among_rows(_current_rows)
         if not whole_pack:
             erasure.require_alone()
+        elif packs := erasure.uncut_packs():
+            among_rows = partial(among_rows, content_ids=packs)
+            erasure = among_rows(_current_rows)
         found = erasure.count()
         if not allow_unmatched:
             _require_matches(erasure, among_rows)
@@ -476,8 +485,13 @@ class _Erasure:
                 raise ArchiveArgumentError(
                     f"a pack {cause}, so its other records would go too; nothing was erased",
                     where=f"pack {pack.header.content_id.hex()}",
-                    hint="accept that with --whole-pack",
+                    hint="if all its records may go, first erase it in a command of its own: "
+                    f"--message {pack.header.content_id.hex()} --whole-pack",
                 )
+
+    def uncut_packs(self) -> list[bytes]:
+        """Return the ids of the packs that have a named record, and can only go whole."""
+        return [x.header.content_id for x in self._records.packs if x.takes_others]
 
     def unmatched(self) -> set[bytes]:
         """Return the targets that have no row, no name and no earlier erasure."""

@@ -6,7 +6,8 @@ first. It also covers the dead letters and retries that are copies of such a mes
 own date.
 
 An order for a record of a pack covers no message. It names an index, which `Erasures.records_of`
-returns and `Erasures.rest_of` leaves out. It does cover every copy that holds that record.
+returns and `Erasures.rest_of` leaves out. It does cover every copy that holds that record. A pack
+without a valid second signature cannot be cut, so it stays until orders name it or all its records.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -206,22 +207,31 @@ class Erasures:
     def rest_of(self, header: MsgHeader, blob: bytes | None, excerpt: bytes = b"") -> bytes | None:
         """Return the excerpt that takes the place of a verified blob or excerpt.
 
-        It is None if no order names one of their records. It is empty if the whole message must go:
-        no record is left, or the pack has no valid second signature.
+        It is empty if no record is left. It is None if they stay as they are: no order names one of
+        their records, or see `cannot_cut`.
         """
         if not (indexes := self.records_of(header.content_id)):
             return None
         if blob:
-            if min(indexes) >= len(rows_of(blob[: header.blob_len]) or ()):
+            count = len(rows_of(blob[: header.blob_len]) or ())
+            if min(indexes) >= count:
                 return None
-            if (held := separable(header, blob)) is None:
+            if indexes.issuperset(range(count)):
                 return b""
+            held = separable(header, blob)
         else:
             held = Excerpt.decode(header, excerpt) if excerpt else None
         if held is None or indexes.isdisjoint(held.rows):
             return None
         rest = held.without(indexes)
         return rest.encode() if rest.rows else b""
+
+    def cannot_cut(self, header: MsgHeader, blob: bytes | None) -> bool:
+        """Return whether a verified pack keeps a named record, since others would go with it."""
+        if not blob or not (indexes := self.records_of(header.content_id)):
+            return False
+        count = len(rows_of(blob[: header.blob_len]) or ())
+        return 0 < len(indexes.intersection(range(count))) < count and not separable(header, blob)
 
     def unordered(self, header: MsgHeader, excerpt: bytes) -> list[int]:
         """Return the records that an excerpt omits although no order names them.

@@ -75,7 +75,7 @@ def register_people(actions: SubParsers) -> None:
     erase.add_argument(
         "--whole-pack",
         action="store_true",
-        help="where a record cannot be erased alone, erase the others of its pack too",
+        help="with a single --message: erase that pack, or that of a record that cannot go alone",
     )
     erase.add_argument("--dry-run", action="store_true", help="only count what would be deleted")
     erase.add_argument(

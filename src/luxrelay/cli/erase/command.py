@@ -126,8 +126,7 @@ def register(actions: SubParsers) -> None:
     parser.add_argument(
         "--whole-pack",
         action="store_true",
-        help="with --message: erase all records of the pack that has the named one; for an "
-        "unmatched id, accept that this may happen",
+        help="with a single --message that this relay has: erase all records of its pack",
     )
     parser.add_argument("--dry-run", action="store_true", help="only show what would be deleted")
     parser.add_argument("--yes", action="store_true", help="do not ask before deleting")
@@ -204,6 +203,8 @@ def _erasing(
     arguments: argparse.Namespace, config: NodeConfig, file: OrderFile, relay: _Relay
 ) -> _Request:
     scope, targets = _targets(arguments)
+    if arguments.whole_pack:
+        _require_one_pack(arguments, scope, targets)
     if not targets:
         return _Request()
     preview = preview_of(config, scope, targets, relay.now_ms)
@@ -226,14 +227,29 @@ def _erasing(
     }
     unknown = _never_ordered(file, scope, preview.unmatched, targets)
     refusal = _refusal(arguments, preview, unknown)
-    if scope is OrderScope.MESSAGE and not arguments.whole_pack:
-        unchecked = unknown if arguments.allow_unmatched else []
-        refusal = _pack_refusal(preview, unchecked) or refusal
+    if not arguments.whole_pack:
+        refusal = _pack_refusal(preview) or refusal
+    elif unknown:
+        what = f"nothing was erased: this relay has no message for {unknown[0]}"
+        refusal = UsageError(what, hint="check the spelling, or give the order where the pack is")
     stays = ""
     if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
         stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
         stays += "messages stay; correct the clock, and give the order again"
     return _Request(preview.orders, str(preview), result, refusal, stays)
+
+
+def _require_one_pack(
+    arguments: argparse.Namespace, scope: OrderScope, targets: Mapping[bytes, str]
+) -> None:
+    """Refuse an option that was meant for one id, and would widen others."""
+    if scope is not OrderScope.MESSAGE or len(targets) != 1 or arguments.allow_unmatched:
+        raise UsageError(
+            "nothing was erased: a pack is erased whole only with a single --message, and without "
+            "--allow-unmatched",
+            where="--whole-pack",
+            hint="leave it out to erase only the named records",
+        )
 
 
 def _never_ordered(
@@ -258,9 +274,10 @@ def _refusal(
     if arguments.keep_copies:
         return None
     if preview.originals:
+        jobs = _message_options(preview.originals)
         return UsageError(
             "nothing was erased: a dead letter or a retry was named, and its job would stay",
-            hint=f"add {_message_options(preview.originals)}, or --keep-copies",
+            hint=f"{'give' if arguments.whole_pack else 'add'} {jobs}, or --keep-copies",
         )
     if preview.lookalikes:
         return UsageError(
@@ -272,21 +289,20 @@ def _refusal(
     return None
 
 
-def _pack_refusal(preview: ErasePreview, unchecked: Sequence[str]) -> UsageError | None:
-    """Refuse to take the other records of a pack along, unless the operator has said so."""
-    hint = "add --whole-pack to erase all its records"
+def _pack_refusal(preview: ErasePreview) -> UsageError | None:
+    """Refuse an order that would take other records along, or would leave a named one."""
     if preview.named_packs:
-        why = f"{preview.named_packs[0].hex()} is the id of a pack"
-        hint = f"give the id of a record, as `luxrelay sub --json` prints it, or {hint}"
+        name = preview.named_packs[0].hex()
+        why = f"{name} is the id of a pack"
+        instead = "give the id of a record, as `luxrelay sub --json` prints it"
     elif preview.inseparable:
-        why = f"the pack of {preview.inseparable[0].hex()} has no valid second signature, so it "
-        why += "can only be erased whole"
-    elif unchecked:
-        why = f"this relay cannot check whether {unchecked[0]} would take a whole pack along"
-        hint = "give the order at a relay that has the message, or add --whole-pack to accept that"
+        name = next(iter(preview.inseparable)).hex()
+        why = f"the pack of {name} has no valid second signature, so it can only be erased whole"
+        instead = "leave this id out"
     else:
         return None
-    return UsageError(f"nothing was erased: {why}", hint=hint)
+    hint = f"{instead}. If all records of that pack may go, erase it in a command of its own: "
+    return UsageError(f"nothing was erased: {why}", hint=f"{hint}--message {name} --whole-pack")
 
 
 def _message_options(ids: Iterable[bytes]) -> str:

@@ -18,7 +18,6 @@ from luxrelay.bus.erasure.orders import (
     OrderScope,
     Subject,
     originals,
-    separable,
     targets_of,
 )
 from luxrelay.bus.model.groups import DEAD_LETTERS
@@ -66,8 +65,8 @@ class ErasePreview:
     """The content id of the pack of each target that is a record."""
     named_packs: list[bytes] = field(default_factory=list)
     """The content ids of the packs that a target names whole."""
-    inseparable: list[bytes] = field(default_factory=list)
-    """The targets that are records of packs without a valid second signature."""
+    inseparable: dict[bytes, None] = field(default_factory=dict)
+    """The targets that are records of packs that can only go whole, or of copies of such packs."""
     ahead: int = 0
     """Messages that a wrong clock has dated later than a relay lets an order reach."""
     first: list[tuple[object, ...]] = field(default_factory=list)
@@ -118,11 +117,11 @@ def preview_of(
             is_read = header.blob_len <= _PACK_BYTES_MAX or may_be_copy
             blob = (is_read and store.get_blob(header.blob_commitment)) or b""
             rows = _records(header, blob, each.excerpt)
-            if each.rest is None:
+            if each.rest is None and not each.is_uncut:
                 search.take(each, blob, len(rows))
                 sizes = [header.blob_len]
             else:
-                sizes = search.take_records(each, blob, rows)
+                sizes = search.take_records(each, rows)
             name = names.get(topic) or configured.of(topic) or topic.hex()
             if each.named is not header and not name.endswith(DEAD_LETTERS):
                 search.name_copy(header)
@@ -158,6 +157,8 @@ class _Search:
         self._emptied: list[Order] = []
         """For the packs that lose their last record, so that peers can close the holes."""
         self._copies: list[Order] = []
+        self._in_whole_copies: list[bytes] = []
+        """The targets that are records of a pack which a dead letter or a retry has whole."""
         self._jobs: dict[bytes, dict[bytes, int]] = {}
         """By topic and hash, the sizes of the payloads in dead letters."""
 
@@ -180,7 +181,7 @@ class _Search:
         if is_letter and (payload := unwrap(blob.partition(b"\n")[2])[1]):
             self._jobs.setdefault(topic, {})[sha3_commitment(payload)] = len(payload)
 
-    def take_records(self, found: ErasedMessage, blob: bytes, rows: dict[int, Row]) -> list[int]:
+    def take_records(self, found: ErasedMessage, rows: dict[int, Row]) -> list[int]:
         """Count and cover the named records of a pack; return their sizes."""
         preview, header = self.preview, found.header
         pack_id = header.content_id
@@ -193,8 +194,8 @@ class _Search:
             self._until_ms[self._scope, target] = preview.now_ms
         preview.staying += len(rows) - len(named)
         preview.packs |= dict.fromkeys(named, pack_id)
-        if not found.excerpt and separable(header, blob) is None:
-            preview.inseparable += named
+        if found.is_uncut:
+            preview.inseparable |= dict.fromkeys(named)
         elif not found.rest:
             self._emptied.append(_order_for(header))
         return [len(payload) for _, payload in named.values()]
@@ -208,9 +209,13 @@ class _Search:
         """Note the packs of the targets that a copy has, for those packs may have expired here."""
         # A copy names a pack before its record.
         for shared, first in {each[INDEX_BYTES:]: each for each in reversed(copied)}.items():
+            # The copy of one record names that too.
+            is_whole = all(record_index(first, each) is None for each in copied)
             for target in self._related.get(shared, ()):
                 if target != first:
                     self.preview.packs.setdefault(target, first)
+                    if is_whole:
+                        self._in_whole_copies.append(target)
 
     def _note_original(self, found: ErasedMessage, blob: bytes) -> None:
         # Anybody can claim to have copied a message, so the operator decides whether that goes too.
@@ -251,6 +256,11 @@ class _Search:
         """Return the preview with its orders."""
         preview = self.preview
         preview.packs = {x: y for x, y in preview.packs.items() if x not in self._proven}
+        # Where the pack is stored it decides, for anybody can claim to have copied it.
+        copied = (
+            x for x in self._in_whole_copies if x in preview.packs and x not in preview.single
+        )
+        preview.inseparable |= dict.fromkeys(copied)
         slots = self._slots | preview.packs
         preview.orders = [
             Order(*x, y, slot=slots.get(x[1], b"")) for x, y in self._until_ms.items()

@@ -38,6 +38,7 @@ def erasure_of(
     if base.roster and config.copies_dir and peers <= {base.host.peer_id}:
         spare = SpareOrders(OrderFile(config.copies_dir / ORDERS_FILE), book)
     eraser = Eraser(base.store, book, damaged, swept, spare)
+    ingest.commits.subscribe(eraser.uncut.committed)
     # The id of a relay ends with its Ed25519 key.
     relays = (*peers, base.host.peer_id)
     base.store.eraser.name_relays(bytes([SignatureScheme.ED25519]) + x[-32:] for x in relays)

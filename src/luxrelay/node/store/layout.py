@@ -205,7 +205,8 @@ class MessageRow(NamedTuple):
     finality: int
     place: BlobLocation
     blob_len: int
-    """Length of the stored blob or excerpt; 0 when it is absent."""
+    """Length of the stored blob; 0 when it is absent. For an excerpt it is what that is charged,
+    which may be less than its length."""
     source: bytes
     header: bytes
     inline_blob: bytes
@@ -407,7 +408,8 @@ def row_parts(value: bytes) -> RowParts:
     except (struct_error, IndexError) as error:
         raise _corrupt("a headers row", value) from error
     expected = blob_len if place in _IN_ROW else 0
-    if len(blob) != expected or header_len < c.MIN_HEADER_BYTES:
+    is_capped = place == _EXCERPT and not sidecar_len and len(blob) > expected > 0
+    if (len(blob) != expected and not is_capped) or header_len < c.MIN_HEADER_BYTES:
         raise _corrupt("a headers row", value)
     return received, expires, finality, where, blob_len, source, header, blob, sidecar_len
 

@@ -25,7 +25,7 @@ class CutPack(NamedTuple):
 
     records: int
     excerpt: bytes | None
-    """None if no record is left, or if the pack can only be erased whole."""
+    """None if no record is left."""
     remainder: bytes | None
     omitted: list[int] | None
     as_ordered: bool

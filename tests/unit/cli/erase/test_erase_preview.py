@@ -47,6 +47,6 @@ def test_a_stored_header_dates_and_places_its_order(direction, as_record):
 def test_a_claim_does_not_date_the_record_of_a_stored_pack(direction):
     target = record_id(JOB.header.content_id, 0)
     found = ErasedMessage(JOB.header, TOPIC, JOB.header, TOPIC, rest=b"rest")
-    steps = lambda search: search.take_records(found, b"", {0: (b"x", b"")}), claim_of(target)
+    steps = lambda search: search.take_records(found, {0: (b"x", b"")}), claim_of(target)
 
     assert orders_for(target, *steps[::direction]) == orders_for(target, steps[0])

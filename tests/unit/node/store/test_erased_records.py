@@ -110,6 +110,7 @@ def test_a_displaced_pack_keeps_its_other_records(store, packed, now, tmp_path):
 
     (entry,) = store.displacements(now)
     assert entry.whole
+    assert store._records_in([store.head(rivals[0].header.namespace_id)]) == 2
     assert payloads(store.losers.read(entry).message) == {2: b"kept"}
 
 
@@ -149,7 +150,7 @@ def test_an_order_that_names_no_pack_finds_it(store, packed, forge, now, monkeyp
     assert payloads(stored(store, message, now)) == {0: b"kept"}
 
 
-def test_what_cannot_be_cut_goes_whole_and_what_has_no_such_record_stays(
+def test_a_pack_that_cannot_be_cut_stays_until_all_its_records_are_named(
     store, packed, forge, now, tmp_path
 ):
     unsigned, short, plain = (
@@ -162,22 +163,35 @@ def test_what_cannot_be_cut_goes_whole_and_what_has_no_such_record_stays(
     letter = forge.message(1, sender=9, blob=copy, namespace=LETTERS)
     store.put_many([unsigned, short, plain, letter], now)
 
-    assert erase(store, order_for(unsigned, 0), order_for(short, 1), order_for(plain, 0)) == 2
+    assert erase(store, order_for(unsigned, 0), order_for(short, 1), order_for(plain, 0)) == 1
+    uncut = []
+    store.eraser.sweep([order_for(unsigned, 0)], uncut.append)
+    assert stored(store, unsigned, now).blob == unsigned.blob
+    assert uncut == [unsigned.header.content_id]
 
+    assert erase(store, order_for(unsigned, 0), order_for(unsigned, 1)) == 1
     assert not files_with(tmp_path, FIRST)
     assert [stored(store, each, now).blob for each in (short, plain)] == [short.blob, plain.blob]
     assert store.put_many([unsigned], now) == [PutOutcome.ERASED]
 
 
-def test_an_excerpt_may_exceed_the_quota_and_goes_as_its_pack_would(open_store, packed, forge, now):
-    store, message = open_store(namespace_quota_bytes=8_000), packed(1, FIRST, *[b""] * 1_000)
+def test_an_erasure_takes_no_room_from_a_topic(open_store, packed, forge, now):
+    store = open_store(namespace_quota_bytes=8_000)
+    message = packed(1, FIRST, *[b""] * 1_000)
     assert store.put_many([message], now) == [PutOutcome.STORED]
-    erase(store, order_for(message, 0))
-    assert len(payloads(stored(store, message, now))) == 1_000
-    assert store.head(forge.lane(1)).size_bytes > 8_000
+    before = store.head(forge.lane(1)).size_bytes
 
+    erase(store, order_for(message, 0))
+
+    assert len(stored(store, message, now).excerpt) > 8_000
+    assert store.head(forge.lane(1)).size_bytes <= before
     assert store.put_many([forge.in_lane(2, 1)], now) == [PutOutcome.STORED]
-    assert (stored(store, message, now), store.verify()) == (None, [])
+    assert (len(payloads(stored(store, message, now))), store.verify()) == (1_000, [])
+
+    peer = open_store("peer", namespace_quota_bytes=8_000)
+    erase(peer, order_for(message, 0))
+    assert peer.put_many([message], now) == [PutOutcome.STORED]
+    assert peer.head(forge.lane(1)).size_bytes <= before
 
 
 def test_an_excerpt_expires_when_its_pack_would(store, packed, forge, now):

@@ -5,7 +5,9 @@ Its records then run in turn under the pack's id, which is acknowledged only wit
 """
 
 import math
+from bisect import bisect_left
 from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -67,7 +69,7 @@ class KeptPacks:
                 job.source = MessageSource(message.header, payload, topic, bound_network)
             return
         source = self._source_of(message, topic, bound_network)
-        if source is not None and not (source.is_pack and job.record in source.indexes):
+        if source is not None and not (source.is_pack and _has(source.indexes, job.record)):
             where = f"sequence {message.header.seq}"
             raise ClientRemoteError("a job is no record of its message", where=where)
         job.source = source
@@ -88,6 +90,11 @@ class KeptPacks:
         if len(self._unpacked) > self._unpacked_max:
             self._unpacked.popitem(last=False)
         return source
+
+
+def _has(indexes: Sequence[int], index: int) -> bool:
+    at = bisect_left(indexes, index)
+    return at < len(indexes) and indexes[at] == index
 
 
 def _content_of(message: Message) -> bytes | Excerpt | None:

@@ -360,10 +360,13 @@ class StreamFeed:
                 return True
 
     async def _ask(self, request: FetchRanges | FetchRival | Prove) -> RangeAnswer | None:
-        if self._opening.wanted.ordered:  # a page also has the messages that the view refuses
-            return RangeAnswer()
         relays = self._relays
         relay = (relays.probes or relays.clients)[request.relay]
+        if self._opening.wanted.ordered:
+            # A page also has the messages that the view refuses, so only a head's erasures count.
+            if not isinstance(request, FetchRanges) or relays.is_silent(relay):
+                return RangeAnswer()
+            return await self._fetcher.erasures(relay, request.lane)
         if isinstance(request, Prove):
             if (proof := await self._fetcher.prove(relay, request.end)) is None:
                 return RangeAnswer()

@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.crypto.kzg_blob import unverifiable
 from luxrelay.bus.model.history import cursor_of, whole_bound
 from luxrelay.bus.model.topics import ReportedHead
@@ -80,6 +81,11 @@ class RangeFetcher:
                     has_more = page.has_more or last < spans[-1][1]
                     return answer._replace(messages=whole, has_more=has_more)
         return answer
+
+    async def erasures(self, relay: ReadRelay, lane: NamespaceId) -> RangeAnswer:
+        """Return only which sequences of a lane a relay has erased, whole or in part."""
+        head = await self._heads.head(relay, lane)
+        return RangeAnswer(erased=union(head.erased, head.partly_erased))
 
     async def rival(self, relay: ReadRelay, message: Message) -> RangeAnswer:
         """Return what a relay has of a contested message; only history has a displaced one."""

@@ -216,7 +216,8 @@ class WebSocketMemberSink:
 
 def _bytes_read(delivery: Delivery) -> int:
     message = delivery.message
-    return max(1, message.header.blob_len if delivery.record is None else len(message.blob or b""))
+    content = message.blob or message.excerpt
+    return max(1, message.header.blob_len if delivery.record is None else len(content))
 
 
 def _pack_of(delivery: Delivery) -> tuple[bytes, bool] | None:

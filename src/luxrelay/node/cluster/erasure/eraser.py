@@ -26,6 +26,7 @@ from luxrelay.node.cluster.erasure.book import (
     log,
 )
 from luxrelay.node.cluster.erasure.spare_orders import SpareOrders
+from luxrelay.node.cluster.erasure.uncut_packs import UncutPacks
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.core.rounds import abandoned_on_cancel
 from luxrelay.node.core.wakeup import LoopWakeup
@@ -38,7 +39,8 @@ _RECENT_MS: Final = 86_400_000
 """An older order says nothing about the messages that a wrong clock has dated since."""
 _AHEAD_MAX: Final = 10_000
 _WITH_RECORDS: Final = b"r"
-"""Follows a stored checkpoint. 0.7.0 passes an order for a record without erasing anything."""
+"""Follows a stored checkpoint if the records that its orders name are gone too. Otherwise a start
+looks for them again: some are in `UncutPacks`, or the store is of 0.7.0, which erased none."""
 _AHEAD: Final = (
     "messages of an erased sender or topic stay, because they are dated in the future",
     "if this relay's clock is right, give the order again at this relay",
@@ -81,6 +83,7 @@ class Eraser:
         self._pending: list[Order] = []
         self._ahead: list[tuple[int, ContentId]] = []
         """The times and ids of some messages that recent orders have missed by their dates."""
+        self.uncut = UncutPacks(store)
         self._swept = self._purged = BookState()
         self._sweeping = trio.Lock()
         self.due, self._purge_due = LoopWakeup(), LoopWakeup()
@@ -93,7 +96,7 @@ class Eraser:
 
         It is -1 while something stays that has no position, such as an ignored line.
         """
-        stays = "copy" in self._faults or self._ahead or self.book.state.ignored
+        stays = "copy" in self._faults or self._ahead or self.uncut or self.book.state.ignored
         return -1 if stays else self._purged.length
 
     @property
@@ -108,6 +111,7 @@ class Eraser:
 
     def _obstacles(self) -> list[tuple[str, str]]:
         faults = [*self._faults.copy().values(), *[_AHEAD] * bool(self._ahead)]
+        faults += self.uncut.obstacles()
         if ignored := self.book.state.ignored:
             faults.append((str(ignored), _REMEDIES.get(ignored.why, _OTHER_REMEDY)))
         return faults
@@ -195,18 +199,26 @@ class Eraser:
         if state.withdrawn != self._swept.withdrawn:
             self._pending = self.book.orders()
             self._store.eraser.orders.replace(self._pending)
+            self.uncut.clear()
         if self._pending:
             self._store.eraser.enforce(self._pending)
-            count = self._store.eraser.sweep(self._pending)
+            count = self._store.eraser.sweep(self._pending, self.uncut.add)
             self._on_swept(self._pending)
             log(logging.INFO, "erased", orders=len(self._pending), messages=count)
             self._ahead = (self._dated_ahead(self._pending) + self._ahead)[:_AHEAD_MAX]
             self._pending = []
+        self._follow_uncut()
         latest_ms = self.book.clock_ms() + LIVE_TOLERANCE_MS
         while (x := self._ahead) and (x[-1][0] <= latest_ms or not self._store.has(x[-1][1])):
             x.pop()
         # Under the earlier checkpoint, a restart finds those messages again.
         self._swept = state._replace(checkpoint=self._swept.checkpoint) if self._ahead else state
+
+    def _follow_uncut(self) -> None:
+        eraser = self._store.eraser
+        self.uncut.forget_deleted()
+        if self.uncut and (stored := eraser.checkpoint())[CHECKPOINT_BYTES:]:
+            eraser.keep_checkpoint(stored[:CHECKPOINT_BYTES])
 
     def _dated_ahead(self, orders: list[Order]) -> list[tuple[int, ContentId]]:
         """Return what was signed before some orders, but is dated later than now.
@@ -224,6 +236,7 @@ class Eraser:
 
     def _purge(self) -> None:
         state = self._swept
-        self._store.eraser.purge(state.checkpoint and state.checkpoint + _WITH_RECORDS)
+        suffix = _WITH_RECORDS if state.checkpoint and not self.uncut else b""
+        self._store.eraser.purge(state.checkpoint + suffix)
         self._purged = state
         log(logging.INFO, "the store's files have no erased payloads", orders=state.length)

@@ -173,6 +173,9 @@ class GroupMachine:
                 self.dispatcher.nak(job, (delay_ms or 0) / 1000, now, final=delay_ms is None)
         for content_id, delay_ms in report.release.items():
             if job := member.jobs.get(content_id):
+                # Clients ask for a delay only if they cannot get the payload.
+                if delay_ms and job.message.excerpt:
+                    member.keeps_excerpts = False
                 self.dispatcher.release(job, delay_ms / 1000, now)
 
     def _job_changed(self, job: GroupJob) -> None:

@@ -53,7 +53,7 @@ class ErasedFilter:
     def _without_records(self, message: StoredMessage) -> StoredMessage | None:
         rest = self._erasures.rest_of(message.header, message.blob, message.excerpt)
         if rest is None:
-            return message
+            return None if self._erasures.cannot_cut(message.header, message.blob) else message
         return replace(message, blob=None, excerpt=rest) if rest else None
 
     def lane_until_ms(self, message: StoredMessage) -> int:

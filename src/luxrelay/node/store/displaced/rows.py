@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.errors import StoreError
 from luxrelay.node.store.messages import StoredMessage
 
@@ -57,6 +58,7 @@ class Displacement(NamedTuple):
     """The commitments of the blob and the sidecar, as far as they are kept."""
     whole: bool = True
     """Neither is missing."""
+    records: int = 1
 
     @property
     def had_slot(self) -> bool:
@@ -85,7 +87,9 @@ class DisplacedRow(NamedTuple):
         payloads = [header.blob_commitment] if message.blob else []
         if self.sidecar and header.tfhe_sidecar is not None:
             payloads.append(header.tfhe_sidecar.commitment)
-        stored = (message.header_bytes, message.blob or message.excerpt, self.sidecar or b"")
+        # An excerpt is charged no more than its pack.
+        content = message.blob or message.excerpt[: header.blob_len]
+        stored = (message.header_bytes, content, self.sidecar or b"")
         needed = bool(header.blob_len) + (header.tfhe_sidecar is not None)
         return Displacement(
             digest=header.digest,
@@ -102,6 +106,7 @@ class DisplacedRow(NamedTuple):
             received_at=message.received_at,
             payloads=tuple(payloads),
             whole=len(payloads) + bool(message.excerpt) == needed,
+            records=len(pack_indexes(message)) or 1,
         )
 
     def completed_by(self, other: DisplacedRow) -> DisplacedRow:

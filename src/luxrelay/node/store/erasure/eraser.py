@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import StoreError
@@ -60,24 +60,31 @@ class StoreEraser:
             self.changes += 1
 
     def find(self, orders: Iterable[Order]) -> Iterator[ErasedMessage]:
-        """Yield what `sweep` would delete."""
+        """Yield what `sweep` would delete, and the packs that it cannot cut."""
         search = ErasedSearch(self._parts()[0], self._gate, Erasures(orders))
         yield from chain.from_iterable(search.in_slots())
         yield from search.displaced()
 
-    def sweep(self, orders: Iterable[Order]) -> int:
-        """Durably delete the messages of enforced orders, check that, and return their number."""
+    def sweep(
+        self, orders: Iterable[Order], on_uncut: Callable[[ContentId], None] = lambda _: None
+    ) -> int:
+        """Durably delete the messages of enforced orders, check that, and return their number.
+
+        ``on_uncut`` gets each pack that keeps a named record.
+        """
         (ledger, writer), erasures = self._parts(), Erasures(orders)
         with self._gate.passage(), self._require(writer).lock:
             writer.letters.complete()
         search, count = ErasedSearch(ledger, self._gate, erasures), 0
-        for page in filter(None, search.in_slots()):
+        for found in search.in_slots():
+            if not (page := [each for each in found if not each.is_uncut]):
+                continue
             with self._gate.passage():
                 self._require(writer).erase([x.key for x in page if x.rest is None])
                 writer.erase_records([x.key for x in page if x.rest is not None])
             count += len(page)
         # Last, because a message may lose its slot meanwhile.
-        losers = [each.header.content_id for each in search.displaced()]
+        losers = [each.header.content_id for each in search.displaced() if not each.is_uncut]
         with self._gate.passage():
             self._require(writer).erase_displaced(losers)
             with writer.lock:
@@ -85,8 +92,11 @@ class StoreEraser:
                 ledger.horizons.forgotten.erase_names(ledger.slices.database, topics)
             ledger.slices.database.sync()
         self.changes += 1
-        if any(search.in_slots()) or any(search.displaced()):
-            raise StoreError("erased messages are still stored", where="erasure", code="store.io")
+        for each in chain(chain.from_iterable(search.in_slots()), search.displaced()):
+            if not each.is_uncut:
+                what = "erased messages are still stored"
+                raise StoreError(what, where="erasure", code="store.io")
+            on_uncut(each.header.content_id)
         return count + len(losers)
 
     def purge(self, checkpoint: bytes = b"") -> None:
@@ -107,10 +117,15 @@ class StoreEraser:
                 if each in ledger.slices.live:
                     files.rewrite(database, each.table, overwritten=_has_excerpts(ledger, each))
         files.wait_until_deleted(files.written_files(database, ".sst"), self._live_files)
+        self.keep_checkpoint(checkpoint, writer)
+
+    def keep_checkpoint(self, checkpoint: bytes, writer: StoreWriter | None = None) -> None:
+        """Durably replace the checkpoint; with ``writer``, only if that is still the store's."""
         with self._gate.passage():
-            with self._require(writer).lock:
-                writer.letters.set_checkpoint(checkpoint)
-            database.sync()
+            ledger, present = self._parts()
+            with self._require(writer or present).lock:
+                present.letters.set_checkpoint(checkpoint)
+            ledger.slices.database.sync()
 
     def _live_files(self) -> set[str]:
         with self._gate.passage():

@@ -38,6 +38,8 @@ class ErasedMessage(NamedTuple):
     """If orders name only its records: see `Erasures.rest_of`."""
     excerpt: bytes = b""
     """What it has now in place of its blob."""
+    is_uncut: bool = False
+    """It stays whole: see `Erasures.cannot_cut`."""
 
     @property
     def key(self) -> bytes:
@@ -89,6 +91,8 @@ class ErasedSearch:
             yield ErasedMessage(header, parent, *named, excerpt=excerpt)
         elif (rest := self._erasures.rest_of(header, blob, excerpt)) is not None:
             yield ErasedMessage(header, parent, header, parent, rest, excerpt)
+        elif self._erasures.cannot_cut(header, blob):
+            yield ErasedMessage(header, parent, header, parent, is_uncut=True)
 
     @cached_property
     def _ids(self) -> set[bytes]:

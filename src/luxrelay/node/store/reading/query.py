@@ -497,7 +497,7 @@ def read_newest(
         if (value := hot.get(layout.slot_name(layout.slot_key(name, seq)), now_ms)) is None:
             break
         row = layout.decode_row(value)
-        room -= len(row.header) + row.blob_len
+        room -= len(row.header) + len(row.inline_blob)
         if row.place is BlobLocation.APART or row.expires_at <= now_ms or (messages and room < 0):
             break
         message = stored_message(row, blobs.blob_in_row(row))

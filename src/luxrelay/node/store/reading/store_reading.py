@@ -690,7 +690,10 @@ class StoreReading:
     def _records_in(self, heads: Iterable[NamespaceHead]) -> int:
         """Return how many records the lanes of some heads have; reads no disk."""
         lanes = {each.namespace_id: each.messages for each in heads if each.messages}
-        return sum(lanes.values()) + further_records_of(self._ledger.slices.live, lanes)
+        count = sum(lanes.values()) + further_records_of(self._ledger.slices.live, lanes)
+        if (displaced := self._ledger.displaced).count:  # readers get those too
+            count += sum(each.records for lane in lanes for each in displaced.messages(lane))
+        return count
 
     def _may_have_expired(self, lane: NamespaceId, now_ms: int) -> bool:
         """Return False if no stored message of a lane is past its time; reads no disk."""

@@ -150,8 +150,12 @@ def is_final(rows: SlotRows) -> bool:
 
 
 def with_excerpt(row: MessageRow, excerpt: bytes) -> MessageRow:
-    """Return a header row with an excerpt in place of what it has of the blob."""
-    return row._replace(place=BlobLocation.EXCERPT, blob_len=len(excerpt), inline_blob=excerpt)
+    """Return a header row with an excerpt in place of what it has of the blob.
+
+    An excerpt may be longer than its pack. It is charged no more, or an erasure could fill a topic.
+    """
+    charged = min(len(excerpt), layout.blob_len_of(row.header))
+    return row._replace(place=BlobLocation.EXCERPT, blob_len=charged, inline_blob=excerpt)
 
 
 def _has_more_records(message: IncomingMessage, held: MessageRow) -> bool:
@@ -166,11 +170,9 @@ def _has_more_records(message: IncomingMessage, held: MessageRow) -> bool:
 
 def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) -> MessageRow:
     """Return the header row of a message that comes."""
-    blob = message.blob or message.excerpt
+    blob = message.blob or b""
     place = blobs.place_of(message.blob, inline_bytes_max)
-    if blob and not message.blob:
-        place = BlobLocation.EXCERPT
-    return MessageRow(
+    row = MessageRow(
         message.received_at,
         expires_at,
         0,
@@ -181,6 +183,7 @@ def new_row(message: IncomingMessage, expires_at: int, inline_bytes_max: int) ->
         b"" if place is BlobLocation.APART else blob,
         len(message.sidecar or b""),
     )
+    return with_excerpt(row, message.excerpt) if message.excerpt and not blob else row
 
 
 class PendingWrite:

@@ -75,8 +75,8 @@ class EraseWrite(ReleaseWrite):
         rest = self._erasures.rest_of(header, blobs.blob_of(self._slices, held), held.excerpt)
         if not rest:
             return rest is None
-        # An excerpt may be larger than its pack, and no quota may stop an erasure.
         row, where = with_excerpt(held, rest), self._slices.of(held.expires_at)
+        row = row._replace(blob_len=min(row.blob_len, held.blob_len))  # a shorter excerpt may grow
         growth = layout.charge_bytes(row) - layout.charge_bytes(held)
         rows[content] = layout.encode_row(row)
         self._rows.replace(where, key, row, rows[content], before=held)

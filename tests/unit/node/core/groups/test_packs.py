@@ -195,9 +195,9 @@ def test_members_share_a_pack_and_no_later_message_overtakes_its_records():
     assert got(join(world, 5)) == [(1, 10), (1, 11), (2, None)]
 
 
-def test_a_member_gets_a_pack_once_and_an_excerpt_once_in_each_output():
+def test_a_member_gets_a_pack_once_and_each_excerpt_of_it_once():
     world = World()
-    ids = put_pack(world, A, 1, 7)
+    ids = put_pack(world, A, 1, 13)
     member = join(world, 2)
 
     def sent():
@@ -208,7 +208,15 @@ def test_a_member_gets_a_pack_once_and_an_excerpt_once_in_each_output():
     assert sent() == [False, False]
     erase(world, A, 1, 4)
     world.report(member, ack=ids[2:4])
-    assert (list(member.jobs), sent()) == (ids[5:], [True, False])
+    assert (list(member.jobs), sent()) == (ids[5:7], [True, False])
+    world.report(member, ack=ids[5:7])
+    assert sent() == [False, False]
+
+    # It shows that it has kept no excerpt, by giving back a record for later.
+    world.report(member, ack=ids[7:8], release={ids[8]: 1000})
+    assert sent() == [True, False]
+    world.report(member, ack=ids[9:11])
+    assert sent() == [True, False]
 
 
 def test_a_record_that_kills_workers_takes_no_other_with_it():

@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
+from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.jobs.oldest import job_status
 from luxrelay.node.core.groups.jobs.open_packs import records_in
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.lanes import reading
 from luxrelay.node.core.groups.state import GroupMachine
-from luxrelay.node.core.groups.values import JobStatus, SavedJob
+from luxrelay.node.core.groups.values import JobStatus, SavedJob, SavedPack, WaitingRow
 from luxrelay.node.core.groups.waiting.ids import since_ms
 from luxrelay.node.core.groups.waiting.table import WaitingTable
 from luxrelay.node.store import NamespaceHead, RelayStore, StoredMessage
@@ -104,7 +104,7 @@ class JobCensus:
         for head in heads:
             lane, blocks = group.lanes.get(name := head.namespace_id), self._blocks.get(name, [])
             current, waiting = lane and lane.current, unread[name][1]
-            own_lag = group.lag([head]) + self._further_records(name, unread[name][0])
+            own_lag = group.lag([head]) + self._further_records(head, unread[name][0])
             lag += own_lag
             if ordered and (
                 self._waits(current, now) if current else _begins_late(blocks, waiting)
@@ -112,7 +112,7 @@ class JobCensus:
                 delayed += own_lag
                 continue
             jobs = list(lane.jobs.values()) if lane else []
-            packs = list(lane.packs.values()) if lane else []
+            packs = self._saved_packs(head)
             delayed += sum(_delayed_in(job, now) for job in jobs)
             delayed += len(set(waiting) - {pack.seq for pack in packs})
             delayed += sum(_is_later(x, now_ms) for pack in packs for x in pack.states.values())
@@ -121,12 +121,41 @@ class JobCensus:
         with suppress(StoreError, OSError):
             delayed += self._table().count_delayed(now_ms)
             lag += self._table().count_further_records()
+            for head in heads:
+                for row, erased in self._erased_on_disk(head):
+                    lag -= erased
+                    delayed -= erased * (max(row.due_ms, row.since_ms) > now_ms)
         with suppress(StoreError):
             oldest += [self._status(min(due), now_ms)] if due else []
         return JobFigures(max(0, lag), delayed, _oldest(oldest))
 
-    def _further_records(self, name: NamespaceId, unread: SeqRanges) -> int:
+    # Saved state learns of an erasure only when its message is read again, which needs a member.
+
+    def _saved_packs(self, head: NamespaceHead) -> list[SavedPack]:
+        """Return the begun packs of a lane that are not in memory, without the erased records."""
+        lane = self._group.lanes.get(head.namespace_id)
+        packs = list(lane.packs.values()) if lane else []
+        return [self._without_erased(x) for x in packs if not inside(head.erased, x.seq)]
+
+    def _without_erased(self, pack: SavedPack) -> SavedPack:
+        erased = sum(1 << index for index in self._store.erasures.records_of(pack.content_id))
+        return pack.merged(SavedPack(pack.seq, pack.content_id, ~erased))
+
+    def _erased_on_disk(self, head: NamespaceHead) -> Iterator[tuple[WaitingRow, int]]:
+        """Yield the waiting rows of a lane's partly erased packs, each with its erased records."""
+        lane = self._group.lanes.get(head.namespace_id)
+        if lane is None or not lane.on_disk.rows:
+            return
+        ranges = within(head.partly_erased, *lane.on_disk.span)
+        for slot in self._table().slots(head.namespace_id, ranges, READ_MAX):
+            for row in self._table().rows(slot):
+                if (pack := row.pack) is not None:
+                    left = self._without_erased(pack).unfinished
+                    yield row, (pack.unfinished & ~left).bit_count()
+
+    def _further_records(self, head: NamespaceHead, unread: SeqRanges) -> int:
         """Return how many records a lane's unfinished packs have beyond one each, but for rows."""
+        name = head.namespace_id
         lane, blocks = self._group.lanes.get(name), self._blocks.get(name, [])
         sizes = {seq: size for block in blocks for seq, size in block.packs.items()}
         further = 0
@@ -136,7 +165,7 @@ class JobCensus:
             not_read = sum(last - first + 1 for first, last in rest)
             further = not_read * (sum(sizes.values()) - len(sizes)) // read
         if lane is not None:
-            sizes |= {pack.seq: pack.unfinished.bit_count() for pack in list(lane.packs.values())}
+            sizes |= {pack.seq: pack.unfinished.bit_count() for pack in self._saved_packs(head)}
             further += sum(job.size - 1 for job in list(lane.jobs.values()))
         self._group.losses.sizes.note(name, sizes)
         return further + sum(sizes.values()) - len(sizes)
@@ -155,8 +184,9 @@ class JobCensus:
         above = [(lane.progress.position + 1, head.latest_seq)]
         ranges = within([*lane.progress.unread, *above], head.earliest_seq, head.latest_seq)
         waiting = [seq for seq, x in lane.saved_jobs.items() if _is_later(x, now_ms)]
+        waiting = [seq for seq in waiting if not inside(head.erased, seq)]
         ordered = self._group.dispatcher.settings.ordered
-        for pack in lane.packs.values():
+        for pack in self._saved_packs(head):
             later = sum(_is_later(each, now_ms) for each in pack.states.values())
             if later and (ordered or later == pack.unfinished.bit_count()):
                 waiting.append(pack.seq)

@@ -272,8 +272,10 @@ class MemberRecord:
     """The code of the store's error that ends its connection."""
     takes_records: bool = False
     """Otherwise a pack is one job for it."""
-    packs: RecentPacks[bool] = field(default_factory=RecentPacks)
-    """The last packs that it was sent with their blobs."""
+    packs: RecentPacks[int] = field(default_factory=RecentPacks)
+    """The last packs that it was sent, each with the hash of its excerpt; 0 for its blob."""
+    keeps_excerpts: bool = True
+    """False once it has given back a record because it lacked the excerpt that it was sent."""
 
     @property
     def room(self) -> int:
@@ -299,7 +301,7 @@ class MemberRecord:
         return output
 
     def _with_each_pack_once(self, deliveries: list[Delivery]) -> Iterator[Delivery]:
-        """Leave out the blobs that the member has, and an excerpt after its first record."""
+        """Leave out the blobs and the excerpts that the member has."""
         last = bare = None
         for each in deliveries:
             message, attempt, late, record = each
@@ -310,13 +312,16 @@ class MemberRecord:
                 yield Delivery(bare, attempt, late, record)
             else:
                 last, bare = message, replace(message, blob=None, excerpt=b"")
-                yield Delivery(bare if self._has_blob(message) else message, attempt, late, record)
+                yield Delivery(
+                    bare if self._has_content(message) else message, attempt, late, record
+                )
 
-    def _has_blob(self, pack: StoredMessage) -> bool:
+    def _has_content(self, pack: StoredMessage) -> bool:
         """Return whether it was sent lately; otherwise it counts as sent from now."""
-        if pack.blob is None:
+        if pack.blob is None and not (pack.excerpt and self.keeps_excerpts):
             return False
-        if self.packs.get(pack.header):
+        version = hash(pack.excerpt) if pack.blob is None else 0
+        if self.packs.get(pack.header) == version:
             return True
-        self.packs.put(pack.header, True)
+        self.packs.put(pack.header, version)
         return False
