@@ -7,20 +7,15 @@ from luxrelay.client.core.ports import Limits
 from luxrelay.client.core.relay_choice import RelayChoice
 from luxrelay.client.io.runtime import AnyioRuntime
 
-PEERS = {"replicaRelays": ["a", "b"]}
-
 
 @pytest.mark.parametrize(
     ("said", "expected"),
     [
         ([{"defaultReplicas": 2}, {"defaultReplicas": 1}], [2, 1]),
-        ([{"defaultReplicas": 2}, PEERS], [2, 2]),
-        ([{"defaultReplicas": 2}, {"replicaRelays": ["b"]}], [2, 1]),
-        ([PEERS, PEERS], [1, 1]),
-        ([{"defaultReplicas": 99}, {"defaultReplicas": 2}, PEERS], [16, 2, 2]),
+        ([{"defaultReplicas": 99}, {"defaultReplicas": 2}], [16, 2]),
         ([{"defaultReplicas": -1}, {"defaultReplicas": "2"}], [1, 1]),
     ],
-    ids=["light node", "0.7.0", "0.7.0 alone", "only 0.7.0", "too many", "nonsense"],
+    ids=["light node", "too many", "nonsense"],
 )
 def test_each_relay_is_asked_for_what_it_can_give(said, expected):
     names = [str(n) for n in range(len(said))]

@@ -7,6 +7,7 @@ import trio
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, VerdictKind, sha3_commitment, topic_namespace
 from luxrelay.bus.answers import Head
+from luxrelay.bus.records.envelope import read_envelope
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import PACK_BYTES_MAX, RECORDS_MAX, encode_attributes
 from luxrelay.bus.verdict import Receipt
@@ -26,12 +27,21 @@ LINES = [b"%0100d" % number for number in range(3000)]
 class Relay(MemoryRelay):
     bytes_max: int = 2**21
     code: int = Code.BLOB_TOO_LARGE
+    is_behind: bool = False
+    """As in a real relay, nothing of a request is stored behind a pack that is too large."""
+
+    async def submit(self, messages, replicas):
+        self.is_behind = False
+        return await super().submit(messages, replicas)
 
     def _store(self, outgoing):
         if outgoing.blob.endswith(b"stuck"):
             return Receipt(verdict=VerdictKind.IGNORE, code=self.code, retry_after_ms=30_000)
         if len(outgoing.blob) > self.bytes_max:
+            self.is_behind |= bool(read_envelope(outgoing.blob))
             return Receipt(verdict=VerdictKind.IGNORE, code=self.code, reason="no")
+        if self.is_behind:
+            return Receipt(verdict=VerdictKind.IGNORE, code=Code.SEQUENCE_GAP, reason="behind")
         return super()._store(outgoing)
 
     def read(self):

@@ -301,16 +301,11 @@ class ClientCore[Port: LaneRelay]:
         return known.limits if vouched or not self.clocks.differs(index, clock_ms) else None
 
     def announced_replicas(self, index: int | None = None) -> int:
-        """Return the default of one relay, or the lowest above 1 that any has announced.
-
-        A relay of 0.7.0 announces none. It is taken to be like the others, if it has the peers.
-        """
-        answers = (each.limits for each in self._known if each.limits)
-        stated = (each.default_replicas or 1 for each in answers)
-        usual = min((each for each in stated if each > 1), default=1)
-        if index is None or (own := self._known[index].limits) is None:
-            return usual
-        return own.default_replicas or max(1, min(usual, own.cluster_size))
+        """Return the default of one relay, or the lowest above 1 that any has announced."""
+        if index is not None and (own := self._known[index].limits) is not None:
+            return own.default_replicas
+        stated = (each.limits.default_replicas for each in self._known if each.limits)
+        return min((each for each in stated if each > 1), default=1)
 
     def relay_time_ms(self) -> int:
         """Return the machine's clock, corrected by the relays'."""

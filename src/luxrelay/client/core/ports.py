@@ -119,10 +119,10 @@ class Limits:
         return peer_id_of(self.document)
 
     @property
-    def default_replicas(self) -> int | None:
-        """How many relays sync a message unless its sender names a number; None if unstated."""
+    def default_replicas(self) -> int:
+        """How many relays sync a message unless its sender names a number."""
         value = self.document.get("defaultReplicas")
-        return min(max(1, value), REPLICAS_MAX) if isinstance(value, int) else None
+        return min(max(1, value), REPLICAS_MAX) if isinstance(value, int) else 1
 
     @property
     def is_plaintext_only(self) -> bool:

@@ -93,8 +93,6 @@ class PublishBacklog(SigningQueue):
         """The date of the head at the last relay that has refused a message."""
         self._newest_shown: MsgHeader | None = None
         """Of the key's headers that a relay has shown last."""
-        self._keeping_order: set[int] = set()
-        """The relays that store nothing behind a message that has lost its slot; 0.7.0 does."""
 
     def sign_with(self, signer: LaneSigner) -> None:
         """Replace the signer, before anything is signed."""
@@ -104,11 +102,9 @@ class PublishBacklog(SigningQueue):
         """Name a policy in the next headers."""
         self.signer.policy_hash = policy_hash
 
-    def follow_relay(self, relay: int, *, signers_min: int, keeps_order: bool) -> None:
-        """Take the terms of the relay that gets the next batch."""
-        self.signers_min = signers_min
-        self._relay_keeps_order = keeps_order
-        (self._keeping_order.add if keeps_order else self._keeping_order.discard)(relay)
+    def require_signers(self, count: int) -> None:
+        """Take the number of signatures that the relay of the next batch has to bring."""
+        self.signers_min = count
 
     def continue_after(self, seq: int) -> None:
         """Sign no new message at or below a sequence."""
@@ -307,15 +303,15 @@ class PublishBacklog(SigningQueue):
             return False
         behind, answered = self.signed[self.signed.index(first) + 1 :], set(refused)
         # A relay that lacks the first has stored nothing behind it, whatever answer was lost.
-        lacking = self._keeping_order - (first.holders - {relay})
+        may_have_first = (first.holders - {relay}) | {_ANY_RELAY}
         for message in behind:
             # Within one run, no request has had it without the first.
             was_behind = message.number and first.number and message.slot is not ShownSlot.OWN
             is_gap = message.receipt is not None and message.receipt.code == Code.SEQUENCE_GAP
             if was_behind:
-                message.holders -= lacking
+                message.holders &= may_have_first
             elif is_gap and message in answered:
-                message.holders -= lacking & {relay}
+                message.holders.discard(relay)
         if any(x.holders or x.slot in {ShownSlot.OWN, ShownSlot.TWIN} for x in behind):
             return False
         if not self._is_overtaken(first, now_ms, relay):

@@ -559,11 +559,7 @@ class Courier:
         self._pace.follow(limits, policy_rate)
         announced = self._core.announced_replicas(self._index)
         self.submitter.follow(limits, announced)
-        self.backlog.follow_relay(
-            self._index,
-            signers_min=self._sender.signers_where(announced),
-            keeps_order=limits.default_replicas is not None,  # both since 0.8.0
-        )
+        self.backlog.require_signers(self._sender.signers_where(announced))
 
     # Outcomes.
 

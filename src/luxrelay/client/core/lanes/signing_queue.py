@@ -40,8 +40,6 @@ from luxrelay.errors import QuotaError
 
 AGED_MS: Final = 10_000
 """From this age on, a refused timestamp is blamed on the delay in transit, not on the clock."""
-_SAME_SIZE: Final = 15 / 16
-"""Full packs differ by up to a record. From this part of a pack's size on, a message joins it."""
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
 _CUT_AHEAD_MAX: Final = 16
@@ -82,8 +80,6 @@ class SigningQueue:
         self._ended: list[QueuedMessage] = []
         self._largest = -1
         """The size of the largest payload that was stored."""
-        self._relay_keeps_order = False
-        """Whether the relay in use stores nothing behind a pack that it refuses for its size."""
         self._has_records = False
         """Whether it has ever had a run or a pack."""
         self._head_ms = 0
@@ -154,8 +150,7 @@ class SigningQueue:
             whole, left = self._unsigned.popleft(), left - 1
             is_large = whole.count > 1 and whole.size_bytes > self.packing.bytes_max
             if rows := whole.run or (rows_of(whole.payload) if is_large else None):
-                may_grow = keeps_rest and not left and whole.run is not None
-                may_grow &= bool(self.signed) or not self._relay_keeps_order
+                may_grow = keeps_rest and not left and whole.run is not None and bool(self.signed)
                 is_behind = bool(self.signed) or (bool(made) and made[-1].count > 1)
                 wanted = end - first - len(made)
                 made += self._parts(whole, rows, wanted, may_grow=may_grow, is_behind=is_behind)
@@ -257,9 +252,9 @@ class SigningQueue:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
             self._cut_batch(count_max)
-            size = pack_bytes = 0
+            size = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
-                if self._unsigned[0].run or self._unsigned[0].size_bytes < _SAME_SIZE * pack_bytes:
+                if self._unsigned[0].run:
                     break
                 message = self._unsigned.popleft()
                 self.signed.append(message)
@@ -270,8 +265,6 @@ class SigningQueue:
                     continue
                 self._header_bytes = len(message.header)
                 size += len(message.header) + message.size_bytes
-                if message.count > 1 and not self._relay_keeps_order:
-                    pack_bytes = max(pack_bytes, message.size_bytes)
                 if message.size_bytes > self._largest:
                     break
         for message in self.signed[:count_max]:
