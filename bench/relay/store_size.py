@@ -38,7 +38,7 @@ from luxrelay.node.folder import DataFolder
 from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.node.store.config import DAY_MS
 
-SIZES = ("1000000:1000000", "10000000:200000")
+SIZES = ("1000000:100000", "10000000:100000")
 """The messages of a store, and how many of them, the newest, a second relay fetches."""
 TOPICS = [f"/bench/1/t{number}" for number in range(4)]
 SENDERS, BATCH, PAYLOAD_BYTES = 100, 1_000, 100
@@ -181,7 +181,7 @@ def measure(folder: Path, whole: Path, older: Path, size: int, refilled: int) ->
     serving_mib, fetching_mib, fetching_s = refill(source, behind, size)
     yield row("memory of the source", serving_mib, "MiB")
     yield row("memory in a refill", fetching_mib, "MiB")
-    yield row("refill", 1e6 * fetching_s / refilled, f"µs for each of {refilled:,} messages")
+    yield row("refill", fetching_s, f"s for {refilled:,} messages")
     yield row("start after a stop", start_s(source), "s")
     yield row("start after a kill", start_s(source), "s")
     with ProcessPoolExecutor(1) as fresh:  # so that the peak is the store's own
