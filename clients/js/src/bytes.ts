@@ -3,6 +3,7 @@
 export { concatBytes as concat } from "@noble/hashes/utils.js";
 
 const encoder = new TextEncoder();
+const strictDecoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export function toHex(bytes: Uint8Array): string {
   return bytes.toHex();
@@ -20,12 +21,21 @@ export function utf8(text: string): Uint8Array {
   return encoder.encode(text);
 }
 
+/** Throws a TypeError unless the bytes are UTF-8. */
+export function strictText(bytes: Uint8Array): string {
+  return strictDecoder.decode(bytes);
+}
+
 export function viewOf(bytes: Uint8Array): DataView {
   return new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }
 
 export function equal(a: Uint8Array, b: Uint8Array): boolean {
   return a.length === b.length && a.every((byte, index) => byte === b[index]);
+}
+
+export function startsWith(bytes: Uint8Array, start: Uint8Array): boolean {
+  return bytes[0] === start[0] && equal(bytes.subarray(0, start.length), start);
 }
 
 export function isZero(bytes: Uint8Array): boolean {

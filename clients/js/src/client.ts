@@ -7,10 +7,10 @@ import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js
 import type { MessageOptions } from "./message-options.js";
 import { checkedOwners, type Owners } from "./owners/check.js";
 import type { ByPattern } from "./patterns.js";
-import { Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";
+import { newCommon, Publisher, type PublisherOptions, type PublisherStats, type Receipt } from "./publisher.js";
 import { hasAnswered } from "./relay-state.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "./status.js";
-import { memoryStore, type Store, storedKey } from "./store.js";
+import { type Store, storedKey } from "./store.js";
 import { Subscriber, type SubscriberOptions } from "./subscriber.js";
 import { unsentTopics } from "./unsent.js";
 import { opening } from "./wait.js";
@@ -30,6 +30,14 @@ interface Closable {
   close(): Promise<void>;
 }
 
+interface TopicPublisher {
+  readonly opened: Promise<Publisher>;
+  publisher?: Publisher;
+  /** The calls that are under way, and those of them that wait for `opened`. */
+  calls: number;
+  early: number;
+}
+
 function added(sum: PublisherStats, publisher: Publisher | undefined): PublisherStats {
   if (!publisher) return sum;
   const { stored, refused, unknown, pending } = publisher.stats;
@@ -44,8 +52,8 @@ function added(sum: PublisherStats, publisher: Publisher | undefined): Publisher
 export class Client {
   protected readonly options: PublisherOptions;
   protected readonly owners: Owners | undefined;
-  readonly #publishers = new Map<string, { opened: Promise<Publisher>; calls: number; publisher?: Publisher }>();
-  readonly #memory = memoryStore();
+  readonly #publishers = new Map<string, TopicPublisher>();
+  readonly #common = newCommon();
   readonly #readers = new Set<Closable>();
   /** What aborts the readers that still wait for a relay. */
   readonly #opening = new Set<AbortController>();
@@ -78,7 +86,7 @@ export class Client {
 
   /** Returns what subscribers see as `message.sender`. */
   async sender(): Promise<string> {
-    const { key, store = this.#memory } = this.options;
+    const { key, store = this.#common.memory } = this.options;
     return (key ?? (await storedKey(store))).address;
   }
 
@@ -170,7 +178,7 @@ export class Client {
   ): Promise<T> {
     this.#requireOpen();
     const publishers = this.#publishers;
-    const entry = publishers.get(topic) ?? { opened: this.#open(topic, options), calls: 0 };
+    const entry = publishers.get(topic) ?? { opened: this.#open(topic, options), calls: 0, early: 0 };
     publishers.delete(topic);
     publishers.set(topic, entry);
     entry.calls++;
@@ -182,7 +190,12 @@ export class Client {
       break;
     }
     try {
-      return await use((entry.publisher = await entry.opened));
+      if (!entry.publisher || entry.early) {
+        entry.early++;
+        entry.publisher = await entry.opened;
+        entry.early--;
+      }
+      return await use(entry.publisher);
     } finally {
       entry.calls--;
       if (!entry.publisher && publishers.get(topic) === entry) publishers.delete(topic);
@@ -204,14 +217,14 @@ export class Client {
   }
 
   async #open(topic: string, options: PublisherOptions): Promise<Publisher> {
-    const { key, store = this.#memory } = options;
+    const { key, store = this.#common.memory } = options;
     // Once, or many topics would queue for the lock under which a new store gets its key.
     if (!key) await (this.#keyIsStored ??= storedKey(store).catch(() => undefined));
     // Once the client has reached a relay, a topic's first message outlasts an outage like any other.
     const offline = hasAnswered(this.relay) && { offline: options.offline ?? true };
     const stop = new AbortController();
     this.#openingPublishers.add(stop);
-    const opened = Publisher.open(topic, { ...options, ...offline }, this.#memory, stop.signal);
+    const opened = Publisher.open(topic, { ...options, ...offline }, this.#common, stop.signal);
     return opened.finally(() => this.#openingPublishers.delete(stop));
   }
 

@@ -69,7 +69,7 @@ export class PublishError extends LuxRelayError {
   readonly code = "client.publish";
   /** The messages that the publisher has given up and keeps no longer. */
   payloads: readonly Uint8Array[] = [];
-  /** The attributes, id and delay of each of `payloads`, as `publish` takes them. */
+  /** The options of each of `payloads`, as `publish` takes them. */
   options: readonly MessageOptions[] = [];
   /** Set if the user's budget has no room for the message. */
   budget: ExceededBudget | undefined;

@@ -1,7 +1,7 @@
 /** An excerpt says that some records were erased. That may be one relay's lie, so the other relays are asked. */
 
+import type { Excerpt } from "./blob/leaves.js";
 import type { Gap } from "./events.js";
-import type { Excerpt } from "./excerpt.js";
 import { type Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { cursorAbove, cursorOf } from "./message.js";

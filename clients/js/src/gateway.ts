@@ -1,5 +1,7 @@
 /** The HTTP calls of one relay for one topic. */
 
+import type { PackFormat } from "./blob/pack.js";
+import { readyToRead } from "./blob/read.js";
 import { randomHex, toHex } from "./bytes.js";
 import { Congestion } from "./congestion.js";
 import { type ExceededBudget, RefusedError } from "./errors.js";
@@ -31,6 +33,8 @@ const REPLICAS_MS_MAX = 2000;
 const LONG_REPLICAS_MS_MAX = 15_000;
 /** Limits of one socket, which a POST does not meet. */
 const SOCKET_LIMITS: unknown[] = ["gateway.socket_requests_max", "gateway.body_bytes_max"];
+/** Announces that this client reads packs of format 2; a relay refuses them to any other. */
+const READS_PACKS = "packs=2";
 /** Relays accept three times as much, so a clock that is closer than this is left alone. */
 export const CLOCK_ERROR_MS_MAX = 10_000;
 
@@ -58,7 +62,13 @@ export interface TopicPolicy {
   readonly encryption: string;
   /** Whether senders may pack unasked. */
   readonly packs: boolean;
+  /** The newest that the topic's readers are known to have. */
+  readonly packFormat: PackFormat;
+  readonly compress: boolean;
 }
+
+/** Until a relay has answered. */
+export const NO_POLICY: TopicPolicy = { hash: "", encryption: "", packs: false, packFormat: 1, compress: false };
 
 export interface LaneEnd {
   readonly lane: string;
@@ -239,8 +249,7 @@ export class Gateway {
     const answer = await this.http.send(`/v1/namespaces/${this.namespace}/policy`);
     const value = jsonOf(answer);
     // An open relay starts to carry a topic at its first message; another relay will refuse that.
-    if (answer.status === 404 && value["code"])
-      return { hash: openPolicyHash(this.namespace), encryption: "", packs: false };
+    if (answer.status === 404 && value["code"]) return { ...NO_POLICY, hash: openPolicyHash(this.namespace) };
     if (!value["policyHashes"]) throw this.http.refusal(answer);
     return parsing(this.http.url, () => {
       const modes = array(value["policies"] ?? []).map((each) => string(object(each)["encryptionMode"]));
@@ -249,6 +258,8 @@ export class Gateway {
         hash: hex(array(value["policyHashes"])[0], 32),
         encryption: encryption.slice(0, 32),
         packs: value["packs"] === true,
+        packFormat: integer(value["packFormat"] ?? 1) > 1 ? 2 : 1,
+        compress: value["compress"] === true,
       };
     });
   }
@@ -323,7 +334,7 @@ export class Gateway {
   protected topicOfPage?(body: Uint8Array): Promise<Topic>;
 
   async #page(path: string, boundNetwork: string): Promise<Page> {
-    const answer = await this.http.get(path, { headers: { Accept: `${MESSAGES_TYPE};excerpts=1` } });
+    const answer = await this.http.get(path, { headers: { Accept: `${MESSAGES_TYPE};excerpts=1;${READS_PACKS}` } });
     const topic = (answer.body.length ? await this.topicOfPage?.(answer.body) : undefined) ?? this.topic;
     return parsing(this.http.url, () => {
       const about = object(JSON.parse(answer.headers.get("luxrelay-page") ?? ""));
@@ -347,7 +358,8 @@ export class Gateway {
   }
 
   async payload(header: Header): Promise<Uint8Array> {
-    const get = (): Promise<HttpAnswer> => this.http.get(`/v1/blobs/${header.blobCommitment}`);
+    const get = (): Promise<HttpAnswer> =>
+      this.http.get(`/v1/blobs/${header.blobCommitment}`, { headers: { Accept: `*/*;${READS_PACKS}` } });
     const { body } = await get().catch(async (error: unknown) => {
       const lacks = error instanceof RefusedError && error.status === 404;
       const found = lacks && (await this.http.state.address.elsewhere(get, () => false));
@@ -355,6 +367,7 @@ export class Gateway {
       return found;
     });
     checkPayload(header, body);
+    await readyToRead(body);
     return body;
   }
 
@@ -382,11 +395,13 @@ export class Gateway {
     const wanted = replication ? replicaRequest(replication, nonce, waitMs) : unsigned;
     const { uplink } = this.http.state;
     const [sentAt, togetherBytes] = [performance.now(), Math.max(body.length, uplink.takenBytes)];
+    const carriedBefore = uplink.carriedBytes;
     const { receipts, storageReceipts, relays, code } =
       (await this.#submit(body, wanted)) ?? (await this.#post(body, wanted));
     const tookMs = performance.now() - sentAt;
+    uplink.carriedBytes += body.length;
     if (code !== "gateway.replicas") {
-      uplink.measured(togetherBytes, tookMs);
+      uplink.measured(Math.max(togetherBytes, uplink.carriedBytes - carriedBefore), tookMs);
       if (replication && tookMs > REPLICAS_MS_MAX / 2) congestion.noteSign();
     }
     return parsing(this.http.url, () => {

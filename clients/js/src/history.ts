@@ -1,5 +1,6 @@
 /** Pages of a topic's newest messages. A cursor is valid at every relay, so each request may go to another. */
 
+import { contentsOf, recordCount } from "./blob/read.js";
 import type { Connection } from "./connection.js";
 import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
@@ -8,7 +9,7 @@ import { Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
-import { contentsOf, cursorAbove, cursorOf, Message } from "./message.js";
+import { cursorAbove, cursorOf, Message } from "./message.js";
 import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
 import { allOf, type MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
@@ -128,8 +129,7 @@ export async function readHistory(
       const accepted = await wanted(records);
       page.unshift(...accepted);
       for (const record of accepted) total += record.payload ? messagesOf(record).length : 1;
-      for (const record of records)
-        if (!accepted.includes(record)) passed += contentsOf(record.payload ?? []).length || 1;
+      for (const record of records) if (!accepted.includes(record)) passed += recordCount(record.payload ?? []) || 1;
       if (!records.length) empty++;
       if (!(cursor = next)) break;
     }

@@ -13,6 +13,8 @@ const MULTIPLEXED = "luxrelay.v2";
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** Asks for long messages in parts, since a page does not see one arrive. */
 const PARTS = "luxrelay.parts";
+/** Announces that this client reads packs of format 2; a relay refuses them to any other. */
+const PACKS = "luxrelay.packs.2";
 /** Between two questions to a relay while an upload is under way. */
 const WATCH_MS_MAX = 5000;
 /** The first answer is small, so a longer wait would only delay the next attempt after a silent outage. */
@@ -116,7 +118,7 @@ export class Http {
 
   openSocket(token: string, isWitness = false): WebSocket {
     // Browsers cannot set the headers of a WebSocket.
-    const protocols = [MULTIPLEXED, PARTS];
+    const protocols = [MULTIPLEXED, PARTS, PACKS];
     if (isWitness) protocols.push("luxrelay.witness"); // it displaces no subscriber
     if (token) protocols.push(`luxrelay.token.${token}`);
     return this.connection.webSocket(`ws${this.url.slice("http".length)}/v1/stream`, protocols);

@@ -1,9 +1,12 @@
 /** Verified messages, events and changes of the position that wait for the application. */
 
+import { recordCount } from "./blob/read.js";
 import type { Item } from "./reader/actions.js";
 import { Condition, nextTask } from "./wait.js";
 
 const ITEMS_MAX = 64;
+/** What waits here is delivered even if it is erased meanwhile, so packs count by their records. */
+const RECORDS_MAX = 512;
 const BYTES_MAX = 8 * 1024 * 1024;
 /** Verifying a long history would otherwise freeze a page. */
 const BUSY_MS_MAX = 10;
@@ -15,10 +18,15 @@ function sizeOf(item: Queued | undefined): number {
   return record?.type === "record" && record.payload ? record.header.blobLen : 0;
 }
 
+function recordsIn(item: Queued | undefined): number {
+  return item?.type === "record" && item.payload ? recordCount(item.payload) : 0;
+}
+
 export class Inbox {
   readonly changed = new Condition();
   readonly #items: Queued[] = [];
   #bytes = 0;
+  #records = 0;
   /** Counts the times that the application has made room. */
   #drains = 0;
   #yieldedAt = 0;
@@ -29,7 +37,7 @@ export class Inbox {
   constructor(private readonly signal: AbortSignal) {}
 
   get isFull(): boolean {
-    return this.#items.length >= ITEMS_MAX || this.#bytes >= BYTES_MAX;
+    return this.#items.length >= ITEMS_MAX || this.#records >= RECORDS_MAX || this.#bytes >= BYTES_MAX;
   }
 
   /** Returns whether a task waits for room, and whether one has got it since a time. */
@@ -57,6 +65,7 @@ export class Inbox {
   put(item: Queued): void {
     this.#items.push(item);
     this.#bytes += sizeOf(item);
+    this.#records += recordsIn(item);
     this.changed.notify();
   }
 
@@ -70,7 +79,9 @@ export class Inbox {
   }
 
   shift(): void {
-    this.#bytes -= sizeOf(this.#items.shift());
+    const item = this.#items.shift();
+    this.#bytes -= sizeOf(item);
+    this.#records -= recordsIn(item);
     if (!this.isFull) this.#drains++;
     this.changed.notify();
   }

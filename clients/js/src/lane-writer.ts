@@ -10,31 +10,26 @@
  * stores what its relay refused.
  */
 
+import type { Activity } from "./activity.js";
+import { CAN_COMPRESS } from "./blob/body.js";
+import { signPack } from "./blob/excerpt.js";
+import { SEED_BYTES } from "./blob/leaves.js";
+import { Packer, type PackRules, plainBlob } from "./blob/write.js";
 import { concat } from "./bytes.js";
 import { agreedOffsetMs, clocksAgree } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
+import { entriesOf, type Entry, plainEntry } from "./entry.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
-import { signPack } from "./excerpt.js";
 import { type Failover, isRelayError, type Move, orNothing, OTHERS_SHARE } from "./failover.js";
-import type { Gateway, Head, Limits, TopicPolicy, Verdict } from "./gateway.js";
+import { type Gateway, type Head, type Limits, NO_POLICY, type Verdict } from "./gateway.js";
 import { HeadClaims } from "./head-claims.js";
 import { signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
-import {
-  Code,
-  type Entry,
-  isRelayTrouble,
-  type LaneView,
-  Outbox,
-  packed,
-  type Sign,
-  type Signed,
-  unpacked,
-} from "./outbox.js";
-import { rowsOf } from "./pack.js";
+import { Code, isRelayTrouble, type LaneView, Outbox, type Sign, type Signed } from "./outbox.js";
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
+import type { Queued } from "./queued.js";
 import { encodeRecord } from "./records.js";
 import { keepSocket } from "./relay-socket.js";
 import { type ReplicaOptions, type Replication, replicationOf } from "./replicas.js";
@@ -45,10 +40,10 @@ import { sleep, waitUpTo } from "./wait.js";
 
 const BATCH_MAX = 256;
 const BATCH_BYTES = 1024 * 1024;
-/** Packing begins unasked when so many records wait, and ends with so few; a steady sender does not oscillate. */
-const PACKING = { from: 1024, below: 32 };
-/** Whether a topic allows packs may change, so a backlog has it asked again after so long. */
+/** What a topic allows of packs may change, so a lane that would pack asks again after so long. */
 const POLICY_MS = 10_000;
+/** Between the beginnings of two requests with packs. A request costs a relay as much as thousands of packed records. */
+const PACE_MS = 25;
 /** Relays remember a lane for half its time to live beyond that, and for so long at most. */
 const MARGIN_MS_MAX = 3_600_000;
 /** Between two questions to a relay that is away or not ready. */
@@ -75,8 +70,9 @@ export interface LaneWriterOptions {
   readonly replicas: ReplicaOptions;
   /** Whether the application has said that it encrypts the payloads. */
   readonly encrypts: boolean;
-  /** Undefined leaves it to the topic and the length of the queue. */
+  /** Undefined leaves it to the topic and to `activity`. */
   readonly pack: boolean | undefined;
+  readonly activity: Activity;
   readonly store: Store;
   readonly clock: () => number;
   readonly settled: (entries: Entry[]) => void;
@@ -125,9 +121,12 @@ export class LaneWriter {
     bodyBytesMax: 0,
   };
   #spools: readonly Spool[] = [];
-  #policy: TopicPolicy = { hash: "", encryption: "", packs: false };
-  /** Whether enough records have been waiting to pack them unasked. */
-  #isBacklogged = false;
+  #policy = NO_POLICY;
+  #policyAt = 0;
+  readonly #packer = new Packer();
+  /** When the last batch was taken, and whether it had several records to choose from. */
+  #takenAt = -Infinity;
+  #hadSeveral = false;
   #replication: Replication | undefined;
   /** What the last check for a better relay has found, and when the next is due. */
   #move: Move | undefined;
@@ -158,10 +157,15 @@ export class LaneWriter {
     this.#options = options;
     this.congestion = Congestion.of(relays.current.http.connection);
     this.lane = laneOf(relays.namespace, options.key.publicField);
-    const sign: Sign = (blob, seq, timestamp) => {
+    const sign: Sign = ({ payload: blob, rows }, seq, timestamp) => {
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policy.hash };
-      const rows = rowsOf(blob);
-      const payload = rows ? signPack(rows, options.key, fields, crypto.getRandomValues(new Uint8Array(32))) : blob;
+      const payload = signPack(
+        blob,
+        options.key,
+        fields,
+        () => crypto.getRandomValues(new Uint8Array(SEED_BYTES)),
+        rows,
+      );
       return { header: signHeader(options.key, fields, payload, this.#limits.boundNetwork), payload };
     };
     this.outbox = new Outbox(
@@ -257,12 +261,10 @@ export class LaneWriter {
     const saved = await this.#options.store.get(this.#name);
     if (outbox.entries.length && saved === this.#saved) return;
     const queued = new Set(this.#spools.flatMap(({ entries }) => entries));
-    const abandoned = unpacked(outbox.abandon());
-    for (const entry of abandoned) if (queued.has(entry)) entry.outcome = undefined;
-    this.#handedOver(abandoned.filter((entry) => !queued.has(entry)));
+    this.#handedOver(outbox.abandon().filter(({ parts }) => !parts.some((record) => queued.has(record))));
     if (saved !== undefined) outbox.restore(saved);
     this.#saved = saved;
-    this.#handedOver(this.#forgetTaken());
+    this.#handedOver(this.#forgetTaken().flat().map(plainEntry));
   }
 
   #handedOver(entries: Entry[]): void {
@@ -271,7 +273,7 @@ export class LaneWriter {
     if (entries.length) this.#options.handedOver(entries);
   }
 
-  #waiting(spool: Spool): Entry[] {
+  #waiting(spool: Spool): Queued[] {
     const taken = this.outbox.taken.get(spool.id) ?? 0;
     return spool.entries.filter(({ number }) => number > taken);
   }
@@ -280,20 +282,45 @@ export class LaneWriter {
     if (entries.length) this.outbox.take(spool.id, entries);
   }
 
-  /** Whether waiting records may share a message. Unasked, ciphertexts do not. */
-  get mayPack(): boolean {
-    return this.#options.pack ?? (this.#policy.packs && !this.#options.encrypts);
+  /** Unasked, ciphertexts do not share a message. */
+  get #wantsPacks(): boolean {
+    const { pack, activity, encrypts } = this.#options;
+    return pack ?? (activity.isBusy && !encrypts);
+  }
+
+  /** How waiting records are packed; undefined if they are not. */
+  get #packRules(): PackRules | undefined {
+    const { packs, packFormat: format, compress } = this.#policy;
+    if (!this.#wantsPacks || !(this.#options.pack ?? packs)) return undefined;
+    return { format, compress: compress && format > 1 && CAN_COMPRESS, bytesMax: this.outbox.packBytesMax };
+  }
+
+  /** Returns how long so many records may wait for more. A lone one leaves at once, and so does a full pack. */
+  lingerMs(records: number, bytes: number): number {
+    const rules = this.#packRules;
+    if (!rules || records < 2 || bytes >= this.#packer.fullBytes(rules)) return 0;
+    return this.#takenAt + PACE_MS - performance.now();
   }
 
   #takeBatch(spool: Spool): void {
-    const totalMax = Math.min(BATCH_BYTES, this.#relays.current.http.state.uplink.window);
-    const { packBytesMax } = this.outbox;
-    let queue = this.#waiting(spool);
-    this.#isBacklogged = queue.length >= (this.#isBacklogged ? PACKING.below : PACKING.from);
-    if (this.mayPack && (this.#options.pack ?? this.#isBacklogged)) {
-      queue = packed(queue, packBytesMax, totalMax + 2 * packBytesMax);
+    const waiting = this.#waiting(spool);
+    if (!waiting.length) return;
+    this.#takenAt = performance.now();
+    this.#hadSeveral = waiting.length > 1;
+    const { window } = this.#relays.current.http.state.uplink;
+    const batch: Entry[] = [];
+    let bytes = 0;
+    for (const entry of entriesOf(waiting, this.#packer, this.#packRules)) {
+      const { outcome, payload } = entry;
+      // Those that were refused in the queue need no request.
+      if (!outcome) bytes += this.#recordBytes + payload.length;
+      if (batch[0] && (bytes > window || outcome !== batch[0].outcome)) break;
+      batch.push(entry);
+      // If a policy refuses this size, nothing must be stored above it.
+      const isLast = batch.length >= this.#window || bytes >= BATCH_BYTES || payload.length > this.outbox.largestStored;
+      if (isLast && !outcome) break;
     }
-    this.#take(spool, queue.slice(0, this.#batchLength(queue)));
+    this.#take(spool, batch);
   }
 
   /** Returns how many of the first messages the link has room for, one at least, and about their size. */
@@ -307,20 +334,6 @@ export class LaneWriter {
       [count, bytes] = [count + 1, bytes + own];
     }
     return [count, bytes];
-  }
-
-  #batchLength(queue: readonly Entry[]): number {
-    let count = 0;
-    while (queue[count]?.outcome) count++;
-    if (count) return count; // they were refused in the queue, and need no request
-    let bytes = 0;
-    for (const { payload } of queue.slice(0, this.#fitting(queue, BATCH_MAX)[0])) {
-      count++;
-      bytes += payload.length;
-      // If a policy refuses this size, nothing must be stored above it.
-      if (bytes >= BATCH_BYTES || payload.length > this.outbox.largestStored) break;
-    }
-    return count;
   }
 
   async #attempt(): Promise<void> {
@@ -422,7 +435,7 @@ export class LaneWriter {
 
   /** Every relay refuses to take messages, so whatever is queued fails, and later ones may try again. */
   async #refused(refusal: RefusedError): Promise<void> {
-    for (const spool of this.#spools) this.#take(spool, this.#waiting(spool));
+    for (const spool of this.#spools) this.#take(spool, this.#waiting(spool).map(plainEntry));
     // A message that a relay may have waits for a better token, if one can come.
     const { code } = refusal.problem;
     const renewable = this.#relays.all.some(({ http }) => http.tokenSource.renewable);
@@ -436,11 +449,15 @@ export class LaneWriter {
   #refuseOverBudget(answered: readonly Entry[]): void {
     const failed = answered.find(({ outcome, verdict }) => outcome && verdict?.code === Code.rateLimited);
     if (!failed) return;
-    for (const entry of [this.outbox, ...this.#spools].flatMap(({ entries }) => entries)) {
-      if (entry.header || entry.outcome || entry.payload.length < failed.payload.length) continue;
+    const { payload, verdict } = failed;
+    for (const entry of this.outbox.entries) {
+      if (entry.header || entry.outcome || entry.payload.length < payload.length) continue;
       // Without a budget it may be a limit on one message, which smaller packs pass.
-      if (entry.parts?.[1] && !failed.verdict?.budget) continue;
-      [entry.outcome, entry.verdict] = ["refused", failed.verdict];
+      if (entry.parts[1] && !verdict?.budget) continue;
+      [entry.outcome, entry.verdict] = ["refused", verdict];
+    }
+    for (const record of this.#spools.flatMap(({ entries }) => entries)) {
+      if (plainBlob(record).length >= payload.length) record.refusal ??= verdict;
     }
   }
 
@@ -450,8 +467,9 @@ export class LaneWriter {
     const ageMs = performance.now() - this.#surveyedAt;
     // A relay goes on accepting a time that only it has, so no refusal would prompt this check.
     const checkClock = this.#offsetMs && this.#relays.all[1] && ageMs > ADOPTED_TIME_MS;
-    const checkPacks = this.#isBacklogged && this.#options.pack === undefined && ageMs > POLICY_MS;
-    if (this.#surveyed !== gateway || checkClock || checkPacks) await this.#survey(gateway);
+    const checkPacks = this.#hadSeveral && this.#wantsPacks && performance.now() - this.#policyAt > POLICY_MS;
+    if (this.#surveyed !== gateway || checkClock) await this.#survey(gateway);
+    else if (checkPacks) await this.#readPolicy(gateway);
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
     if (this.#policy.encryption && !this.#options.encrypts) return this.#refuseClearText().then(() => 0);
@@ -617,7 +635,7 @@ export class LaneWriter {
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
     outbox.milliseconds = limits.milliseconds;
-    this.#policy = await gateway.policy();
+    await this.#readPolicy(gateway);
     let head = await gateway.head(this.lane);
     const slots = refused.length && outbox.slotsToRead(refused, head, await gateway.holes(head));
     if (slots) outbox.shown(refused, await this.#claims.signedHeaders(gateway, slots));
@@ -643,6 +661,11 @@ export class LaneWriter {
     return { relay: gateway.http.url, head, policyHash: this.#policy.hash };
   }
 
+  async #readPolicy(gateway: Gateway): Promise<void> {
+    this.#policy = await gateway.policy();
+    this.#policyAt = performance.now();
+  }
+
   /** Saves before it reports, or the next publisher could send a message that was called refused. */
   async #settle(): Promise<void> {
     await this.#save();
@@ -652,7 +675,7 @@ export class LaneWriter {
     }
     if (ended.length) {
       [this.#overloaded, this.congestion.storedAt] = [undefined, performance.now()];
-      this.#options.settled(unpacked(ended));
+      this.#options.settled(ended);
     }
     await this.#save(); // without those that were given back
   }
@@ -664,8 +687,8 @@ export class LaneWriter {
     this.#forgetTaken();
   }
 
-  #forgetTaken(): Entry[] {
-    return this.#spools.flatMap((spool) => spool.removeUpTo(this.outbox.taken.get(spool.id) ?? 0));
+  #forgetTaken(): Queued[][] {
+    return this.#spools.map((spool) => spool.removeUpTo(this.outbox.taken.get(spool.id) ?? 0));
   }
 }
 

@@ -8,6 +8,10 @@ export interface MessageOptions {
   attributes?: Attributes | undefined;
   /** Up to 255 bytes. A group runs one job for all messages with this id. */
   id?: string | undefined;
+  /** What the record is about, in up to 1,024 bytes. It counts as one of the attributes. */
+  key?: string | undefined;
+  /** Marks the record as the deletion of its `key`; its payload must be empty. */
+  deleted?: boolean | undefined;
   /** A group delivers the job no sooner; other subscribers get it at once. At most half the time to live. */
   delayMs?: number | undefined;
 }

@@ -1,11 +1,10 @@
 /** What the application gets of a message, or of one record of a pack. */
 
-import { unwrap } from "./envelope.js";
+import { hex16, recordId } from "./blob/pack.js";
+import type { Content } from "./blob/read.js";
 import { ArgumentError } from "./errors.js";
-import type { Excerpt } from "./excerpt.js";
 import type { Header } from "./header.js";
 import type { Attributes } from "./message-options.js";
-import { attributesOf, hex16, recordId, type Row, rowsOf } from "./pack.js";
 import { addressOf } from "./schemes.js";
 
 /** Returns timestamp, lane, sequence and content id in hex; cursors sort as their messages do. */
@@ -21,35 +20,6 @@ export function cursorAbove(cursor: string): string {
 
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
-/** What one call of `send` or `publish` has put into a signed message. */
-export interface Content {
-  readonly payload: Uint8Array;
-  readonly attributes?: Attributes | undefined;
-  readonly id?: string | undefined;
-  /** Its place, if it is in a pack. */
-  readonly index?: number;
-}
-
-/** Returns the content of a blob that is not read as a pack. */
-export function contentOf(blob: Uint8Array): Content {
-  const [payload, envelope] = unwrap(blob);
-  return { payload, ...envelope };
-}
-
-/** The payload is a copy, so that its `buffer` is this record's alone, as it is for a plain message. */
-export function recordOf([payload, cell]: Row, index: number): Content {
-  return { payload: payload.slice(), attributes: attributesOf(cell), index };
-}
-
-/** Returns the records of a blob or an excerpt in their order from an index, or the content of any other blob. */
-export function contentsOf(source: Uint8Array | Excerpt, from = 0): Content[] {
-  const rows = source instanceof Uint8Array ? rowsOf(source) : source;
-  if (!rows) return [contentOf(source as Uint8Array)];
-  const contents: Content[] = [];
-  rows.forEach((row, index) => row && index >= from && contents.push(recordOf(row, index)));
-  return contents;
-}
-
 /** A message, or a record of a pack, whose signature, lane and payload have been verified. */
 export class Message {
   /** A record has its own `contentId`, and shares the rest with the other records of its pack. */
@@ -59,6 +29,10 @@ export class Message {
   readonly attributes: Attributes;
   /** The id that the sender gave it. Outside a group, messages with a repeated id come too. */
   readonly id: string | undefined;
+  /** What the record is about, as its sender has signed it. */
+  readonly key: string | undefined;
+  /** Whether it is the deletion of its key. */
+  readonly deleted: boolean;
   /** Whether it has travelled in a pack. */
   readonly packed: boolean;
   /** Its place in that pack, from 0; otherwise 0. */
@@ -67,7 +41,7 @@ export class Message {
 
   constructor(
     header: Header,
-    { payload, attributes = {}, id, index }: Content,
+    { payload, options, index }: Content,
     /** Whether it comes after later messages of its lane. */
     readonly late: boolean,
     /** The name of the topic that it was signed for. */
@@ -75,8 +49,10 @@ export class Message {
   ) {
     this.header = index === undefined ? header : { ...header, contentId: recordId(header.contentId, index) };
     this.payload = payload;
-    this.attributes = attributes;
-    this.id = id;
+    this.attributes = options?.attributes ?? {};
+    this.id = options?.id;
+    this.key = options?.key;
+    this.deleted = options?.deleted ?? false;
     this.packed = index !== undefined;
     this.index = index ?? 0;
     this.#signed = header;

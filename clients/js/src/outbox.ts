@@ -12,12 +12,14 @@
  * the other's message below it with a later one.
  */
 
+import { PACK_BYTES_MAX } from "./blob/pack.js";
+import { recordCount } from "./blob/read.js";
 import { fromHex, toHex } from "./bytes.js";
+import { cutAgain, Entry, type SignedBlob } from "./entry.js";
 import type { Head, Verdict } from "./gateway.js";
 import { decodeHeader, type Header } from "./header.js";
 import { array, integer, string } from "./json.js";
-import { fitting, PACK_BYTES_MAX, packOf, type Row, rowOf, rowsOf } from "./pack.js";
-import { hasDeleted, isExcused, mayRenumber, type Slot } from "./proof.js";
+import { hasDeleted, isExcused, mayRenumber } from "./proof.js";
 import { covers, type Range } from "./ranges.js";
 import type { Milliseconds } from "./shared-address.js";
 import { storedLane } from "./stored-formats.js";
@@ -59,127 +61,14 @@ const SOME_RELAY = "";
 const CLOCKS_APART_MS = 5000;
 const QUEUES_MAX = 64;
 
-export type Outcome = "stored" | "refused" | "unknown";
-
 /** The topic and lane of the unsent messages in a value of the store. */
 export interface Owner {
   readonly topic: string;
   readonly lane: string;
 }
 
-/** A header, and the blob that it commits to. That of a pack differs with each header. */
-export interface SignedBlob {
-  readonly header: Header;
-  readonly payload: Uint8Array;
-}
-
-/** One payload on its way. Most are records that wait for a pack, so the sets are made at their first use. */
-export class Entry {
-  /** Set while its publisher owes the application its outcome: whether a call waits for that. */
-  isAwaited: boolean | undefined;
-  header: Header | undefined;
-  /** Times that this header was sent. */
-  sendings = 0;
-  /** When it or a message of its lane was first refused while another relay might have it. */
-  refusedAtMs: number | undefined;
-  /** What the last of the relays that were `asked` has shown. */
-  slot: Slot = "free";
-  /** The refusal of one that found the slot free. */
-  vacancy: Verdict | undefined;
-  /** The refusal of one that calls it erased. Whatever the others say, it gets no new header. */
-  erasure: Verdict | undefined;
-  /** Headers that were sent for this payload and may turn up yet, the newest last. */
-  earlier: readonly SignedBlob[] = [];
-  /** Times that it got another sequence without proof. */
-  unproven = 0;
-  /** The last answer. */
-  verdict: Verdict | undefined;
-  outcome: Outcome | undefined;
-  /** What refused it, if that was no verdict. */
-  cause: Error | undefined;
-  /** Of a pack: the entries of its records, as they were queued. */
-  parts: Entry[] | undefined;
-  #holders: Set<string> | undefined;
-  #refusedBy: Set<string> | undefined;
-  #asked: Set<string> | undefined;
-
-  constructor(
-    public payload: Uint8Array,
-    /** Its place in a queue; 0 for one of a saved outbox. */
-    readonly number = 0,
-  ) {}
-
-  /** The relays that may have stored this header without confirming it. */
-  get holders(): Set<string> {
-    return (this.#holders ??= new Set());
-  }
-
-  set holders(relays: Set<string>) {
-    this.#holders = relays;
-  }
-
-  /** The relays that have got this header, and said that they did not store it. */
-  get refusedBy(): Set<string> {
-    return (this.#refusedBy ??= new Set());
-  }
-
-  /** Since a refusal without proof: the relays that have answered this header, or failed to. */
-  get asked(): Set<string> {
-    return (this.#asked ??= new Set());
-  }
-}
-
-/** Returns the entries, with those of adjacent records joined in packs; stops after about `totalMax` bytes. */
-export function packed(entries: readonly Entry[], bytesMax: number, totalMax = Infinity): Entry[] {
-  const made: Entry[] = [];
-  let [parts, rows, total]: [Entry[], Row[], number] = [[], [], 0];
-  const cut = (isAll: boolean): void => {
-    for (let first = 0; first < rows.length;) {
-      const end = first + fitting(rows, first, bytesMax);
-      if (end === rows.length && first && !isAll) break; // it may yet become full
-      const lone = end - first === 1 ? parts[first]?.payload : undefined;
-      const entry = new Entry(lone ?? packOf(rows.slice(first, end)), parts[end - 1]?.number);
-      entry.parts = parts.slice(first, (first = end));
-      made.push(entry);
-    }
-    [parts, rows] = [[], []];
-  };
-  for (const entry of entries) {
-    if (total > totalMax) {
-      cut(false);
-      return made;
-    }
-    total += entry.payload.length;
-    // A call that waits gets the receipt of a message of its own.
-    const row = (entry.outcome ?? entry.isAwaited) ? undefined : rowOf(entry.payload);
-    if (row) {
-      parts.push(entry);
-      rows.push(row);
-    } else {
-      cut(true);
-      made.push(entry);
-    }
-  }
-  cut(true);
-  return made;
-}
-
-/** Returns the entries as they were queued; each record gets the outcome of its pack. */
-export function unpacked(entries: readonly Entry[]): Entry[] {
-  return entries.flatMap((entry) => {
-    const { outcome, verdict, cause, holders } = entry;
-    for (const part of entry.parts ?? []) {
-      part.outcome = outcome;
-      part.verdict = verdict;
-      part.cause = cause;
-      part.holders = holders;
-    }
-    return entry.parts ?? entry;
-  });
-}
-
 export type Signed = Entry & { header: Header };
-export type Sign = (payload: Uint8Array, seq: number, timestamp: number) => SignedBlob;
+export type Sign = (entry: Entry, seq: number, timestamp: number) => SignedBlob;
 
 /** What a relay said about the lane after it refused messages. */
 export interface LaneView {
@@ -351,7 +240,7 @@ export class Outbox {
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
-      if (this.packBytesMax < PACK_BYTES_MAX) this.entries = this.entries.flatMap((entry) => this.#cutAgain(entry));
+      this.entries = this.entries.flatMap((entry) => cutAgain(entry, this.packBytesMax));
       let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
@@ -359,7 +248,7 @@ export class Outbox {
         this.#resumeSeq = keeps ? seq + 1 : 0;
         this.#sign(entry, seq, leadMs);
         // If its size is refused, nothing must be stored above it.
-        if (entry.parts && entry.payload.length > this.largestStored) break;
+        if (entry.parts.length && entry.payload.length > this.largestStored) break;
       }
     }
     const batch = this.entries.filter(isSigned).slice(0, countMax);
@@ -481,17 +370,11 @@ export class Outbox {
   #shrinks({ payload, verdict }: Signed): boolean {
     const isRate = verdict?.code === Code.rateLimited;
     if (!isRate && verdict?.code !== Code.blobTooLarge) return false;
-    const shrinks = !!rowsOf(payload)?.[1];
+    const shrinks = recordCount(payload) > 1;
     // Whatever was stored before: the limit may have been lowered, or be another relay's.
     if (shrinks) [this.packBytesMax, this.largestStored] = [Math.min(payload.length >> 1, this.packBytesMax), -1];
     else if (isRate) this.packBytesMax = PACK_BYTES_MAX; // a budget is used up, which says nothing of later packs
     return shrinks;
-  }
-
-  #cutAgain(entry: Entry): Entry[] {
-    const rows = entry.payload.length > this.packBytesMax && !entry.outcome ? rowsOf(entry.payload) : undefined;
-    if (!rows?.[1]) return [entry];
-    return packed(entry.parts ?? rows.map((row) => new Entry(packOf([row]))), this.packBytesMax);
   }
 
   #isStored(entry: Signed): void {
@@ -523,7 +406,7 @@ export class Outbox {
       const isDenied = entry.verdict?.code === Code.sequenceGap || entry.verdict?.code === Code.contention;
       // Within one run no request has had it without the displaced one, which no relay has; and a relay stores
       // nothing behind a message that has lost its slot.
-      const wasBehind = [displaced, entry].every((each) => (each.parts?.[0] ?? each).number);
+      const wasBehind = [displaced, entry].every((each) => each.number);
       const lacks = (each: string): boolean => (each === relay && isDenied) || (wasBehind && each !== SOME_RELAY);
       const mayBeHeld = ![...entry.holders].every(lacks);
       if (entry.outcome || entry.erasure || isOwn || mayBeHeld) continue;
@@ -590,7 +473,7 @@ export class Outbox {
     const [remainder, modulus] = this.milliseconds;
     if (this.shared !== false) this.#timestamp += (remainder + modulus - (this.#timestamp % modulus)) % modulus;
     this.#unsign(entry);
-    Object.assign(entry, this.sign(entry.payload, seq, this.#timestamp));
+    Object.assign(entry, this.sign(entry, seq, this.#timestamp));
   }
 
   #unsign(entry: Entry): void {

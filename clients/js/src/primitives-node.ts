@@ -1,6 +1,6 @@
 /** The primitives of `primitives.ts` from Node's OpenSSL. */
 
-import { createHash, createPrivateKey, createPublicKey, getHashes, hash, sign, verify } from "node:crypto";
+import { createPrivateKey, createPublicKey, getHashes, hash, sign, verify } from "node:crypto";
 
 import { sha3_256 as portableSha3, shake128 as portableShake } from "@noble/hashes/sha3.js";
 
@@ -20,14 +20,18 @@ export function sha256(bytes: Uint8Array): Uint8Array {
   return digest("sha256", bytes);
 }
 
+export function sha256Into(bytes: Uint8Array, target: Uint8Array, at: number): void {
+  const text = hash("sha256", bytes, "binary");
+  for (let index = 0; index < text.length; index++) target[at + index] = text.charCodeAt(index);
+}
+
 export function sha3_256(bytes: Uint8Array): Uint8Array {
   return HAS_SHA3 ? digest("sha3-256", bytes) : portableSha3(bytes);
 }
 
 export function shake128(seed: Uint8Array, dkLen: number): Uint8Array {
-  return HAS_SHA3
-    ? createHash("shake128", { outputLength: dkLen }).update(seed).digest()
-    : portableShake(seed, { dkLen });
+  if (!HAS_SHA3) return portableShake(seed, { dkLen });
+  return Buffer.from(hash("shake128", seed, { outputLength: dkLen, outputEncoding: "binary" }), "binary");
 }
 
 export function signerOf(seed: Uint8Array): Signer {

@@ -5,18 +5,23 @@
  */
 
 import { getPublicKey, hashes, Point, sign } from "@noble/ed25519";
-import { sha512 } from "@noble/hashes/sha2.js";
+import { sha256, sha512 } from "@noble/hashes/sha2.js";
 import { shake128 as shake } from "@noble/hashes/sha3.js";
 import { concatBytes } from "@noble/hashes/utils.js";
 
 import { memoized } from "./memoized.js";
 
-export { sha256 } from "@noble/hashes/sha2.js";
+export { sha256 };
 export { sha3_256 } from "@noble/hashes/sha3.js";
 
 const KEYS_MAX = 1024;
 
 hashes.sha512 = sha512;
+
+/** Writes the hash of some bytes to a place in `target`. */
+export function sha256Into(bytes: Uint8Array, target: Uint8Array, at: number): void {
+  target.set(sha256(bytes), at);
+}
 
 export function shake128(seed: Uint8Array, dkLen: number): Uint8Array {
   return shake(seed, { dkLen });

@@ -1,7 +1,7 @@
 /** The file that `luxrelay verify` checks; docs/reference/archive.md describes it. */
 
+import { unwrap } from "./blob/envelope.js";
 import { concat, toHex, utf8 } from "./bytes.js";
-import { unwrap } from "./envelope.js";
 import { ArgumentError } from "./errors.js";
 import { commitsTo, type Header } from "./header.js";
 import type { JsonObject } from "./json.js";

@@ -1,7 +1,10 @@
 /** `Publisher`: payloads in, stored messages out, in order and once. */
 
+import { Activity } from "./activity.js";
+import { Slab } from "./blob/slab.js";
+import { type Draft, draftOf, draftsOf, optionsOf } from "./blob/write.js";
 import type { Connection } from "./connection.js";
-import { blobOf } from "./envelope.js";
+import { type Entry, type Outcome, plainEntry } from "./entry.js";
 import {
   ArgumentError,
   describe,
@@ -19,10 +22,10 @@ import { SigningKey } from "./key.js";
 import { LaneWriter, type LaneWriterOptions, REFUSED_PAUSE_MS } from "./lane-writer.js";
 import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
-import type { Entry, Outcome } from "./outbox.js";
 import { prover } from "./proof-file.js";
-import { callsOf } from "./pack.js";
 import { covers } from "./patterns.js";
+import { QueueLimit } from "./queue-limit.js";
+import type { Queued } from "./queued.js";
 import { hasAnswered } from "./relay-state.js";
 import { replicaOptions } from "./replicas.js";
 import { Spool } from "./spool.js";
@@ -33,10 +36,6 @@ import { after, Condition, opening } from "./wait.js";
 const WAIT_MS = 60_000;
 /** How long moving bytes or busy refusals count as progress while nothing is stored. */
 const IN_TRANSIT_MS_MAX = 256_000;
-const QUEUE_MAX = 4096;
-/** With packs; it holds dozens of full ones. */
-const RECORDS_MAX = 16_384;
-const QUEUE_BYTES_MAX = 32 * 1024 * 1024;
 /** A message that has not reached the saved outbox by then is saved with the queue. */
 const UNSAVED_MS_MAX = 20;
 /** How long an empty queue keeps its slot in the store. */
@@ -68,7 +67,7 @@ export interface PublisherOptions {
    * if the store has been used with these relays before or the browser knows that it is offline.
    */
   offline?: boolean;
-  /** Whether `send` puts waiting records into one signed message. By default once many wait, if the topic allows it. */
+  /** Whether `send` puts waiting records into one signed message. By default once the client is busy, if the topic allows it. */
   pack?: boolean;
 }
 
@@ -91,8 +90,17 @@ export type PublisherStats = Readonly<Record<Outcome | "pending", number>>;
 /** Publishers of one key object take turns even without a store. */
 const storesOfKeys = new WeakMap<SigningKey, Store>();
 
-function isPending({ isAwaited }: Entry): boolean {
-  return isAwaited !== undefined;
+/** What the publishers of one client share. */
+export interface Common {
+  /** Without a store, it keeps key and sequences, but no queue, since nothing could read that later. */
+  readonly memory: Store;
+  readonly activity: Activity;
+}
+
+export const newCommon = (): Common => ({ memory: memoryStore(), activity: new Activity() });
+
+function isPending({ parts }: Entry): boolean {
+  return parts[0]?.isAwaited !== undefined;
 }
 
 /** Publishes to one topic of a `Client`, in its key's lane, and retries for as long as it is open. */
@@ -113,7 +121,16 @@ export class Publisher {
   readonly #networkName: string;
   readonly #counts = { stored: 0, refused: 0, unknown: 0, pending: 0 };
   readonly #queued = new Condition();
+  /** Notified when the records that wait for more are to leave. */
+  readonly #urged = new Condition();
   readonly #progress = new Condition();
+  readonly #slab = new Slab();
+  readonly #limit = new QueueLimit();
+  readonly #activity: Activity;
+  /** The message of each record whose `publish` has yet to look at its outcome. */
+  readonly #outcomes = new WeakMap<Queued, Entry>();
+  /** How many calls wait for an outcome or for room. */
+  #waiters = 0;
   #running: Promise<void> | undefined;
   #pendingBytes = 0;
   #progressAt = 0;
@@ -125,17 +142,15 @@ export class Publisher {
   /** The last failure of the store, or malformed answer, that a second attempt did not overcome. */
   #fault: Error | undefined;
   #sweeping: Promise<void> | undefined;
-  /** The failed messages that no call has reported. */
+  /** The failed messages that no call has reported, and how many records they have. */
   #unreported: Entry[] = [];
+  #unreportedRecords = 0;
 
-  /**
-   * Opens a publisher, after finishing the messages that an earlier one has left in the store. Without a store,
-   * `memory` keeps key and sequences, but no queue, since nothing could read that later.
-   */
+  /** Opens a publisher, after finishing the messages that an earlier one has left in the store. */
   static async open(
     topic: string,
     options: PublisherOptions,
-    memory = memoryStore(),
+    { memory, activity } = newCommon(),
     signal?: AbortSignal,
   ): Promise<Publisher> {
     const { relay, waitMs = WAIT_MS, clock = Date.now, onWarning = logWarning } = options;
@@ -159,6 +174,7 @@ export class Publisher {
         replicas,
         encrypts,
         pack: options.pack,
+        activity,
         store,
         clock,
         warn: onWarning,
@@ -189,6 +205,7 @@ export class Publisher {
     this.#relays = relays;
     this.#store = options.store;
     this.#warn = options.warn;
+    this.#activity = options.activity;
     const idle = async (timeoutMs: number): Promise<void> => {
       this.#markRecovered(); // what is left waits for another token, and `open` must not
       if (!this.#spool.entries.length) await this.#queued.wait(timeoutMs, stop.signal);
@@ -212,16 +229,17 @@ export class Publisher {
 
   /** Resolves once a relay has stored the payload. After a timeout the message stays queued. */
   async publish(payload: Uint8Array | string, options?: MessageOptions): Promise<Receipt> {
-    const entry = this.#enqueue(payload, options, true);
+    const record = this.#enqueue(payload, options, true);
     this.#cancelSave ??= after(UNSAVED_MS_MAX, () => {
       this.#cancelSave = undefined;
       this.#spool.save().catch(this.#warn);
     });
     try {
-      await this.#until(() => !isPending(entry), STILL_QUEUED);
+      await this.#until(() => this.#outcomes.has(record), STILL_QUEUED);
     } finally {
-      entry.isAwaited &&= false;
+      record.isAwaited &&= false;
     }
+    const entry = this.#outcomes.get(record) as Entry;
     if (entry.outcome !== "stored" || !entry.header) throw this.#failure([entry], "the message");
     const { header } = entry;
     const receipt = { header, seq: header.seq, contentId: header.contentId, storedBy: entry.verdict?.storedBy ?? [] };
@@ -236,10 +254,10 @@ export class Publisher {
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
   async send(payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
-    if (this.#unreported.length) this.#report(blobOf(payload, options));
+    if (this.#unreported.length) this.#report(draftOf(this.#slab, payload, options));
     this.#enqueue(payload, options, false);
     try {
-      await this.#spool.save();
+      if (this.#spool.isDurable) await this.#spool.save();
     } catch (cause) {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
     }
@@ -266,21 +284,20 @@ export class Publisher {
     this.#report();
   }
 
-  get #queueMax(): number {
-    return this.#writer.mayPack ? RECORDS_MAX : QUEUE_MAX;
-  }
+  readonly #hasRoom = (): boolean => this.#limit.hasRoom(this.#counts.pending, this.#pendingBytes);
 
-  readonly #hasRoom = (): boolean => this.#counts.pending < this.#queueMax && this.#pendingBytes < QUEUE_BYTES_MAX;
-
-  #enqueue(payload: Uint8Array | string, options: MessageOptions | undefined, awaited: boolean): Entry {
+  #enqueue(payload: Uint8Array | string, options: MessageOptions | undefined, isAwaited: boolean): Queued {
     if (this.#closing) throw new ArgumentError("the publisher is closed");
     this.#requireRunning();
-    const entry = this.#spool.add(blobOf(payload, options));
-    entry.isAwaited = awaited;
-    this.#counts.pending++;
-    this.#pendingBytes += entry.payload.length;
+    const record = this.#spool.add(draftOf(this.#slab, payload, options));
+    record.isAwaited = isAwaited;
+    if (!this.#counts.pending++) this.#limit.update(0);
+    this.#pendingBytes += record.bytes;
+    this.#activity.queued(isAwaited);
     this.#queued.notify();
-    return entry;
+    if (this.#urged.hasWaiters && this.#writer.lingerMs(this.#counts.pending, this.#pendingBytes) <= 0)
+      this.#urged.notify();
+    return record;
   }
 
   async #open({ offline }: PublisherOptions): Promise<void> {
@@ -324,7 +341,7 @@ export class Publisher {
 
   /** Fails the messages that were queued before the lane was found; no relay has been offered them. */
   async #refuseQueue(cause: RefusedError): Promise<void> {
-    const entries = this.#spool.removeUpTo(Infinity);
+    const entries = this.#spool.removeUpTo(Infinity).map(plainEntry);
     for (const entry of entries) [entry.outcome, entry.cause] = ["refused", cause];
     // First, or the next publisher could send a message that was called refused.
     await this.#spool.save().catch(this.#warn);
@@ -382,6 +399,7 @@ export class Publisher {
     const [own, orphans, { signal }] = [this.#spool, this.#orphans, this.#stop];
     const hasWork = (): boolean => own.entries.length + orphans.spools.length > 0;
     for (;;) {
+      await this.#linger();
       await this.#writer.turn([...orphans.spools, own]);
       await orphans.leave();
       if (!orphans.spools.length) this.#markRecovered();
@@ -391,6 +409,12 @@ export class Publisher {
       if (!hasWork()) await own.leave();
       await this.#queued.until(hasWork, signal);
     }
+  }
+
+  /** Lets records gather for a pack, unless a call waits for them. */
+  async #linger(): Promise<void> {
+    const lingerMs = this.#waiters ? 0 : this.#writer.lingerMs(this.#counts.pending, this.#pendingBytes);
+    if (lingerMs > 0) await this.#urged.wait(lingerMs, this.#stop.signal);
   }
 
   /** Nothing has been offered to a relay yet, so a refusal leaves the queue as it is. */
@@ -421,21 +445,33 @@ export class Publisher {
   }
 
   #settled(entries: Entry[]): void {
+    const storedBefore = this.#counts.stored;
     for (const entry of entries) {
-      const awaited = entry.isAwaited;
-      if (isPending(entry) && entry.outcome) {
-        this.#counts.pending--;
-        this.#pendingBytes -= entry.payload.length;
-        this.#counts[entry.outcome]++;
-      }
-      entry.isAwaited = undefined;
+      const [first] = entry.parts;
+      const awaited = first?.isAwaited;
+      if (first && awaited) this.#outcomes.set(first, entry);
+      if (isPending(entry)) this.#count(entry);
       if (entry.outcome === "stored" || awaited) continue;
       // At once, because the store forgets it now, and the next call may never come.
       this.#warn(this.#failure([entry], awaited === undefined ? "a message of an earlier run" : "a message"));
-      if (awaited === false && this.#unreported.length < this.#queueMax) this.#unreported.push(entry);
+      if (awaited === undefined || this.#unreportedRecords >= this.#limit.largest) continue;
+      this.#unreported.push(entry);
+      this.#unreportedRecords += entry.parts.length;
     }
+    this.#limit.update(this.#counts.stored - storedBefore);
     this.#progressAt = performance.now();
     this.#progress.notify();
+  }
+
+  /** Takes the records of a message off those that are pending. */
+  #count({ parts, outcome = "unknown" }: Entry): void {
+    for (const record of parts) {
+      record.isAwaited = undefined;
+      this.#pendingBytes -= record.bytes;
+    }
+    this.#counts.pending -= parts.length;
+    this.#counts[outcome] += parts.length;
+    this.#activity.ended(parts.length);
   }
 
   async #until(reached: () => boolean, hint: string): Promise<void> {
@@ -455,7 +491,10 @@ export class Publisher {
           `nothing was stored for ${this.#waitMs} ms (${this.#writer.trouble || "no answer"}); ${hint}`,
         );
       }
+      this.#waiters++;
+      this.#urged.notify();
       await this.#progress.wait(leftMs);
+      this.#waiters--;
     }
   }
 
@@ -463,14 +502,15 @@ export class Publisher {
     if (this.#ended) throw this.#error(`the publisher has ended: ${describe(this.#ended.cause)}`, 0, this.#ended);
   }
 
-  /** Throws for the failed messages of `send`; the blob of a call that this ends is given back too. */
-  #report(own?: Uint8Array): void {
+  /** Throws for the failed messages of `send`; the record of a call that this ends is given back too. */
+  #report(own?: Draft): void {
     const entries = this.#unreported.splice(0);
+    this.#unreportedRecords = 0;
     if (entries.length) throw this.#failure(entries, "an earlier message", own);
   }
 
   /** Returns the error that names the first of these messages, and gives all of them back. */
-  #failure(entries: Entry[], which: string, own?: Uint8Array): PublishError {
+  #failure(entries: Entry[], which: string, own?: Draft): PublishError {
     const remark = own ? "; this one was not queued, and is the last of the payloads" : "";
     const { outcome, verdict, cause, holders = [] } = entries[0] ?? {};
     const silent = [...holders].filter(Boolean).join(" or ");
@@ -478,10 +518,11 @@ export class Publisher {
     const fate = outcome === "refused" ? "was refused" : `may have been stored${doubt}`;
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
-    const given = [...entries.map(({ payload }) => payload), ...(own ? [own] : [])].flatMap(callsOf);
+    const given = entries.flatMap<Draft>(({ parts, payload }) => (parts.length ? parts : draftsOf(payload)));
+    if (own) given.push(own);
     error.budget = verdict?.budget;
-    error.payloads = given.map(([payload]) => payload);
-    error.options = given.map(([, options = {}]) => options);
+    error.payloads = given.map(({ payload }) => payload.slice());
+    error.options = given.map(optionsOf);
     return error;
   }
 

@@ -1,8 +1,10 @@
 /** Messages in the gateway's binary format, `application/vnd.luxrelay.messages`. */
 
+import { readExcerpt } from "./blob/excerpt.js";
+import type { Excerpt } from "./blob/leaves.js";
+import { readyToRead } from "./blob/read.js";
 import { concat, fromHex, toHex, viewOf } from "./bytes.js";
 import { RemoteError } from "./errors.js";
-import { type Excerpt, readExcerpt } from "./excerpt.js";
 import { commitsTo, decodeHeader, type Header, isUnverifiable, verifyHeader } from "./header.js";
 import { laneOf, type Topic } from "./namespace.js";
 
@@ -76,6 +78,7 @@ export async function* verifiedRecords(
     }
     if (!(await verifyHeader(header, boundNetwork))) throw forged(header, "its signature is invalid");
     if (payload) checkPayload(header, payload);
+    await readyToRead(data.subarray(middle, offset));
     const excerpt = flags & FLAG_EXCERPT ? readExcerpt(header, data.slice(middle, offset)) : undefined;
     if (flags & FLAG_EXCERPT && !excerpt) throw forged(header, "its sender has not signed this excerpt");
     yield {

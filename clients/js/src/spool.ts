@@ -10,10 +10,12 @@
  * number. So no crash can leave it in both places, or in neither.
  */
 
+import { type Draft, draftsOf, plainBlob } from "./blob/write.js";
 import { fromHex, randomHex, toHex } from "./bytes.js";
 import { StoreError } from "./errors.js";
 import { array, integer, object, string } from "./json.js";
-import { Entry, type Owner } from "./outbox.js";
+import type { Owner } from "./outbox.js";
+import { Queued } from "./queued.js";
 import { lockSoon, type Release, type Store, storing } from "./store.js";
 import { storedValue } from "./stored-formats.js";
 
@@ -76,12 +78,14 @@ class Tail {
   constructor(public last = 0) {}
 
   /** Takes the entries that are newer than its last. */
-  extend(entries: readonly Entry[]): void {
+  extend(entries: readonly Queued[]): void {
     let start = entries.length;
     while ((entries[start - 1]?.number ?? 0) > this.last) start--;
-    for (const { number, payload } of entries.slice(start)) {
-      this.rows += `${this.rows && ","}[${number},"${toHex(payload)}"]`;
-      this.bytes += payload.length + ROW_BYTES;
+    for (const record of entries.slice(start)) {
+      const { number } = record;
+      const blob = plainBlob(record);
+      this.rows += `${this.rows && ","}[${number},"${toHex(blob)}"]`;
+      this.bytes += blob.length + ROW_BYTES;
       this.first = Math.min(this.first, number);
       this.last = number;
     }
@@ -90,7 +94,7 @@ class Tail {
 
 export class Spool {
   /** In order; none of them is in the saved outbox. */
-  entries: Entry[] = [];
+  entries: Queued[] = [];
   id = randomHex(8);
   /** The network that the payloads were written for; empty before any relay has answered. */
   network = "";
@@ -106,6 +110,10 @@ export class Spool {
 
   /** Without a place it is only in memory. */
   constructor(private readonly place?: SpoolPlace) {}
+
+  get isDurable(): boolean {
+    return !!this.place;
+  }
 
   /** Reads a slot whose lock the caller has got. */
   static load(place: SpoolPlace, name: string, release: Release): Promise<Spool> {
@@ -123,19 +131,21 @@ export class Spool {
       for (const { index } of spool.#chunks)
         parts.push(array(JSON.parse((await place.store.get(`${name}.${index}`)) ?? "")));
       const rows = [...parts, array(saved["rows"])].flat().map(array);
-      spool.entries = rows.map(([number, payload]) => new Entry(fromHex(string(payload)), integer(number)));
+      spool.entries = rows.flatMap(([number, blob]) =>
+        draftsOf(fromHex(string(blob))).map((draft) => new Queued(draft, integer(number))),
+      );
       return spool;
     });
   }
 
-  add(payload: Uint8Array): Entry {
-    const entry = new Entry(payload, ++this.#numbered);
+  add(draft: Draft): Queued {
+    const entry = new Queued(draft, ++this.#numbered);
     if (this.entries.push(entry) === 1) this.sinceMs = Date.now();
     return entry;
   }
 
   /** Removes and returns the payloads up to a number, which the saved outbox has taken. */
-  removeUpTo(number: number): Entry[] {
+  removeUpTo(number: number): Queued[] {
     const kept = this.entries.findIndex((entry) => entry.number > number);
     return this.entries.splice(0, kept < 0 ? Infinity : kept);
   }

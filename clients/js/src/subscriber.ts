@@ -8,13 +8,14 @@
  */
 
 import { applyTo, PendingAcks } from "./acks.js";
+import { type Content, contentsOf } from "./blob/read.js";
 import type { Connection } from "./connection.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
 import { erasedOf } from "./excerpt-check.js";
 import { Failover } from "./failover.js";
 import { Inbox, type Queued } from "./inbox.js";
-import { type Content, contentsOf, Message } from "./message.js";
+import { Message } from "./message.js";
 import { type ByPattern, Patterns, warnOfWildcards } from "./patterns.js";
 import { OwnerCheck, type Owners } from "./owners/check.js";
 import { Position } from "./position.js";

@@ -30,6 +30,10 @@ export function afterTimeout(delayMs: number, action: () => void): () => void {
 export class Condition {
   readonly #waiters = new Set<() => void>();
 
+  get hasWaiters(): boolean {
+    return this.#waiters.size > 0;
+  }
+
   notify(): void {
     if (this.#waiters.size) for (const wake of [...this.#waiters]) wake();
   }

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { blobOf } from "../dist/envelope.js";
+import { blobOf } from "../dist/blob/write.js";
 import { ArgumentError, memoryStore } from "../dist/index.js";
 import { Client, RequestFailedError } from "../dist/node.js";
 import { a, b, direct, inSequence, Network, openPublisher, storedIn, topicOf } from "./support.js";
@@ -19,7 +19,7 @@ function clientOf(t, relay = direct(a), options = {}) {
 
 test("subscribers, members and history have them, and the receipt names the message", async (t) => {
   const [client, topic] = [clientOf(t), topicOf(t)];
-  await client.send(topic, "plain", {});
+  await client.send(topic, "plain", { id: null, key: null });
   const receipt = await client.publish(topic, "{}", { attributes, id: "order-17" });
   await client.publish(topic, MARKED);
 
@@ -34,6 +34,31 @@ test("subscribers, members and history have them, and the receipt names the mess
   }
 });
 
+for (const [how, pack] of [
+  ["alone", false],
+  ["in a pack", true],
+]) {
+  test(`a key and a deletion reach every reader ${how}`, async (t) => {
+    const [client, topic] = [clientOf(t, direct(a), { pack }), topicOf(t)];
+    const sent = [
+      { text: "first", key: "😀".repeat(256), deleted: false, attributes },
+      { text: "", key: "gone", deleted: true, attributes: {} },
+      { text: "", key: undefined, deleted: false, attributes: {} },
+    ];
+    await Promise.all([...sent.map(({ text, ...options }) => client.send(topic, text, options)), client.flush(topic)]);
+
+    const readers = [await client.subscribe(topic), await client.subscribe(topic, { group: "g", maxInFlight: 3 })];
+    const three = async (reader) => [await reader.receive(), await reader.receive(), await reader.receive()];
+    for (const messages of [...(await Promise.all(readers.map(three))), (await client.history(topic)).messages]) {
+      assert.deepEqual(
+        messages.map(({ text, key, deleted, attributes }) => ({ text, key, deleted, attributes })),
+        sent,
+      );
+      assert.ok(messages.every(({ packed }) => packed === pack));
+    }
+  });
+}
+
 test("what cannot be signed is refused before it is queued", async (t) => {
   const publisher = await openPublisher(t);
   const many = Object.fromEntries(Array.from({ length: 65 }, (_, index) => [`a${index}`, ""]));
@@ -42,6 +67,10 @@ test("what cannot be signed is refused before it is queued", async (t) => {
       .concat({ a: "x".repeat(16_384) }, { a: "x".repeat(65_537) })
       .map((attributes) => ({ attributes })),
     ...["", 17, "é".repeat(128)].map((id) => ({ id })),
+    ...["", 17, "\0", "😀".repeat(257)].map((key) => ({ key })),
+    { attributes: { "luxrelay.key": "k" } },
+    { deleted: true },
+    { key: "k", deleted: true }, // its payload is not empty
     ...[-1, NaN, Infinity, "5"].map((delayMs) => ({ delayMs })),
   ]) {
     await assert.rejects(publisher.publish("x", options), ArgumentError, JSON.stringify(options).slice(0, 80));
@@ -68,12 +97,12 @@ test("a message that the next run sends keeps them", async (t) => {
   const [network, store] = [new Network(), memoryStore()];
   const publisher = await openPublisher(t, { relay: network.connect([a]), store });
   network.down.add(a);
-  await publisher.send("{}", { attributes, id: "17" });
+  await publisher.send("{}", { attributes, id: "17", key: "k" });
   await publisher.close({ flush: false }).catch(() => {});
 
   const message = await (await clientOf(t, direct(a), { store }).subscribe(topicOf(t))).receive();
 
-  assert.deepEqual(shown(message), { text: "{}", attributes, id: "17" });
+  assert.deepEqual([shown(message), message.key], [{ text: "{}", attributes, id: "17" }, "k"]);
 });
 
 test("a reply has attributes only if its request had", async (t) => {

@@ -4,13 +4,15 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
-import { readExcerpt } from "../dist/excerpt.js";
+import { readExcerpt } from "../dist/blob/excerpt.js";
+import { Client } from "../dist/index.js";
 import { openPolicyHash } from "../dist/namespace.js";
 import { memoryStore } from "../dist/store.js";
 import { startRelay } from "./dev-relay.js";
 import { a, keyNumber, loseRequest, Network, numbered, openPublisher, openSubscriber } from "./support.js";
-import { direct, eventually, excerptWithout, put, signed, storedIn, strict } from "./support.js";
+import { direct, eventually, excerptWithout, put, signed, storedIn, strict, topicOf } from "./support.js";
 
 async function receive(subscriber, count) {
   const messages = [];
@@ -20,19 +22,21 @@ async function receive(subscriber, count) {
 
 const textsOf = (messages) => messages.map(({ text }) => text);
 
-/** Returns a connection to a relay that says whether the topic allows packs, or says nothing. */
-function announcing(packs) {
+/** Returns a network whose relay says this of packs in a topic's policy, and nothing else. */
+function announcing(said) {
   const network = new Network();
   network.onRequest = async (url) => {
     if (!url.endsWith("/policy")) return undefined;
-    const policyHashes = [openPolicyHash(url.split("/").at(-2))];
-    return Response.json({ policyHashes, packs });
+    return Response.json({ policyHashes: [openPolicyHash(url.split("/").at(-2))], ...said });
   };
-  return network.connect([a]);
+  return network;
 }
 
 test("waiting records share signatures unasked, and arrive in order", async (t) => {
-  const [publisher, texts] = [await openPublisher(t, { relay: announcing(true) }), numbered(20_000)];
+  const [publisher, texts] = [
+    await openPublisher(t, { relay: announcing({ packs: true }).connect([a]) }),
+    numbered(20_000),
+  ];
   for (const text of texts) await publisher.send(text);
   await publisher.flush();
   await Promise.all(numbered(100).map((text) => publisher.send(text)));
@@ -45,19 +49,58 @@ test("waiting records share signatures unasked, and arrive in order", async (t) 
 });
 
 for (const [why, packs, options, count] of [
-  ["few wait", true, {}, 100],
-  ["the relay does not allow packs", undefined, {}, 1300],
-  ["the application forbids packs", true, { pack: false }, 1300],
+  ["the burst is short", true, {}, 100],
+  ["the relay does not allow packs", undefined, {}, 300],
+  ["the application forbids packs", true, { pack: false }, 300],
 ]) {
   test(`messages stay plain if ${why}`, async (t) => {
-    const publisher = await openPublisher(t, { relay: announcing(packs), ...options });
+    const publisher = await openPublisher(t, { relay: announcing({ packs }).connect([a]), ...options });
     await Promise.all(numbered(count).map((text) => publisher.send(text)));
     assert.equal((await publisher.publish("last")).seq, count + 1);
   });
 }
 
-test("packs and other messages share a request", async (t) => {
+test("a client that stays busy packs a few records of each topic, although it flushes", async (t) => {
+  const client = new Client(direct(a));
+  t.after(() => client.close());
+  const topics = numbered(4).map((name) => `${topicOf(t)}/${name}`);
+  const sendEach = (count) => Promise.all(topics.flatMap((topic) => numbered(count).map((x) => client.send(topic, x))));
+  for (const count of [60, 10, 3, 1]) {
+    await sendEach(count);
+    await client.flush();
+  }
+
+  const { messages } = await client.history(topics[3], { limit: 100 });
+  assert.deepEqual(
+    messages.map(({ packed }) => packed),
+    [...Array(60).fill(false), ...Array(13).fill(true), false],
+  );
+});
+
+test("records gather between two requests, unless one is alone or a call waits", async (t) => {
   const network = new Network();
+  const publisher = await openPublisher(t, { relay: network.connect([a]), pack: true });
+  const sendTwo = () => Promise.all([publisher.send("x"), publisher.send("y")]);
+  await publisher.publish("the first and longest".padEnd(1000));
+  // From here on, only a call can end a pause.
+  const setTimeout = globalThis.setTimeout;
+  t.mock.method(performance, "now", () => 1e9);
+  t.mock.method(globalThis, "setTimeout", (action, ms) => setTimeout(action, ms === 25 ? 60_000 : ms));
+
+  for (const stored of [2, 3]) {
+    await publisher.send("alone");
+    await eventually(() => publisher.stats.stored === stored);
+  }
+  await sendTwo();
+  await sleep(100);
+  await sendTwo();
+  assert.equal(network.published.length, 3);
+  await publisher.flush();
+  assert.equal(network.published.length, 4);
+});
+
+test("packs and other messages share a request", async (t) => {
+  const network = announcing({ packFormat: 1 });
   const publisher = await openPublisher(t, { relay: network.connect([a]), pack: true });
   let requests = 0;
   network.onPublish = numbered(300).map(() => (forward) => (requests++, forward()));
@@ -67,8 +110,8 @@ test("packs and other messages share a request", async (t) => {
   assert.deepEqual(textsOf(await receive(await openSubscriber(t), 300)), numbered(300));
 });
 
-test("other messages keep their place and their form", async (t) => {
-  const publisher = await openPublisher(t, { pack: true });
+test("what format 1 cannot hold keeps its place as a plain message", async (t) => {
+  const publisher = await openPublisher(t, { relay: announcing({}).connect([a]), pack: true });
   const options = [{ attributes: { a: "1" } }, undefined, { id: "id" }, { delayMs: 1 }, {}];
   await Promise.all([...options.map((each) => publisher.send("x", each)), publisher.publish("y")]);
   const messages = await receive(await openSubscriber(t), 6);
@@ -95,7 +138,7 @@ test("a pack that is signed again gets a second signature for its new header", a
 
 test("packs shrink to a relay's limit, and only the record that is too large fails", async (t) => {
   const [publisher, texts] = [await openPublisher(t, { relay: direct(strict), pack: true }), numbered(2000)];
-  const large = new Uint8Array(9000);
+  const large = crypto.getRandomValues(new Uint8Array(9000));
   await Promise.all([...texts.slice(0, 1000), large, ...texts.slice(1000)].map((each) => publisher.send(each)));
   await assert.rejects(publisher.flush(), { payloads: [large] });
   assert.deepEqual(textsOf(await receive(await openSubscriber(t, { relay: direct(strict) }), 2000)), texts);
@@ -108,7 +151,7 @@ test("packs shrink to a limit that was lowered", async (t) => {
     rmSync(folder, { recursive: true });
   });
   const low = await startRelay(folder, "low", { NODE_NETWORK_ID: "0a0b", STORE_BLOB_BYTES_MAX: 8192 }, children);
-  const [network, texts] = [new Network(), numbered(4600).map((text) => text.padEnd(25))];
+  const [network, texts] = [announcing({}), numbered(4600).map((text) => text.padEnd(25))];
   const publisher = await openPublisher(t, { relay: network.connect([a, low]), pack: true });
   const ship = () => Promise.all([...texts.map((text) => publisher.send(text)), publisher.flush()]);
   await ship();

@@ -3,7 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { decodeHeader } from "../dist/header.js";
-import { Entry, Outbox } from "../dist/outbox.js";
+import { plainEntry } from "../dist/entry.js";
+import { Outbox } from "../dist/outbox.js";
+import { Queued } from "../dist/queued.js";
 import { memoryStore } from "../dist/store.js";
 import { a, b, inSequence, keyNumber, Network, openPublisher, openSubscriber } from "./support.js";
 import { put, signed, storedIn, strict } from "./support.js";
@@ -213,7 +215,7 @@ for (const [name, aheadMs, unasked] of [
     const sign = (_, seq, timestamp) => signed(t, key, seq, "order", { timestamp });
     const outbox = new Outbox(sign, () => nowMs, true, ["a", "b"]);
     outbox.follow({ latestSeq: 1, latestTimestamp: nowMs });
-    outbox.take("queue", [new Entry(Buffer.from("order"), 1)]);
+    outbox.take("queue", [plainEntry(new Queued({ payload: Buffer.from("order"), cell: Buffer.of(), delayMs: 0 }, 1))]);
     const refused = outbox.answered(outbox.batch(1), [{ stored: false, code: 1008 }], "a");
     const head = { latestSeq: 1, latestTimestamp: nowMs + 200 };
 

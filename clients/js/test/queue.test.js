@@ -215,7 +215,7 @@ test("a refused line is given back even if its tab dies first", async (t) => {
 test("a record is encoded once however long the queue is, and not at all without a store", async () => {
   let reads = 0;
   const counted = (spool) => {
-    const entry = spool.add(new Uint8Array(100));
+    const entry = spool.add({ payload: new Uint8Array(100), cell: new Uint8Array(), delayMs: 0 });
     const { payload, number } = entry;
     Object.defineProperties(entry, {
       payload: { get: () => (reads++, payload) },

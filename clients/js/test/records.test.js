@@ -177,7 +177,10 @@ test("a page ends after 10,000 records of other senders", async (t) => {
 
 test("a member keeps the packs that a relay counts on, and not all", (t) => {
   const [packs, payload] = [new PackDeliveries(), signedPack(t, keyNumber(1), 1, ["x"]).payload];
-  const headers = numbered(400).map((_, number) => ({ contentId: number.toString(16).padStart(64, "0") }));
+  const headers = numbered(400).map((_, number) => ({
+    contentId: number.toString(16).padStart(64, "0"),
+    blobLen: payload.length,
+  }));
   for (const header of headers) packs.records(header, payload, [0]);
   assert.ok(headers.slice(-256).every((header) => packs.kept(header)));
   assert.equal(packs.kept(headers[0]), undefined);

@@ -110,3 +110,10 @@ test("backlogs wait for room, the smaller first, and a small batch passes them",
   await Promise.all([40_000, 60_000, 50_000, 300].map(send));
   assert.deepEqual(order, [40_000, 300, 50_000, 60_000]);
 });
+
+test("a relay that takes two seconds for any batch does not shrink the batches", () => {
+  const uplink = new Uplink();
+  uplink.measured(0, 1);
+  for (let count = 0; count < 5; count++) uplink.measured(uplink.window, 2000 + (count % 2 ? 100 : -100));
+  assert.ok(uplink.window > 2 ** 17, `${uplink.window}`);
+});

@@ -4,7 +4,8 @@ import { execFileSync } from "node:child_process";
 import { createHmac, randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { signPack } from "../dist/excerpt.js";
+import { signPack } from "../dist/blob/excerpt.js";
+import { packOf } from "../dist/blob/pack.js";
 import { signHeader } from "../dist/header.js";
 import { Client, connect, SigningKey } from "../dist/index.js";
 import { laneOf, openPolicyHash, topicNamespace } from "../dist/namespace.js";
@@ -189,10 +190,11 @@ export function signed(t, key, seq, text, fields = {}) {
 }
 
 /** As `signed`, for a pack. */
-export function signedPack(t, key, seq, texts) {
+export function signedPack(t, key, seq, texts, format = 1) {
   const { namespaceId, timestamp } = signed(t, key, seq, "").header;
-  const rows = texts.map((text) => [Buffer.from(text), new Uint8Array()]);
-  return signed(t, key, seq, signPack(rows, key, { namespaceId, seq, timestamp }, randomBytes(32)), { timestamp });
+  const rows = texts.map((text) => ({ payload: Buffer.from(text), cell: new Uint8Array() }));
+  const blob = signPack(packOf(rows, format, true), key, { namespaceId, seq, timestamp }, () => randomBytes(32));
+  return signed(t, key, seq, blob, { timestamp });
 }
 
 const MAKE_EXCERPT = `

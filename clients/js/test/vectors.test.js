@@ -6,19 +6,25 @@ import { test } from "node:test";
 
 import { Point } from "@noble/ed25519";
 
+import { isOneFrame } from "../dist/blob/body.js";
+import { fieldsOf, oldRow } from "../dist/blob/cell.js";
+import { unwrap } from "../dist/blob/envelope.js";
+import { readExcerpt, signPack } from "../dist/blob/excerpt.js";
+import { packHead, packOf, recordId, rowsOf } from "../dist/blob/pack.js";
+import { contentsOf } from "../dist/blob/read.js";
+import { blobOf, draftsOf } from "../dist/blob/write.js";
 import { fromHex, toHex } from "../dist/bytes.js";
 import { verifyEd25519, verifyEd25519Async } from "../dist/ed25519.js";
-import { blobOf, unwrap } from "../dist/envelope.js";
-import { readExcerpt, signPack } from "../dist/excerpt.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
 import { OwnerPolicy } from "../dist/owners/policy.js";
-import { attributesOf, packOf, recordId, rowOf, rowsOf } from "../dist/pack.js";
 import * as portable from "../dist/primitives.js";
 import * as native from "../dist/primitives-node.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
+import * as pageZstd from "../dist/zstd.js";
+import * as nodeZstd from "../dist/zstd-node.js";
 
 function casesOf(kind) {
   const folder = new URL(`../../../vectors/${kind}/`, import.meta.url);
@@ -106,19 +112,21 @@ test("packs", () => {
   for (const { name, given, expect } of cases) {
     const rows = rowsOf(fromHex(given.blob));
     assert.deepEqual(
-      rows?.map(([payload]) => prefixed(payload)),
+      rows?.map(({ payload }) => prefixed(payload)),
       expect.payloads,
       name,
     );
     if (expect.attributes)
       assert.deepEqual(
-        rows.map(([, cell]) => Object.entries(attributesOf(cell))),
+        rows.map(({ cell }) => Object.entries(fieldsOf(cell).attributes ?? {})),
         expect.attributes,
         name,
       );
-    const again = rows?.map(([payload, cell]) => rowOf(blobOf(payload, { attributes: attributesOf(cell) })));
+    if (!expect.written) continue;
+    const { format } = packHead(fromHex(given.blob));
+    const again = draftsOf(fromHex(given.blob)).map((draft) => (format === 1 ? oldRow(draft) : draft));
     // The vectors' envelope has no room for a second signature.
-    assert.deepEqual(again && unwrap(packOf(again))[0], expect.written && unwrap(fromHex(expect.written))[0], name);
+    assert.deepEqual(unwrap(packOf(again, format))[0], unwrap(fromHex(expect.written))[0], name);
   }
 });
 
@@ -128,7 +136,7 @@ test("second signatures and excerpts", () => {
   for (const { name, given, expect } of cases.filter(({ given }) => given.pack)) {
     const place = { namespaceId: given.namespaceId, seq: Number(given.seq), timestamp: Number(given.timestamp) };
     const key = new SigningKey(fromHex(given.keySeed));
-    assert.equal(prefixed(signPack(rowsOf(fromHex(given.pack)), key, place, fromHex(given.seed))), expect.blob, name);
+    assert.equal(prefixed(signPack(fromHex(given.pack), key, place, () => fromHex(given.seed))), expect.blob, name);
   }
   for (const { name, given, expect } of cases.filter(({ given }) => given.excerpt)) {
     const header = decodeHeader(fromHex(given.header));
@@ -138,11 +146,65 @@ test("second signatures and excerpts", () => {
       count: rows.length,
       indexes,
       ids: indexes.map((index) => prefixed(recordId(header.contentId, index))),
-      payloads: indexes.map((index) => prefixed(rows[index][0])),
-      attributes: indexes.map((index) => prefixed(rows[index][1])),
+      payloads: indexes.map((index) => prefixed(rows[index].payload)),
+      attributes: indexes.map((index) => prefixed(rows[index].cell)),
     };
     assert.deepEqual({ valid: !!rows, ...shown }, expect, name);
   }
+});
+
+function columnsOf(contents) {
+  const column = (read) => contents.map(({ options = {} }) => read(options));
+  return {
+    payloads: contents.map(({ payload }) => prefixed(payload)),
+    attributes: column(({ attributes = {} }) => Object.entries(attributes)),
+    ids: column(({ id = null }) => id),
+    keys: column(({ key = null }) => key),
+    deleted: column(({ deleted = false }) => deleted),
+  };
+}
+
+test("packs of format 2, and keys", () => {
+  const cases = casesOf("records").filter(({ given }) => given.blob);
+  assert.ok(cases.length >= 50);
+  for (const { name, given, expect } of cases) {
+    const blob = fromHex(given.blob);
+    const records = expect.payloads && { delayMs: draftsOf(blob)[0].delayMs, ...columnsOf(contentsOf(blob)) };
+    assert.deepEqual({ packed: !!rowsOf(blob), ...records }, expect, name);
+  }
+});
+
+test("second signatures and excerpts of format 2", () => {
+  const cases = casesOf("records").filter(({ given }) => !given.blob);
+  assert.ok(cases.length >= 20);
+  for (const { name, given, expect } of cases.filter(({ given }) => given.pack)) {
+    const key = new SigningKey(fromHex(given.keySeed));
+    assert.equal(prefixed(signPack(fromHex(given.pack), key, given, () => fromHex(given.seed))), expect.blob, name);
+  }
+  for (const { name, given, expect } of cases.filter(({ given }) => given.excerpt)) {
+    const rows = readExcerpt(decodeHeader(fromHex(given.header)), fromHex(given.excerpt));
+    const contents = contentsOf(rows ?? []);
+    // The signature covers the delay, which no reader shows.
+    const pack = { count: rows?.length, indexes: contents.map(({ index }) => index), delayMs: expect.delayMs };
+    assert.deepEqual({ valid: !!rows, ...(rows && { ...pack, ...columnsOf(contents) }) }, expect, name);
+  }
+});
+
+test("a page's decoders expand what Node's does, and libzstd refuses the same", async () => {
+  const blobs = casesOf("records").flatMap(({ given }) => (given.blob ? [fromHex(given.blob)] : []));
+  const bodies = blobs.map((blob) => packHead(blob)?.body).filter((body) => body?.isCompressed);
+  const tablesBy = ({ expand }, some) =>
+    some.map(({ stored, size }) => {
+      const table = isOneFrame(stored, size) && expand(stored, size);
+      return table?.length === size ? table : undefined;
+    });
+  const tables = tablesBy(nodeZstd, bodies);
+  const valid = bodies.filter((_, index) => tables[index]);
+  assert.ok(valid.length > 1 && valid.length < bodies.length);
+
+  assert.deepEqual(tablesBy(pageZstd, valid), tables.filter(Boolean));
+  await pageZstd.loadDecoder();
+  assert.deepEqual(tablesBy(pageZstd, bodies), tables);
 });
 
 test("a topic's owner decides whose messages count", () => {

@@ -1,8 +1,9 @@
 /** `Job`: a message of a group, which the application settles. */
 
+import type { Content } from "../blob/read.js";
 import { ArgumentError, describe } from "../errors.js";
 import type { Header } from "../header.js";
-import { type Content, Message } from "../message.js";
+import { Message } from "../message.js";
 
 export const DELAY_MS_MAX = 86_400_000;
 const ERROR_CHARS_MAX = 200;

@@ -13,6 +13,9 @@
 
 import { hostname } from "node:os";
 
+import type { Excerpt } from "../blob/leaves.js";
+import { recordId } from "../blob/pack.js";
+import { type Content, contentsOf } from "../blob/read.js";
 import { randomHex } from "../bytes.js";
 import type { SocketStream } from "../socket-stream.js";
 import type { Connection } from "../connection.js";
@@ -20,13 +23,10 @@ import { ArgumentError, RefusedError, RemoteError, UnreachableError } from "../e
 import { logEvent, type SubscriberEvent } from "../events.js";
 import { Failover, isRelayError, type Move, orNothing, whyLeft } from "../failover.js";
 import { parseFrame } from "../frames.js";
-import type { Excerpt } from "../excerpt.js";
 import type { Gateway } from "../gateway.js";
 import { type Header, isUnverifiable } from "../header.js";
 import { parsing } from "../responses.js";
 import { array, hex, integer, type JsonObject, object, string } from "../json.js";
-import { type Content, contentsOf } from "../message.js";
-import { recordId } from "../pack.js";
 import { openStream } from "../relay-socket.js";
 import { warnOfWildcards } from "../patterns.js";
 import { OwnerCheck, type Owners } from "../owners/check.js";

@@ -1,11 +1,11 @@
-/** The packs on one stream of a group: which records are jobs, and the blobs that the relay does not send again. */
+/** The packs on one stream of a group: which records are jobs, and the blobs and excerpts that are not sent again. */
 
+import type { Excerpt } from "../blob/leaves.js";
+import { rowsOf } from "../blob/pack.js";
+import { type Content, recordOf } from "../blob/read.js";
 import { RemoteError } from "../errors.js";
-import type { Excerpt } from "../excerpt.js";
 import type { Header } from "../header.js";
 import { array, hex, integer, type JsonObject } from "../json.js";
-import { type Content, recordOf } from "../message.js";
-import { rowsOf } from "../pack.js";
 import type { MessageRecord } from "../records.js";
 
 /** A third more than a relay counts on, since fetched blobs take room here too. */
@@ -16,9 +16,12 @@ const UNPACKED_MIN = 16;
 /** A relay has no more jobs under way to one member. */
 const ANNOUNCED_MAX = 256;
 
+type Source = Uint8Array | Excerpt;
+
 export class PackDeliveries {
   readonly #announced: { packId: string; indexes: number[] }[] = [];
-  readonly #blobs = new Map<string, Uint8Array>();
+  /** An excerpt counts as its pack, as it does at the relay. */
+  readonly #kept = new Map<string, { source: Source; bytes: number }>();
   #keptBytes = 0;
   readonly #unpacked = new Map<string, Excerpt>();
   /** Rows take several times the memory of a blob, so this grows only with the need. */
@@ -36,21 +39,22 @@ export class PackDeliveries {
   arrived({ header, payload }: MessageRecord): number[] | undefined {
     const at = this.#announced.findIndex(({ packId }) => packId === header.contentId);
     if (at < 0) return undefined;
-    if (payload instanceof Uint8Array) this.#keep(header, payload);
+    if (payload) this.#keep(header, payload);
     return this.#announced.splice(at, 1)[0]?.indexes;
   }
 
+  /** Returns the rows of a pack that has come before. */
   kept({ contentId }: Header): Excerpt | undefined {
     const rows = this.#unpacked.get(contentId);
     if (rows) return this.#use(contentId, rows);
-    const blob = this.#blobs.get(contentId);
-    if (!blob) return undefined;
+    const source = this.#kept.get(contentId)?.source;
+    if (!source) return undefined;
     this.#unpackedMax = Math.min(this.#unpackedMax + 1, ANNOUNCED_MAX);
-    return this.#use(contentId, rowsOf(blob) ?? []);
+    return this.#use(contentId, rowsIn(source));
   }
 
   /** Returns some records of a pack; throws if it lacks one. */
-  records(header: Header, source: Uint8Array | Excerpt, indexes: readonly number[]): Content[] {
+  records(header: Header, source: Source, indexes: readonly number[]): Content[] {
     const rows = source instanceof Uint8Array ? (this.kept(header) ?? this.#keep(header, source)) : source;
     return indexes.map((index) => {
       const row = rows[index];
@@ -59,14 +63,15 @@ export class PackDeliveries {
     });
   }
 
-  #keep({ contentId }: Header, blob: Uint8Array): Excerpt {
-    if (!this.#blobs.delete(contentId)) this.#keptBytes += Math.max(blob.length, LEAST_BYTES);
-    for (const [oldest, { length }] of this.#blobs.set(contentId, blob)) {
+  #keep({ contentId, blobLen }: Header, source: Source): Excerpt {
+    const bytes = Math.max(blobLen, LEAST_BYTES);
+    if (!this.#kept.delete(contentId)) this.#keptBytes += bytes;
+    for (const [oldest, each] of this.#kept.set(contentId, { source, bytes })) {
       if (this.#keptBytes <= KEPT_BYTES_MAX) break;
-      this.#blobs.delete(oldest);
-      this.#keptBytes -= Math.max(length, LEAST_BYTES);
+      this.#kept.delete(oldest);
+      this.#keptBytes -= each.bytes;
     }
-    return this.#use(contentId, rowsOf(blob) ?? []);
+    return this.#use(contentId, rowsIn(source));
   }
 
   #use(packId: string, rows: Excerpt): Excerpt {
@@ -75,4 +80,8 @@ export class PackDeliveries {
     if (unpacked.set(packId, rows).size > this.#unpackedMax) unpacked.delete(unpacked.keys().next().value ?? "");
     return rows;
   }
+}
+
+function rowsIn(source: Source): Excerpt {
+  return source instanceof Uint8Array ? (rowsOf(source) ?? []) : source;
 }

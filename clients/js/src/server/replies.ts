@@ -1,5 +1,6 @@
 /** `Replies`: the stream of one topic's replies to one caller. */
 
+import { contentOf, contentsOf } from "../blob/read.js";
 import { toHex, utf8 } from "../bytes.js";
 import type { Connection } from "../connection.js";
 import { logEvent } from "../events.js";
@@ -9,7 +10,7 @@ import type { Gateway } from "../gateway.js";
 import { openStream } from "../relay-socket.js";
 import { verifiedRecords } from "../records.js";
 import type { Mark } from "../reader/actions.js";
-import { contentOf, contentsOf, Message } from "../message.js";
+import { Message } from "../message.js";
 import { OwnerCheck, type Owners } from "../owners/check.js";
 import { Condition } from "../wait.js";
 import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requests.js";

@@ -6,11 +6,13 @@
  * can make a responder sign a reply to another caller.
  */
 
+import { isMarked, unwrap } from "../blob/envelope.js";
+import { contentOf } from "../blob/read.js";
+import { blobOf } from "../blob/write.js";
 import { concat, utf8 } from "../bytes.js";
-import { blobOf, isMarked, unwrap } from "../envelope.js";
 import { LuxRelayError } from "../errors.js";
 import type { Attributes } from "../message-options.js";
-import { contentOf, Message } from "../message.js";
+import { Message } from "../message.js";
 
 const LINE_BYTES_MAX = 128;
 
