@@ -853,7 +853,7 @@ class PublishError(RemoteError):
     topics: Sequence[str] = ()
     """The topic of each of ``payloads``."""
     options: Sequence[Mapping[str, Any]] = ()
-    """The ``attributes``, ``id`` and ``delay_s`` of each, as keyword arguments of ``publish``."""
+    """The attributes, id, key and delay of each, as keyword arguments of ``publish``."""
     withdrawn: bool = False
     """From ``publish`` or ``send``: its message is not stored and never will be, so publishing it
     again makes no duplicate. If False, it may be stored already, or later."""

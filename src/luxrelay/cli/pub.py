@@ -40,6 +40,7 @@ from luxrelay.cli.common.gateway import (
 from luxrelay.cli.common.input import add_raw, payload_batches
 from luxrelay.cli.common.output import payload_line, print_json
 from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.common.record_fields import RecordFields, add_record_fields
 from luxrelay.cli.common.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
@@ -90,6 +91,7 @@ def _add_message(parser: argparse.ArgumentParser) -> None:
         metavar="ID",
         help="a group runs one job for this id, so the command can be repeated; for one message",
     )
+    add_record_fields(parser)
     parser.add_argument(
         "--delay-s",
         type=whole_number(0, DELAY_MS_MAX // 1000),
@@ -108,7 +110,7 @@ def _add_message(parser: argparse.ArgumentParser) -> None:
         "--pack",
         action=argparse.BooleanOptionalAction,
         help="always, or never, put the lines that are waiting into one signed message (default: "
-        "when many wait, if the relay allows it)",
+        "while many come, if the relay allows it)",
     )
 
 
@@ -162,6 +164,8 @@ def _payloads(arguments: argparse.Namespace) -> Iterable[list[bytes]]:
     """Return the payloads in batches; the next batch may be long in coming."""
     if arguments.file is None:
         typed = [os.fsencode(text) for text in arguments.text or ()]
+        if arguments.delete and arguments.key_field is None:
+            return [[b""]]
         return [typed] if typed else payload_batches(raw=arguments.raw)
     if arguments.text:
         raise UsageError("give TEXT or --file, not both", where="--file")
@@ -171,12 +175,14 @@ def _payloads(arguments: argparse.Namespace) -> Iterable[list[bytes]]:
 def _message_options(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the keyword arguments of `Client.send`."""
     ciphertext = chosen_ciphertext(arguments)
+    is_one = arguments.file is not None or len(arguments.text or ()) == 1
+    is_one |= arguments.delete and arguments.key_field is None
     for value, noun, option in (
         (ciphertext, "a sidecar", "--sidecar"),
         (arguments.id, "an id", "--id"),  # a group would run only the first of several
         (arguments.proof, "a proof", "--proof"),
     ):
-        if value is not None and arguments.file is None and len(arguments.text or ()) != 1:
+        if value is not None and not is_one:
             hint = "give one TEXT, or --file"
             raise UsageError(f"{noun} needs exactly one message", where=option, hint=hint)
     return {
@@ -184,12 +190,14 @@ def _message_options(arguments: argparse.Namespace) -> dict[str, Any]:
         "attributes": chosen_attributes(arguments),
         "id": arguments.id,
         "delay_s": arguments.delay_s,
+        "key": arguments.record_key,
+        "deleted": arguments.delete,
     }
 
 
 def _run(arguments: argparse.Namespace) -> int:
     topic = arguments.topic if arguments.namespace is None else unnamed_topic(arguments)
-    options = _message_options(arguments)
+    fields = RecordFields(arguments, _message_options(arguments))
     batches = _payloads(arguments)
     key = chosen_key(arguments)
     own_lane = lane(namespace_of(topic), key.public_field)
@@ -217,10 +225,10 @@ def _run(arguments: argparse.Namespace) -> int:
                 for batch in batches:
                     with sigterm.finishing():  # a pipe cannot give these lines again
                         read += len(batch)
-                        _publish(client, topic, batch, options, arguments.proof)
+                        _publish(client, topic, map(fields.call, batch), arguments.proof)
         except BaseException as error:
             if isinstance(error, PublishError):
-                _show_earlier(error, set(batch))
+                _show_earlier(error, {b""} if arguments.delete else set(batch))
             if before and read and not arguments.text and arguments.file is None:
                 LOG.warning("%s", _unsent(read, before, client.stats))
             raise
@@ -234,9 +242,9 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _publish(
-    client: Client, topic: str, batch: list[bytes], options: dict[str, Any], proof: Path | None
+    client: Client, topic: str, calls: Iterable[tuple[bytes, dict[str, Any]]], proof: Path | None
 ) -> None:
-    for payload in batch:
+    for payload, options in calls:
         if proof is None:
             client.send(topic, payload, **options)
         else:

@@ -27,7 +27,6 @@ from luxrelay.bus.model.groups import WINDOW_MAX
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.bus.records.fields import Row
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client.blocking.form import FORKED_SEND_S, BlockingForm
@@ -37,6 +36,7 @@ from luxrelay.client.core.backoff import WAIT_S, patiently
 from luxrelay.client.core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client.core.event_log import log_event
 from luxrelay.client.core.history import HistoryPage, read_history
+from luxrelay.client.core.lanes.run import Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats
 from luxrelay.client.core.lanes.table import PublishLaneTable
 from luxrelay.client.core.moving import leave_if_impaired
@@ -196,6 +196,8 @@ class AsyncClient(OpensOnUse):
         attributes: Mapping[str, str] | None = None,
         id: str | None = None,  # noqa: A002
         delay_s: float = 0.0,
+        key: str | None = None,
+        deleted: bool = False,
     ) -> Receipt:
         """Publish a payload and return its receipt once the relay has stored it.
 
@@ -214,6 +216,10 @@ class AsyncClient(OpensOnUse):
                 after any error; 255 bytes at most.
             delay_s: Seconds before a group delivers the job. The relay refuses more than half of
                 the topic's time to live. Other subscribers get the message at once.
+            key: What the record is about, such as an order's number; 1,024 bytes at most. It is
+                signed with the payload, and has nothing to do with the client's signing key.
+            deleted: Says that ``key`` has no value any more; the payload must be empty. Earlier
+                messages stay.
 
         Raises:
             PublishError: the message or the token was refused, ``timeout_s`` has passed, or there
@@ -222,7 +228,9 @@ class AsyncClient(OpensOnUse):
         """
         await anyio.lowlevel.checkpoint_if_cancelled()
         self._require_open()
-        blob = self._wrapper.blob(as_bytes(payload), attributes, id, delay_s)
+        blob = self._wrapper.blob(
+            as_bytes(payload), attributes, id, delay_s, key=key, deleted=deleted
+        )
         timeout_s = optional_timeout(timeout_s)
         return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
@@ -235,6 +243,8 @@ class AsyncClient(OpensOnUse):
         attributes: Mapping[str, str] | None = None,
         id: str | None = None,  # noqa: A002
         delay_s: float = 0.0,
+        key: str | None = None,
+        deleted: bool = False,
     ) -> None:
         """Queue a payload without waiting for its receipt; waits only while the queue is full.
 
@@ -247,7 +257,9 @@ class AsyncClient(OpensOnUse):
         """
         await self._core.runtime.share()
         self._require_open()
-        blob = self._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)
+        blob = self._wrapper.queued(
+            as_bytes(payload), ciphertext, attributes, id, delay_s, key, deleted
+        )
         if ciphertext or not self._lanes.send_here(topic, blob):
             await self._lanes.send(topic, blob, ciphertext)
 
@@ -589,7 +601,7 @@ class AsyncClient(OpensOnUse):
     async def _send_queued(
         self,
         topic: str | bytes,
-        payload: bytes | Row,
+        payload: Sendable,
         ciphertext: TFHECiphertext | None,
         wait_s: float,
     ) -> None:
@@ -717,6 +729,8 @@ class Client(BlockingForm[AsyncClient]):
         attributes: Mapping[str, str] | None = None,
         id: str | None = None,  # noqa: A002
         delay_s: float = 0.0,
+        key: str | None = None,
+        deleted: bool = False,
     ) -> Receipt:
         """Return the receipt of a payload once it is stored; see `AsyncClient.publish`."""
         call = partial(
@@ -726,6 +740,8 @@ class Client(BlockingForm[AsyncClient]):
             attributes=attributes,
             id=id,
             delay_s=delay_s,
+            key=key,
+            deleted=deleted,
         )
         return self._call(
             call, topic, payload, publish_s=optional_timeout(timeout_s) or self._wait_s
@@ -740,6 +756,8 @@ class Client(BlockingForm[AsyncClient]):
         attributes: Mapping[str, str] | None = None,
         id: str | None = None,  # noqa: A002
         delay_s: float = 0.0,
+        key: str | None = None,
+        deleted: bool = False,
     ) -> None:
         """Queue a payload; see `AsyncClient.send`.
 
@@ -749,14 +767,16 @@ class Client(BlockingForm[AsyncClient]):
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
         inner = self._inner
+        wrapper = inner._wrapper  # noqa: SLF001
+        data = as_bytes(payload)
         wait_s = self._wait_s
         is_outside_block = self._block_pid != self._pid
         if is_outside_block and self._may_serve_requests(wait_s):
-            whole = inner._wrapper.blob(as_bytes(payload), attributes, id, delay_s)  # noqa: SLF001
+            whole = wrapper.blob(data, attributes, id, delay_s, key=key, deleted=deleted)
             publish = partial(inner._publish_blob, topic, whole, ciphertext)  # noqa: SLF001
             self._call(publish, FORKED_SEND_S, publish_s=FORKED_SEND_S)
             return
-        blob = inner._wrapper.queued(as_bytes(payload), ciphertext, attributes, id, delay_s)  # noqa: SLF001
+        blob = wrapper.queued(data, ciphertext, attributes, id, delay_s, key, deleted)
         if ciphertext or not (self._open and inner._lanes.send_here(topic, blob)):  # noqa: SLF001
             wait_s = self._wait_for_room_s(wait_s)
             send = inner._send_queued  # noqa: SLF001

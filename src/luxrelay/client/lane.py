@@ -20,6 +20,7 @@ from luxrelay.bus.fees.fee import FeeProof
 from luxrelay.bus.hlc import HybridClock, pack_stamp
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.bus.records.body import Columns
 from luxrelay.bus.records.excerpt import sign_pack, signature_overhead
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.values import Outgoing
@@ -102,11 +103,12 @@ class LaneSigner:
         *,
         kzg: bool = False,
         seed: bytes = b"",
+        columns: Columns | None = None,
     ) -> tuple[MsgHeader, bytes, bytes]:
         """Return the next signed header, its sidecar and its blob.
 
         With ``kzg`` the blob has its proofs. With a ``seed`` it is a pack, and gets its second
-        signature.
+        signature; its ``columns`` save unpacking it.
         """
         timestamp = self._clock.for_message(now_ms)
         if ahead_ms := (self._remainder - timestamp) % self._modulus:
@@ -120,6 +122,7 @@ class LaneSigner:
                 seq=self.next_seq,
                 timestamp=timestamp,
                 seed=seed,
+                columns=columns,
             )
         proven = claimed(blob) if kzg else None
         commitment, size = proven or (sha3_commitment(blob), len(blob))

@@ -121,6 +121,60 @@ def test_utf16_without_a_mark_is_refused(run, publish, relay, topic):
     assert stored(relay, topic) == []
 
 
+def records(relay, topic):
+    """Return the payload, key, id and deletion of a topic's records."""
+    with Client(relay) as client:
+        return [(x.payload, x.key, x.id, x.deleted) for x in client.history(topic).messages]
+
+
+def test_keys_and_ids_come_from_options_or_from_each_line(run, publish, relay, topic):
+    lines = [b'{"who": "ann", "n": 1}', b'{"n": "two", "who": 7}']
+    fields = ["--key-field", "who", "--id-field", "n"]
+    assert run(*publish, *fields, stdin=b"\n".join(lines))[0] == 0
+    assert run(*publish, "--record-key", "bob", "text")[0] == 0
+    assert run(*publish, "--record-key", "bob", "--delete", "--id", "last")[0] == 0
+    assert run(*publish, "--key-field", "who", "--delete", stdin=lines[0])[0] == 0
+    assert records(relay, topic) == [
+        (lines[0], "ann", "1", False),
+        (lines[1], "7", "two", False),
+        (b"text", "bob", None, False),
+        (b"", "bob", "last", True),
+        (b"", "ann", None, True),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        (b"text", "not JSON"),
+        (b'["k"]', "no JSON object with the field 'k'"),
+        (b'{"k": null}', "neither text nor a whole number"),
+        (b'{"k": ""}', "a key has 1 to"),
+    ],
+    ids=range(4),
+)
+def test_a_line_without_its_key_ends_the_input(run, publish, relay, topic, *, line, words):
+    code, _, err = run(*publish, "--key-field", "k", stdin=b'{"k": 1}\n%s\n{"k": 3}\n' % line)
+    assert (code, words in err, "line 2" in err) == (1, True, True), err
+    assert records(relay, topic) == [(b'{"k": 1}', "1", None, False)]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--delete"],
+        ["--delete", "--record-key", "k", "text"],
+        ["--record-key", "k", "--key-field", "k"],
+        ["--id", "1", "--id-field", "n", "text"],
+    ],
+    ids=range(4),
+)
+def test_contradicting_fields_publish_nothing(run, publish, relay, topic, words):
+    code, _, err = run(*publish, *words)
+    assert (code, "give " in err) == (1, True)
+    assert stored(relay, topic) == []
+
+
 def test_lines_before_a_long_one_are_stored(run, publish, relay, topic):
     """The long one is not cut up, and nothing behind it is sent."""
     code, _, err = run(*publish, stdin=b"a\n" + b"x" * (MAX_BLOB_BYTES + 1) + b"\nb\n")

@@ -1,17 +1,28 @@
-"""Puts the attributes, id and delay of a call in front of its payload, and takes them off again.
+"""Turns the arguments of a call into a record or a blob, and a blob back into arguments.
 
-Lanes, records and relays see only the blob, so whatever keeps a message keeps these too.
+Relays and files see only the blob, so whatever keeps a message keeps its attributes, id and key.
 """
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.bus.records.envelope import DELAY_MS_MAX, MARKER, MessageEnvelope, unwrap
-from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import PACK_BYTES_MAX, decode_attributes, encode_attributes, rows_of
+from luxrelay.bus.records.envelope import (
+    DELAY_MS_MAX,
+    ENVELOPE_BYTES_MAX,
+    MARKER,
+    MessageEnvelope,
+    unwrap,
+)
+from luxrelay.bus.records.fields import decode_fields, encode_fields, plain_blob
+from luxrelay.bus.records.pack import delay_of, rows_of
+from luxrelay.client.core.lanes.run import DelayedRow, Sendable
+from luxrelay.client.values import checked_payload
 from luxrelay.errors import BusArgumentError, ClientArgumentError
+
+_RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - ENVELOPE_BYTES_MAX
+"""Such a payload fits a blob with any envelope."""
 
 
 class PayloadWrapper:
@@ -20,23 +31,31 @@ class PayloadWrapper:
     def __init__(self, *, pack: bool = False) -> None:
         self._packs = pack
 
-    def queued(
+    def queued(  # noqa: PLR0917  keywords would slow each `send`
         self,
         payload: bytes,
         ciphertext: object,
         attributes: Mapping[str, str] | None,
         job_id: str | None,
         delay_s: float,
-    ) -> bytes | Row:
-        """Return what ``send`` queues: a record if it goes into a pack, else a `blob`."""
-        is_plain = ciphertext is not None or job_id is not None or delay_s
-        if is_plain or not self._packs or len(payload) > PACK_BYTES_MAX:
-            return self.blob(payload, attributes, job_id, delay_s)
-        try:
-            encoded = b"" if attributes is None else encode_attributes(attributes)
-        except BusArgumentError as error:
-            raise ClientArgumentError(error.what, where=error.where, hint=error.hint) from None
-        return payload, encoded
+        key: str | None = None,
+        deleted: bool = False,
+    ) -> Sendable:
+        """Return what ``send`` queues: a record if it may go into a pack, else a `blob`."""
+        size_max = 0 if deleted else _RECORD_BYTES_MAX  # `blob` has the errors
+        if ciphertext is not None or not self._packs or len(payload) > size_max:
+            blob = self.blob(payload, attributes, job_id, delay_s, key=key, deleted=deleted)
+            return checked_payload(blob)
+        if attributes is None and job_id is None and key is None and not deleted:
+            row = payload, b""
+        else:
+            try:
+                row = payload, encode_fields(attributes, job_id, key, deleted)
+            except BusArgumentError as error:
+                raise ClientArgumentError(error.what, where=error.where, hint=error.hint) from None
+        if delay_s and (delay_ms := _delay_ms(delay_s)):
+            return DelayedRow(row, delay_ms)
+        return row
 
     def blob(
         self,
@@ -44,15 +63,29 @@ class PayloadWrapper:
         attributes: Mapping[str, str] | None,
         job_id: str | None,
         delay_s: float,
+        *,
+        key: str | None = None,
+        deleted: bool = False,
     ) -> bytes:
         """Return what is signed: the payload itself, unless it needs an envelope."""
-        if attributes is None and job_id is None and not delay_s:
+        if attributes is None and job_id is None and key is None and not (delay_s or deleted):
             return with_attributes(payload, None)
-        delay_ms = _delay_ms(delay_s)
-        envelope = MessageEnvelope({} if attributes is None else attributes, job_id, delay_ms)
+        if deleted and payload:
+            raise ClientArgumentError("a deletion has no payload", where="deleted", hint='give b""')
+        given = {} if attributes is None else attributes
+        envelope = MessageEnvelope(
+            given, job_id, _delay_ms(delay_s), key=key, deleted=bool(deleted)
+        )
         if envelope == MessageEnvelope():
             return with_attributes(payload, None)
         return enveloped(payload, envelope)
+
+
+def blob_of(queued: Sendable) -> bytes:
+    """Return what ``send`` has queued as a plain message."""
+    if isinstance(queued, DelayedRow):
+        return plain_blob(queued.row, queued.delay_ms)
+    return plain_blob(queued) if isinstance(queued, tuple) else queued
 
 
 def with_attributes(payload: bytes, attributes: Mapping[str, str] | None) -> bytes:
@@ -79,17 +112,25 @@ def enveloped(payload: bytes, envelope: MessageEnvelope) -> bytes:
 
 def arguments_of(blob: bytes) -> list[tuple[bytes, dict[str, Any]]]:
     """Return the payload and the keyword arguments of each call that has made this blob."""
-    if (rows := rows_of(blob)) is not None:
-        return [(x, {"attributes": decode_attributes(own)} if own else {}) for x, own in rows]
-    envelope, payload = unwrap(blob)
-    if envelope is None:
-        return [(payload, {})]
+    if (rows := rows_of(blob)) is None:
+        envelope, payload = unwrap(blob)
+        return [(payload, {} if envelope is None else _options(envelope))]
+    delay_ms = delay_of(blob)
+    return [
+        (payload, _options(decode_fields(cell).envelope(delay_ms)) if cell or delay_ms else {})
+        for payload, cell in rows
+    ]
+
+
+def _options(envelope: MessageEnvelope) -> dict[str, Any]:
     given = {
         "attributes": envelope.attributes,
         "id": envelope.id,
         "delay_s": envelope.delay_ms / 1000,
+        "key": envelope.key,
+        "deleted": envelope.deleted,
     }
-    return [(payload, {name: value for name, value in given.items() if value})]
+    return {name: value for name, value in given.items() if value}
 
 
 def _delay_ms(delay_s: object) -> int:

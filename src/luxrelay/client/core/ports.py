@@ -168,6 +168,9 @@ class LaneStatus:
     """The policy's ``encryptionMode``; empty for plaintext."""
     packs: bool = False
     """Senders may pack records unasked."""
+    pack_format: int = 1
+    """The newest format of packs that the relay takes, and this release knows."""
+    compress: bool = False
 
 
 @dataclass(frozen=True, slots=True)

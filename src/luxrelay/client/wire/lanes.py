@@ -11,12 +11,13 @@ from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.policies.policy_pages import DOCUMENTS_MAX, PolicyPage
 from luxrelay.bus.policy import default_policy_hash, is_rate
+from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.client import calls
 from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.core.ports import LaneStatus, Limits, RelayHead, peer_id_of
 from luxrelay.client.wire.fitness import impairments_of
 
-Rules = tuple[bytes, tuple[int, int] | None, str, bool]
+Rules = tuple[bytes, tuple[int, int] | None, str, bool, int, bool]
 """The fields of a `LaneStatus` that are the topic's, from ``policy_hash`` on."""
 _CURSOR_BYTES_MAX: Final = 256
 _MODE_CHARS_MAX: Final = 32
@@ -64,7 +65,7 @@ def rules(parent: NamespaceId) -> Call[Rules]:
 
     def read(answer: GatewayResponse) -> Rules:
         if answer.status == 404:  # an open relay takes it all the same; another one will say so
-            return default_policy_hash(parent), None, "", False
+            return default_policy_hash(parent), None, "", False, 1, False
         return _rules_of(json.loads(answer.body))
 
     return Call(
@@ -79,7 +80,9 @@ def _rules_of(parsed: Mapping[str, Any]) -> Rules:
     rate = next(((int(r["messagesPerSecond"]), int(r["burstMessages"])) for r in rates), None)
     modes = (str(each["encryptionMode"])[:_MODE_CHARS_MAX] for each in parsed["policies"])
     encryption = next((x for x in modes if x != "plaintext"), "")
-    return from_hex(first, HASH_BYTES), rate, encryption, parsed.get("packs") is True
+    packs, compress = (parsed.get(name) is True for name in ("packs", "compress"))
+    pack_format = max(1, min(int(parsed.get("packFormat", 1)), NEWEST_FORMAT))
+    return from_hex(first, HASH_BYTES), rate, encryption, packs, pack_format, compress
 
 
 def status_of(entry: Mapping[str, Any]) -> LaneStatus:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
-from luxrelay.bus.records.fields import Row
+from luxrelay.client.core.lanes.run import Sendable
 from luxrelay.client.core.sealable import SealableList
 
 
@@ -35,12 +35,12 @@ class SendBuffer:
         self._free_bytes = bytes_max
         self._overhead_bytes = overhead_bytes
         self._wake = wake
-        self._items: SealableList[tuple[bytes | Row]] = SealableList()
+        self._items: SealableList[tuple[Sendable]] = SealableList()
 
     def __len__(self) -> int:
         return self._items.end() or 0
 
-    def put(self, item: bytes | Row) -> bool:
+    def put(self, item: Sendable) -> bool:
         """Queue a blob or a record, from any thread; False if the event loop has to."""
         size = len(item[0]) + len(item[1]) if type(item) is tuple else len(item)
         self._free_bytes -= size + self._overhead_bytes
@@ -52,7 +52,7 @@ class SendBuffer:
             self._wake = None  # last, so that Ctrl-C cannot leave the loop asleep
         return True
 
-    def take(self) -> list[bytes | Row]:
+    def take(self) -> list[Sendable]:
         """Refuse all further items, and return those that it has; once, on the event loop."""
         self._items.seal()
         return list(chain.from_iterable(self._items.since(0)))

@@ -241,8 +241,14 @@ class Courier:
         # A relay goes on accepting a time that only it has, so no refusal would prompt that check.
         if not self.state.holds_at(self._relay) or self.timestamps.is_check_due:
             await self._review(())
-        if self.backlog.wants_packs and self.backlog.packing.is_outdated(self._runtime.now()):
+        backlog = self.backlog
+        repeats_packs = bool(backlog.signed) and not self._visiting and backlog.has_signed_packs
+        if (repeats_packs or backlog.wants_packs) and backlog.packing.is_outdated(
+            self._runtime.now()
+        ):
             await self._lane_status()
+        if repeats_packs:
+            backlog.unsign_unoffered()
 
     async def ask_holders(self) -> None:
         """Put parked messages back if a relay that may have them answers again."""
@@ -373,9 +379,10 @@ class Courier:
         if congestion.window < math.inf:
             count = await congestion.admit(count)
             self.backlog.unsign_aged(self.timestamps.now_ms())
-        count, size = self.backlog.fitting(count, uplink.window.size_bytes)
+        batch_bytes_max = self._sender.config.batch_bytes_max
+        count, size = self.backlog.fitting(count, uplink.window.size_bytes, batch_bytes_max)
         # The batch ends with the message that reaches its own limit.
-        size = size if count == 1 else min(size, self._sender.config.batch_bytes_max)
+        size = size if count == 1 else min(size, batch_bytes_max)
         congestion.depart(count)
         room = answer = None
         try:
@@ -456,7 +463,8 @@ class Courier:
             self._stay_here()
         elif self.state.phase is CourierPhase.ASSUMED and not unclear:  # else a review follows now
             self.state.refuted()
-        self._pace.spent(taken, self._runtime.now())
+        records = sum([each.count for each in batch if each.receipt and each.receipt.stored])
+        self._pace.spent(records, self._runtime.now())
         self.submitter.answered(taken, len(refused))
         # A header that grew old while it waited is signed again; the cause is what it waited for.
         aged = refused and refused[0].code == Code.TIMESTAMP_INVALID and batch[0].sendings > 1
@@ -549,7 +557,7 @@ class Courier:
     async def _lane_status(self) -> LaneStatus:
         ask = partial(self._relay.lane_status, self.backlog.signer.parent, self._lane)
         status = await patiently(self._runtime, ask)
-        self.backlog.packing.note_answer(self._runtime.now(), is_allowed=status.packs)
+        self.backlog.packing.note_answer(self._runtime.now(), status)
         return status
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:

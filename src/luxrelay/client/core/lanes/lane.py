@@ -8,9 +8,10 @@ no task, timer or descriptor. Application threads queue through its `SendBuffer`
 import math
 import weakref
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, cast
 
 from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
@@ -18,7 +19,7 @@ from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.bus.model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import PACK_BYTES_MAX, pack, rows_of
+from luxrelay.bus.records.pack import PACK_BYTES_MAX
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.activity import (
@@ -32,12 +33,13 @@ from luxrelay.client.core.activity import (
 )
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.client.core.client import ClientCore
-from luxrelay.client.core.envelope import arguments_of
+from luxrelay.client.core.envelope import arguments_of, blob_of
 from luxrelay.client.core.lanes.buffer import NO_ROOM, SendBuffer
 from luxrelay.client.core.lanes.courier import Courier
 from luxrelay.client.core.lanes.packing import PACE_S
 from luxrelay.client.core.lanes.queued import QueuedMessage
 from luxrelay.client.core.lanes.room import QueueShare
+from luxrelay.client.core.lanes.run import DelayedRow, Run, Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.proof_file import provable
 from luxrelay.client.values import checked_payload
@@ -262,15 +264,17 @@ class PublishLane(Activity):
 
     async def send(
         self,
-        payload: bytes | Row,
+        payload: Sendable,
         ciphertext: TFHECiphertext | None = None,
         wait_s: float | None = None,
     ) -> None:
         """Queue a payload, unless an earlier one has failed; ``wait_s`` replaces the sender's."""
         if self._unreported is not None:
-            await self._raise_earlier(pack([payload]) if isinstance(payload, tuple) else payload)
+            await self._raise_earlier(blob_of(payload))
         if isinstance(payload, tuple):
-            await self._queue_records([payload], wait_s)
+            await self._queue_records(Run.of_rows([payload]), wait_s)
+        elif isinstance(payload, DelayedRow):
+            await self._queue_records(Run.of_rows([payload.row], payload.delay_ms), wait_s)
         else:
             await self._queue(payload, ciphertext, wait_s)
         if self._wake_from_thread is None and not self._sender.kzg:
@@ -282,7 +286,7 @@ class PublishLane(Activity):
         if self._unreported is not None:
             await self._raise_earlier(blob)
         if self._sender.packs_unasked and not (self._backlog.packing.is_on and count > 1):
-            await self._queue_records(rows_of(blob) or [], None)
+            await self._queue_records(Run.of_pack(blob) or Run([blob]), None)
         else:
             self._sender.note_sent(count, self._runtime.now())
             await self._queue(blob, None, None, count=count)
@@ -298,9 +302,9 @@ class PublishLane(Activity):
             self._give_back(error, [QueuedMessage(blob, kzg=False)])
             raise
 
-    async def _queue_records(self, rows: list[Row], wait_s: float | None) -> None:
-        await self._wait_for_room(self._backlog.size_of(rows), wait_s)
-        self._add_records(rows)
+    async def _queue_records(self, run: Run, wait_s: float | None) -> None:
+        await self._wait_for_room(self._backlog.size_of(run), wait_s)
+        self._add_records(run)
         self._wake()
         self._count()
 
@@ -320,7 +324,7 @@ class PublishLane(Activity):
         self._paced_until = 0.0
         self._arrivals.notify()
 
-    def take(self, payloads: list[bytes | Row]) -> None:
+    def take(self, payloads: list[Sendable]) -> None:
         """Queue payloads whose number and size the caller has limited."""
         self._add_all(payloads)
         self._wake()
@@ -344,10 +348,14 @@ class PublishLane(Activity):
     def _is_flushed(self) -> bool:
         return len(self._backlog) <= sum(not each.outcome for each in self._unwanted)
 
-    def _add_all(self, payloads: list[bytes | Row]) -> None:
+    def _add_all(self, payloads: list[Sendable]) -> None:
         for kind, items in groupby(payloads, type):
             if kind is tuple:
-                self._add_records(cast("list[Row]", list(items)))
+                self._add_records(Run.of_rows(cast("list[Row]", list(items))))
+            elif kind is DelayedRow:
+                delayed = cast("Iterator[DelayedRow]", items)
+                for delay_ms, same in groupby(delayed, attrgetter("delay_ms")):
+                    self._add_records(Run.of_rows([each.row for each in same], delay_ms))
             else:
                 for payload in items:
                     self._add(QueuedMessage(cast("bytes", payload)))
@@ -357,10 +365,10 @@ class PublishLane(Activity):
         self._numbered += message.count
         self._backlog.add(message)
 
-    def _add_records(self, rows: list[Row]) -> None:
-        self._sender.note_sent(len(rows), self._runtime.now())
-        self._backlog.add_records(rows, self._numbered + 1)
-        self._numbered += len(rows)
+    def _add_records(self, run: Run) -> None:
+        self._sender.note_sent(len(run), self._runtime.now())
+        self._backlog.add_records(run, self._numbered + 1)
+        self._numbered += len(run)
 
     def _collect(self) -> None:
         """Move what application threads have queued to the backlog."""
@@ -384,7 +392,7 @@ class PublishLane(Activity):
         self.buffer = SendBuffer(
             count_max if self._working else 1,  # an idle lane has no part in the limits
             bytes_max,
-            backlog.size_of([(b"", b"")]),
+            backlog.row_bytes,
             None if backlog else self._wake_from_thread,  # a lane with messages looks again anyway
         )
 

@@ -39,6 +39,6 @@ class LanePace:
         return 0, max(self._bucket.wait_s(now, 1), 1e-3)
 
     def spent(self, count: int, now: float) -> None:
-        """Count messages as of now, which is no earlier than the relay has counted them."""
+        """Count records as of now, which is no earlier than the relay has counted them."""
         if self._bucket is not None:
             self._bucket.take(count, now)

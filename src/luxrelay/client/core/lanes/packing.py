@@ -8,15 +8,17 @@ and not timed, so a short burst is plain on every machine. So is a record that i
 *A request costs far more than a record*, so a lane that packs begins one only every `PACE_S`. It
 does not wait with a lone record or a full pack, nor while a caller waits for it.
 *A pack that is refused for its size* is cut again, since relays do not announce all their limits.
+So is one of a format that the relay does not offer.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from luxrelay.bus.records.envelope import wrap
-from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES, Row
-from luxrelay.bus.records.pack import PACK_BYTES_MAX, packs
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, format_of
+from luxrelay.bus.records.packer import Packer
+from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.ports import LaneStatus
 
 BUSY_FROM: Final = 256
 """About a tenth of a second of plain messages."""
@@ -39,15 +41,21 @@ class Packing:
         self.is_unasked = is_busy is not None
         self.bytes_max = PACK_BYTES_MAX
         self.is_allowed = False
+        self._version = 1
+        self._compress = False
+        self._packer = Packer()
         self._told_at = -math.inf
 
-    def note_answer(self, now: float, *, is_allowed: bool) -> None:
+    def note_answer(self, now: float, status: LaneStatus) -> None:
         """Note what the relay in use says of the topic."""
-        self.is_allowed, self._told_at = is_allowed, now
+        self.is_allowed = status.packs
+        self._version = status.pack_format
+        self._compress = status.compress
+        self._told_at = now
 
     def is_outdated(self, now: float) -> bool:
         """Return whether the relay has to be asked before its last answer is used again."""
-        return self.is_unasked and now - self._told_at > _ASK_EVERY_S
+        return now - self._told_at > _ASK_EVERY_S
 
     @property
     def is_wanted(self) -> bool:
@@ -59,20 +67,18 @@ class Packing:
         """Whether records are packed now."""
         return self._is_busy is None or (self.is_allowed and self._is_busy())
 
-    def blobs(self, rows: list[Row], overhead: int) -> Iterator[tuple[bytes, int]]:
-        """Yield packs with their counts; each has room for ``overhead`` more bytes."""
-        first = 0
-        for blob, count in packs(rows, self.bytes_max - overhead):
-            is_plain = count == 1 and self.is_unasked
-            yield (_plain_blob(rows[first]), 1) if is_plain else (blob, count)
-            first += count
+    def is_offered(self, blob: bytes) -> bool:
+        """Return whether the relay takes the format of a blob."""
+        return format_of(blob) <= self._version
 
-
-def plain_blobs(rows: Iterable[Row]) -> Iterator[tuple[bytes, int]]:
-    """Yield the blob that `publish` makes of each record, with a count of 1."""
-    return ((_plain_blob(row), 1) for row in rows)
-
-
-def _plain_blob(row: Row) -> bytes:
-    payload, attributes = row
-    return BEFORE_ATTRIBUTES + attributes + payload if attributes else wrap(payload)
+    def blobs(self, run: Run, overhead: int, *, packed: bool) -> Iterator[tuple[bytes, int]]:
+        """Yield messages with their counts, lazily; a pack has room for ``overhead`` more bytes."""
+        return self._packer.blobs(
+            run.payloads,
+            run.cells,
+            version=self._version if packed else 0,
+            bytes_max=self.bytes_max - overhead,
+            compress=self._compress,
+            delay_ms=run.delay_ms,
+            lone_is_plain=self.is_unasked,
+        )

@@ -1,40 +1,22 @@
 """`QueuedMessage`: one payload of a publisher, with the record of its attempts."""
 
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Final
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.crypto.kzg_blob import claimed
-from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
+from luxrelay.bus.records.body import Columns
+from luxrelay.bus.records.envelope import MARKER, PACK_FLAG
 from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE
-from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import rows_of
+from luxrelay.bus.records.pack import pack_head
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.lanes.proof import ShownSlot
+from luxrelay.client.core.lanes.run import Run
 
-_ROW_BYTES: Final = 96
-"""The memory of a waiting record besides its content, so that empty ones count too."""
 _EARLIER_MAX: Final = 16
 """Headers that a message remembers beside its current one."""
-_PACK_START: Final = MessageEnvelope(pack=True).encode()[:-1]
-"""An envelope up to its attributes, if it is a pack's and has no id, delay or other flag."""
-
-
-def row_bytes(row: Row) -> int:
-    """Return what a waiting record counts against the queue's limit."""
-    return len(row[0]) + len(row[1]) + _ROW_BYTES
-
-
-def rows_bytes(rows: list[Row]) -> int:
-    """Return the sum of `row_bytes`, without a call for each record."""
-    return content_bytes(rows) + _ROW_BYTES * len(rows)
-
-
-def content_bytes(rows: list[Row]) -> int:
-    """Return the size of the payloads and attributes of records."""
-    return sum(map(len, chain.from_iterable(rows)))
+_PACK_START: Final = MARKER + bytes([PACK_FLAG])
 
 
 @dataclass(slots=True, eq=False)
@@ -88,8 +70,10 @@ class QueuedMessage:
     """Made of ``ciphertext`` for this header, to whose sequence it is bound."""
     count: int = 1
     """The records of a pack or a run."""
-    run: list[Row] | None = None
+    run: Run | None = None
     """Records that are in no pack yet; ``payload`` is then empty."""
+    columns: Columns | None = None
+    """The records of a new pack, so that its first signature need not unpack it."""
     size_bytes: int = field(init=False)
     """The bytes that it counts against the queue's limit."""
 
@@ -101,10 +85,12 @@ class QueuedMessage:
         """Whether it has records, and nothing that an excerpt of them would drop."""
         if not self.payload.startswith(_PACK_START) or self.kzg or self.ciphertext:
             return False
-        found = read_envelope(self.payload)
-        if found is None or found[0].attributes.keys() - {SIGNATURE_ATTRIBUTE}:
+        head = pack_head(self.payload)
+        if head is None or head.envelope.id is not None:
             return False
-        return self.count > 1 or rows_of(self.payload) is not None
+        if head.envelope.written_attributes.keys() - {SIGNATURE_ATTRIBUTE}:
+            return False
+        return self.count > 1 or bool(self.columns or head.columns(self.payload))
 
     def give_back(self) -> bytes:
         """Return the payload as the application gave it; it is recorded no more."""
@@ -121,6 +107,7 @@ class QueuedMessage:
             self.refused_by = self.asked = frozenset()
             self.slot, self.vacancy = ShownSlot.FREE, None
         self.sidecar = sidecar
+        self.columns = None
         self.payload = blob or self.payload
         self.header, self.seq, self.sendings, self.in_doubt = header, seq, 0, False
         self.recorded = False

@@ -19,6 +19,7 @@ follow a pack in one batch.
 *Bounds*: the caller bounds `SigningQueue.add` by ``records`` and ``size_bytes``.
 """
 
+import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -28,12 +29,11 @@ from typing import Final, NamedTuple
 from luxrelay.bus import Code, MsgHeader, VerdictKind
 from luxrelay.bus.answers import Head
 from luxrelay.bus.constants import MIN_HEADER_BYTES
-from luxrelay.bus.records.fields import Row
 from luxrelay.bus.records.leaves import SEED_BYTES
-from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.verdict import Receipt
-from luxrelay.client.core.lanes.packing import Packing, plain_blobs
-from luxrelay.client.core.lanes.queued import QueuedMessage, content_bytes, rows_bytes
+from luxrelay.client.core.lanes.packing import Packing
+from luxrelay.client.core.lanes.queued import QueuedMessage
+from luxrelay.client.core.lanes.run import ROW_BYTES, Run
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import QuotaError
@@ -43,7 +43,8 @@ AGED_MS: Final = 10_000
 _DRAFT_AGE_MAX_MS: Final = 1000
 """Age up to which a draft is sent; its timestamp is early by that much."""
 _CUT_AHEAD_MAX: Final = 16
-"""Plain messages that are made at once for drafts; the later records may still be packed."""
+"""Messages that are made at once for drafts; the later records may still be packed."""
+_CUT_AHEAD_BYTES: Final = 1024 * 1024
 
 
 class _Draft(NamedTuple):
@@ -96,23 +97,30 @@ class SigningQueue:
         self._enter(message)
         self._has_records |= message.count > 1
 
-    def add_records(self, rows: list[Row], number: int) -> None:
+    def add_records(self, run: Run, number: int) -> None:
         """Queue records, of which the first has this `QueuedMessage.number`."""
-        if not self._unsigned or self._unsigned[-1].run is None:
-            self._unsigned.append(QueuedMessage(b"", number=number, count=0, run=[]))
-        last, size = self._unsigned[-1], self.size_of(rows)
-        assert last.run is not None
-        last.run += rows
-        last.count += len(rows)
-        last.size_bytes += size
-        self.records += len(rows)
+        last = self._unsigned[-1] if self._unsigned else None
+        size = self.size_of(run)
+        self.records += len(run)
         self.size_bytes += size
         self._has_records = True
+        if last is None or last.run is None or last.run.delay_ms != run.delay_ms:
+            last = QueuedMessage(b"", number=number, count=0, run=run)
+            self._unsigned.append(last)
+        else:
+            last.run.extend(run)
+        last.count += len(run)
+        last.size_bytes += size
 
-    def size_of(self, rows: list[Row]) -> int:
-        """Return what waiting records count against the queue's limit on bytes."""
+    @property
+    def row_bytes(self) -> int:
+        """What a waiting record counts against the queue's limit on bytes, beside its content."""
         # Their number has a limit of its own, unless the application has asked for packs.
-        return content_bytes(rows) if self.packing.is_unasked else rows_bytes(rows)
+        return 0 if self.packing.is_unasked else ROW_BYTES
+
+    def size_of(self, run: Run) -> int:
+        """Return what waiting records count against that limit."""
+        return run.content_bytes + self.row_bytes * len(run)
 
     @property
     def wants_packs(self) -> bool:
@@ -129,60 +137,91 @@ class SigningQueue:
         self.records -= message.count
         self.size_bytes -= message.size_bytes
 
-    def _cut_batch(self, count_max: int) -> None:
-        """Make messages of the records that the next batch may take."""
-        if self._has_records:
-            self._cut(0, count_max)
-
     def _cut_all(self) -> None:
-        if self._has_records:
-            self._cut(0, self.records, keeps_rest=False)
+        self._cut(0, self.records, keeps_rest=False)
 
-    def _cut(self, first: int, end: int, *, keeps_rest: bool = True) -> None:
-        """Make messages of the runs, and of the packs that are too large, at some places.
+    def _cut(
+        self, first: int, end: int, bytes_max: float = math.inf, *, keeps_rest: bool = True
+    ) -> None:
+        """Make messages of the runs, and of the packs that the relay refuses, at some places.
 
-        With ``keeps_rest``, records that fill no pack stay a run if they have to wait anyway.
+        It stops once they have ``bytes_max``. With ``keeps_rest``, records that fill no pack stay
+        a run if they have to wait anyway.
         """
+        if not self._has_records:
+            return
         made: list[QueuedMessage] = []
         self._unsigned.rotate(-first)
         left = len(self._unsigned) - first
-        while left and first + len(made) < end:
-            whole, left = self._unsigned.popleft(), left - 1
-            is_large = whole.count > 1 and whole.size_bytes > self.packing.bytes_max
-            if rows := whole.run or (rows_of(whole.payload) if is_large else None):
-                may_grow = keeps_rest and not left and whole.run is not None and bool(self.signed)
-                is_behind = bool(self.signed) or (bool(made) and made[-1].count > 1)
-                wanted = end - first - len(made)
-                made += self._parts(whole, rows, wanted, may_grow=may_grow, is_behind=is_behind)
-            else:
-                made.append(whole)
+        while left and first + len(made) < end and bytes_max > 0:
+            whole = self._unsigned.popleft()
+            left -= 1
+            parts = [whole]
+            if run := whole.run or self._to_cut_again(whole):
+                # No part of a message that was signed may stay a run, which is not recorded.
+                room = (end - first - len(made), bytes_max) if whole.run else (len(run), math.inf)
+                blobs = self._blobs(run, *room, packed=self.packing.is_on or whole.run is None)
+                may_grow = keeps_rest and not left and whole.run is not None and self.packing.is_on
+                if may_grow and self.signed and sum(count for _, count in blobs) == len(run):
+                    blobs.pop()
+                parts = self._parts(whole, run, blobs)
+            made += parts
+            bytes_max -= sum(each.size_bytes for each in parts)
         self._unsigned.extendleft(reversed(made))
         self._unsigned.rotate(first)
 
+    def _to_cut_again(self, message: QueuedMessage) -> Run | None:
+        is_large = message.count > 1 and message.size_bytes > self.packing.bytes_max
+        return Run.of_pack(message.payload) if is_large or self._is_unoffered(message) else None
+
+    def _is_unoffered(self, message: QueuedMessage) -> bool:
+        return message.is_pack and not self.packing.is_offered(message.payload)
+
+    def _blobs(
+        self, run: Run, count_max: int, bytes_max: float, *, packed: bool
+    ) -> list[tuple[bytes, int]]:
+        """Return the first messages of a run; the last may go beyond ``bytes_max``."""
+        blobs = []
+        for blob, count in self.packing.blobs(run, self.signer._pack_overhead, packed=packed):  # noqa: SLF001
+            blobs.append((blob, count))
+            bytes_max -= len(blob)
+            if len(blobs) >= count_max or bytes_max <= 0:
+                break
+        return blobs
+
     def _parts(
-        self, whole: QueuedMessage, rows: list[Row], wanted: int, *, may_grow: bool, is_behind: bool
+        self, whole: QueuedMessage, run: Run, blobs: list[tuple[bytes, int]]
     ) -> list[QueuedMessage]:
         """Return what takes the place of a run or a pack; the last part may be a run."""
-        if self.packing.is_on or whole.run is None:
-            blobs = list(self.packing.blobs(rows, self.signer._pack_overhead))  # noqa: SLF001
-            if may_grow and (is_behind or (len(blobs) > 1 and blobs[-2][1] > 1)):
-                blobs.pop()
-        else:
-            blobs = list(plain_blobs(rows[:wanted]))
         self._leave(whole)
-        parts, number, taken = [], whole.number, 0
+        parts = []
+        number = whole.number
+        taken = 0
         for blob, count in blobs:
-            parts.append(QueuedMessage(blob, number=number, recorded=whole.recorded, count=count))
+            part = QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
+            part.columns = run.columns(taken, taken + count)
+            parts.append(part)
             number += count if number else 0
             taken += count
-        if taken < len(rows):
-            whole.size_bytes -= self.size_of(rows[:taken])
-            whole.number, whole.count = number, len(rows) - taken
-            del rows[:taken]
+        if taken < len(run):
+            whole.size_bytes -= self.size_of(run.take(taken))
+            whole.number = number
+            whole.count = len(run)
             parts.append(whole)
         for part in parts:
             self._enter(part)
         return parts
+
+    @property
+    def has_signed_packs(self) -> bool:
+        """Whether a relay has yet to store a pack that has its sequence."""
+        return any(each.is_pack for each in self.signed)
+
+    def unsign_unoffered(self) -> None:
+        """Free the sequences from a pack whose format the relay refuses, if no relay has it."""
+        if (first := next(filter(self._is_unoffered, self.signed), None)) is not None:
+            self._has_records = True
+            self.unsign_from(first)
 
     def withdraw(self, message: QueuedMessage) -> bool:
         """Drop a message if it has no sequence; return whether it was dropped."""
@@ -236,11 +275,16 @@ class SigningQueue:
     def _spent_ms(self) -> int:
         return MsgHeader.decode(self._spent_header).timestamp if self._spent_header else 0
 
-    def fitting(self, count_max: int, bytes_max: int) -> tuple[int, int]:
-        """Return how many of the next messages fit, one at least, and about their size."""
+    def fitting(
+        self, count_max: int, bytes_max: int, cut_bytes: float = math.inf
+    ) -> tuple[int, int]:
+        """Return how many of the next messages fit, one at least, and about their size.
+
+        No more than about ``cut_bytes`` of messages are made of records for that.
+        """
         count = size = 0
         if not self.signed:
-            self._cut_batch(count_max)
+            self._cut(0, count_max, min(bytes_max, cut_bytes))
         for message in islice(self.signed or self._ready(), count_max):
             own = self._header_bytes + message.size_bytes
             if count and size + own > bytes_max:
@@ -251,7 +295,7 @@ class SigningQueue:
     def batch(self, count_max: int, bytes_max: int, now_ms: int) -> list[QueuedMessage]:
         """Return what to send next; its last message may go beyond ``bytes_max``."""
         if not self.signed:
-            self._cut_batch(count_max)
+            self._cut(0, count_max, bytes_max)
             size = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
                 if self._unsigned[0].run:
@@ -290,7 +334,7 @@ class SigningQueue:
         if self.signer._is_prepaid or drafted >= min(drafts_max, len(self._unsigned)):  # noqa: SLF001
             return False
         if self._unsigned[drafted].run:
-            self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX))
+            self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX), _CUT_AHEAD_BYTES)
         return not self._unsigned[drafted].run
 
     def draft(self, count: int, now_ms: int) -> None:
@@ -403,7 +447,12 @@ class SigningQueue:
             # Not from the injected generator: the seed hides the records that an excerpt omits.
             seed = secrets.token_bytes(SEED_BYTES) if message.is_pack else b""
             header, sidecar, blob = self.signer._sign(  # noqa: SLF001
-                message.payload, now_ms, message.ciphertext, kzg=message.kzg, seed=seed
+                message.payload,
+                now_ms,
+                message.ciphertext,
+                kzg=message.kzg,
+                seed=seed,
+                columns=message.columns,
             )
             if self._reserve(header):
                 return header.encode(), sidecar, blob

@@ -7,10 +7,10 @@ from itertools import islice
 from typing import Any, Final
 
 from luxrelay.bus import TFHECiphertext
-from luxrelay.bus.records.fields import Row
 from luxrelay.client.core.activity import FairSemaphore
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.lanes.lane import PublishLane, close_lanes
+from luxrelay.client.core.lanes.run import Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.topics import name_or_id, namespace_of
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
@@ -66,14 +66,14 @@ class PublishLaneTable:
     async def send(
         self,
         topic: str | bytes,
-        payload: bytes | Row,
+        payload: Sendable,
         ciphertext: TFHECiphertext | None = None,
         wait_s: float | None = None,
     ) -> None:
         """Queue a payload as `PublishLane.send` does; `send_here` may take the next ones."""
         await self.lane(topic).send(payload, ciphertext, wait_s)
 
-    def send_here(self, topic: str | bytes, payload: bytes | Row) -> bool:
+    def send_here(self, topic: str | bytes, payload: Sendable) -> bool:
         """Queue a payload without waiting, in any thread; False if `send` has to."""
         try:
             lane = self._lanes[topic]

@@ -1,0 +1,87 @@
+"""The options that give records a key or an id, also from a field of each line of JSON."""
+
+import argparse
+from typing import Any, Final
+
+from luxrelay.base.parsing.text import clean, parse_json
+from luxrelay.bus.records.fields import encode_fields
+from luxrelay.errors import BusArgumentError, InputError, UsageError
+
+_HINT: Final = "the messages before it are published; go on from this one"
+
+
+def add_record_fields(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `RecordFields` reads, beside --id."""
+    parser.add_argument(
+        "--id-field", metavar="NAME", help="take each message's id from this field of its JSON"
+    )
+    parser.add_argument(
+        "--record-key",
+        metavar="TEXT",
+        help="what the messages are about, such as an order's number; --key is the signing key",
+    )
+    parser.add_argument(
+        "--key-field", metavar="NAME", help="take each message's key from this field of its JSON"
+    )
+    parser.add_argument(
+        "--delete",
+        action="store_true",
+        help="in place of a payload, publish that the record's key has no value any more",
+    )
+
+
+class RecordFields:
+    """Makes the arguments of `Client.send`, from those that all messages share.
+
+    Raises:
+        UsageError: the options contradict each other.
+    """
+
+    def __init__(self, arguments: argparse.Namespace, shared: dict[str, Any]) -> None:
+        self._shared = shared
+        names = {"id": arguments.id_field, "key": arguments.key_field}
+        self._names = {option: name for option, name in names.items() if name is not None}
+        self._lines = 0
+        self._noun = "line" if arguments.file is None and not arguments.text else "message"
+        for option, other in (("id", "--id"), ("key", "--record-key")):
+            if option in self._names and shared[option] is not None:
+                raise UsageError(f"give {other} or --{option}-field, not both", where=other)
+        if arguments.delete and "key" not in self._names:
+            if shared["key"] is None:
+                hint = "give --record-key or --key-field"
+                raise UsageError("a deletion needs a key", where="--delete", hint=hint)
+            if arguments.text or arguments.file is not None or self._names:
+                hint = "give no TEXT, --file or --id-field"
+                raise UsageError("a deletion has no payload", where="--delete", hint=hint)
+
+    def call(self, line: bytes) -> tuple[bytes, dict[str, Any]]:
+        """Return the payload and the options for the next line.
+
+        Raises:
+            InputError: it lacks a field, or the value is no key or id.
+        """
+        if not self._names:
+            return line, self._shared
+        self._lines += 1
+        try:
+            found = _values(line, self._names)
+            encode_fields(**found)
+        except (BusArgumentError, ValueError) as error:
+            what = error.what if isinstance(error, BusArgumentError) else str(error)
+            raise InputError(what, where=f"{self._noun} {self._lines:,}", hint=_HINT) from None
+        return b"" if self._shared["deleted"] else line, self._shared | found
+
+
+def _values(line: bytes, names: dict[str, str]) -> dict[str, Any]:
+    try:
+        parsed = parse_json(line)
+    except ValueError as error:
+        raise ValueError(f"it is not JSON: {error}") from None
+    values = {}
+    for option, name in names.items():
+        if not isinstance(parsed, dict) or name not in parsed:
+            raise ValueError(f"it is no JSON object with the field {clean(name)!r}")
+        if type(value := parsed[name]) not in {str, int}:
+            raise ValueError(f"the field {clean(name)!r} is neither text nor a whole number")
+        values[option] = str(value)
+    return values
