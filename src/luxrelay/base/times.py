@@ -65,9 +65,17 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
     zone: tzinfo = _zone(named[2]) if named else fixed
     day = _day(found["day"] or "TODAY", zone, now)
     clock = time.fromisoformat(found["clock"] or "00")
+    ends_day = (found["clock"] or "").startswith("24")
+    if ends_day:  # `time.fromisoformat` reads 24:00 as 00:00, and refuses later times
+        if day == date.max:
+            raise ValueError(text)
+        day += timedelta(days=1)
     moment = datetime.combine(day, clock, fixed if has_offset else zone)
     # A day may begin in an hour that the clocks skip; then it begins where they land.
-    if named and (found["clock"] or has_offset) and not _exists_in(moment, zone):
+    is_local = bool(found["sign"] or (found["clock"] and not ends_day))
+    # A bare Z gives the instant, and says nothing of the zone's clocks (RFC 9557, section 2).
+    is_instant = bool(found["utc"] and not found["sign"])
+    if named and is_local and not is_instant and not _exists_in(moment, zone):
         raise TimeZoneError(f"the clocks of {named[2]} never show {named[1]}")
     return max(0, round((moment - _EPOCH) / timedelta(milliseconds=1)))
 
