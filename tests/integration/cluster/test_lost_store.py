@@ -177,7 +177,7 @@ def _taken(client, message):
 
 
 def test_a_displaced_message_is_kept_and_reported(new_node, eventually):
-    """In the log, its receipt and /healthz, also after a restart."""
+    """In the log and its receipt, also after a restart; nothing is lost, so no check warns."""
     node, peer, key = relay(new_node, "node"), relay(new_node, "peer"), SigningKey.generate()
     rivals = [signed(LaneSigner(key, PARENT), [blob * 100_000])[0] for blob in (b"a", b"b")]
     winner, loser = sorted(rivals, key=lambda each: MsgHeader.decode(each.header).content_id)
@@ -206,7 +206,7 @@ def test_a_displaced_message_is_kept_and_reported(new_node, eventually):
         status, answer = get(at.http, "/healthz")
         return status, [each["check"] for each in answer["problems"]]
 
-    eventually(lambda: health() == (200, ["displaced"]))  # it is not ready before it has refilled
+    eventually(lambda: health() == (200, []))  # it is not ready before it has refilled
     assert stored(at) == stored(there) == 1
 
 

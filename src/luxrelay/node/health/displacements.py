@@ -1,4 +1,8 @@
-"""Warns the operator of stored messages that lost their slot."""
+"""Warns the operator when messages that lost their slot are dropped, or soon will be.
+
+A displacement alone is no trouble: processes that share a key cause some at a failover, and both
+messages are kept and delivered.
+"""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -13,16 +17,19 @@ from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.health.network import LOOK_S
 from luxrelay.node.health.problems import Problem
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.displaced import limits
 from luxrelay.node.store.displaced.rows import Displacement
 
 log = field_log(logging.getLogger("luxrelay.node._displacements"))
 
 _LOG_PAUSE_S: Final = 10.0
 _NAMED_MAX: Final = 10
+_WARN_SHARE: Final = 0.5
+"""Of the room for displaced messages."""
 
 
 class Displacements:
-    """Logs each wave of displacements, and warns as long as any displaced message is kept."""
+    """Logs each wave of displacements, and warns when their room runs out."""
 
     def __init__(
         self, store: RelayStore, hosted: HostedNamespaces, clock_ms: Callable[[], int]
@@ -35,14 +42,18 @@ class Displacements:
     def problems(self) -> Iterator[Problem]:
         """Report the displaced messages; any sender can displace its own, so nothing fails."""
         _, records = self._store.losers.since(0, self._clock_ms())
-        if kept := [each for each in records if isinstance(each, Displacement)]:
+        kept = [each for each in records if isinstance(each, Displacement)]
+        room_bytes = limits.room_bytes(self._store.config.max_storage_bytes)
+        size_bytes = sum(each.size_bytes for each in kept)
+        if (share := max(len(kept) / limits.MESSAGES_MAX, size_bytes / room_bytes)) > _WARN_SHARE:
             yield Problem(
                 "displaced",
-                f"{len(kept):,} stored messages were displaced by others with the same sequence, "
-                f"the last at {kept[-1].seq:,} of {self._lane_of(kept[-1])}",
-                "subscribers get them late, and /v1/displaced lists them; the sender signed "
-                "sequences twice, so keep its files across restarts, and give each process "
-                "its own key",
+                f"{len(kept):,} messages that were displaced by others with the same sequence take "
+                f"{share:.0%} of their room, the last at {kept[-1].seq:,} of "
+                f"{self._lane_of(kept[-1])}",
+                "beyond it they are dropped; list the relays in one order in all processes that "
+                "share this key, and keep their files across restarts. /v1/displaced lists the "
+                "messages",
                 failing=False,
             )
         if lost := [each for each in records if isinstance(each, DisplacedLoss)]:
@@ -67,7 +78,7 @@ class Displacements:
                 self._logged += count
                 named = self._store.displacements(self._clock_ms())[-min(count, _NAMED_MAX) :]
                 log(
-                    logging.WARNING,
+                    logging.INFO,
                     "stored messages were displaced by others with the same sequence",
                     messages=count,
                     last=[

@@ -83,7 +83,7 @@ class DisplacedChanges:
     def stage(self, batch: RowBatch, store_bytes_max: int) -> None:
         """Apply the limits and put the rows into a batch."""
         if self._rows:
-            self._limit_messages(min(limits.BYTES_MAX, store_bytes_max // 10))
+            self._limit_messages(limits.room_bytes(store_bytes_max))
         if self._new:
             self._limit_losses()
         for record in self._gone.values():

@@ -26,6 +26,11 @@ LOSSES_MAX: Final = 16_384
 _Size = Callable[[Displacement], int]
 
 
+def room_bytes(store_bytes_max: int) -> int:
+    """Return the bytes that displaced messages may take beside a store."""
+    return min(BYTES_MAX, store_bytes_max // 10)
+
+
 def low_water(limit_bytes: int) -> int:
     """Return the size to which an exceeded limit is trimmed, so that sorting for it is rare."""
     return limit_bytes - limit_bytes // 10
