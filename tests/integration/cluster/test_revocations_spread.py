@@ -178,6 +178,7 @@ def test_a_restored_relay_opens_no_port_before_it_has_heard_a_peer(relays, event
             status, health = get(pages, "/healthz")
             problems = {x["check"]: x["remedy"] for x in health["problems"]}
             assert status == 503
+            assert ("the relay runs" in doctor, "node run" in doctor) == (True, False)
             for said in doctor, problems["restored"]:
                 assert ("erasures.jsonl" in said, ".pending" in said) == (True, True)
             assert not starting.done()

@@ -1,5 +1,6 @@
 """Why nothing arrives, as doctor, receipts and the log of real nodes tell it."""
 
+import fcntl
 import json
 import re
 import shlex
@@ -17,6 +18,7 @@ from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner, RelayClient
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.durability.folder import MARKER
 
 pytestmark = [pytest.mark.slow, pytest.mark.regression, pytest.mark.usefixtures("open_relays")]
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "troubleshoot.md"
@@ -194,6 +196,19 @@ def test_a_file_whose_node_does_not_run(new_node: Maker, doctor: Doctor) -> None
         node.config.write_text(wrong)
         assert "fail configuration" in doctor("--config", node.config)
         assert main(["node", "check", "--config", str(node.config)]) == 1
+
+
+def test_a_relay_that_is_opening_its_store_is_not_called_absent(
+    new_node: Maker, doctor: Doctor
+) -> None:
+    node = new_node("relay")
+    node.start()
+    node.stop()
+    with (node.folder / "data" / "store" / MARKER).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        said = doctor("--config", node.config)
+    assert "has the store open: a relay that is still starting" in said
+    assert "node run" not in said
 
 
 @pytest.mark.parametrize("section", ["gossip", "sync", "http", "gateway"])

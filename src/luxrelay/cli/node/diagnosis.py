@@ -89,11 +89,16 @@ def of_status(
     if "role" in status:
         yield _role(status)
     yield from _peers(status)
+    yield from of_problems(status)
+    if "impaired" in status:
+        yield _services(status["impaired"])
+
+
+def of_problems(status: JsonObject) -> Iterator[Finding]:
+    """Yield what the relay's health checks report."""
     for each in status.get("problems", ()):
         state = "fail" if each["failing"] else "note"
         yield Finding(each["check"], state, each["text"], each["remedy"])
-    if "impaired" in status:
-        yield _services(status["impaired"])
 
 
 def _services(impaired: JsonObject) -> Finding:

@@ -217,25 +217,12 @@ def _of_folder(
     arguments: argparse.Namespace, config: NodeConfig, listed: _Topics
 ) -> Iterator[Finding]:
     """Ask the node that runs on the data folder; its status needs neither gateway nor token."""
-    from luxrelay.node.certificates.in_use import Certificates  # noqa: PLC0415
     from luxrelay.node.core.commit.rates import message_rates  # noqa: PLC0415
     from luxrelay.node.folder import read_runtime  # noqa: PLC0415  not in a client
 
     runtime = read_runtime(config.data_dir)
     if runtime is None:
-        remedy = (
-            f"luxrelay node run --config {arguments.config}; if it is running, run doctor as its "
-            "user"
-        )
-        yield Finding("node", "fail", f"no running relay was found on {config.data_dir}", remedy)
-        if pending := sorted(each.name for each in fs.glob(config.data_dir, "*.pending")):
-            found = "its store is new or restored, and waits for a peer that has kept its data"
-            orders = "give it a current erasures.jsonl, and " if config.erase_keys else ""
-            files = " and ".join(pending)
-            remedy = f"start the other relays; if they are lost, {orders}delete {files}"
-            yield Finding("revocations", "note", found, remedy)
-        for each in Certificates(config, _now_ms).problems():
-            yield Finding(each.check, "fail" if each.failing else "note", each.text, each.remedy)
+        yield from _of_unready_folder(arguments, config)
         return
     with RelayClient(local_address(runtime.http), timeout_s=arguments.timeout_s) as pages:
         asked_ms, status = _now_ms(), pages.described("/status")
@@ -265,6 +252,47 @@ def _of_folder(
     ]
     for namespace, (name, expected) in _chosen(arguments, listed, ()).items():
         yield from diagnosis.of_topic(name, namespace, status, policies, expected)
+
+
+def _of_unready_folder(arguments: argparse.Namespace, config: NodeConfig) -> Iterator[Finding]:
+    """Examine a folder without the file that a relay writes once it has opened all its ports."""
+    from luxrelay.node.certificates.in_use import Certificates  # noqa: PLC0415
+    from luxrelay.node.folder import STORE_FOLDER  # noqa: PLC0415  not in a client
+    from luxrelay.node.store.durability.folder import held_by  # noqa: PLC0415
+
+    if not (holder := held_by(config.data_dir / STORE_FOLDER)):
+        remedy = (
+            f"luxrelay node run --config {arguments.config}; if it is running, run doctor as its "
+            "user"
+        )
+        yield Finding("node", "fail", f"no running relay was found on {config.data_dir}", remedy)
+    elif (status := _early_status(config, arguments.timeout_s)) is not None:
+        found = f"the relay runs, as {holder}, but has not opened all its ports yet"
+        yield Finding("node", "fail", found, "see below for what it waits for")
+        yield from diagnosis.of_problems(status)
+        return
+    else:
+        found = f"{holder} has the store open: a relay that is still starting, or a command"
+        yield Finding("node", "fail", found, "see its log, and run doctor again when it is ready")
+    if pending := sorted(each.name for each in fs.glob(config.data_dir, "*.pending")):
+        found = "its store is new or restored, and waits for a peer that has kept its data"
+        orders = "give it a current erasures.jsonl, and " if config.erase_keys else ""
+        files = " and ".join(pending)
+        remedy = f"start the other relays; if they are lost, {orders}delete {files}"
+        yield Finding("revocations", "note", found, remedy)
+    for each in Certificates(config, _now_ms).problems():
+        yield Finding(each.check, "fail" if each.failing else "note", each.text, each.remedy)
+
+
+def _early_status(config: NodeConfig, timeout_s: float) -> JsonObject | None:
+    """Return ``/status`` from the configured address, which opens before the other ports."""
+    if config.http_listen.endswith(":0"):
+        return None
+    try:
+        with RelayClient(local_address(config.http_listen), timeout_s=timeout_s) as pages:
+            return pages.described("/status")
+    except ClientRefusedError, ClientRemoteError, ClientUnreachableError:
+        return None
 
 
 def local_address(address: str) -> str:

@@ -124,6 +124,21 @@ class Folder:
             os.close(self._lock)
 
 
+def held_by(path: Path) -> str:
+    """Name the process that has a store open for writing; empty if none has, or for no store."""
+    try:
+        handle = os.open(path / MARKER, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    except OSError:
+        return ""
+    try:
+        fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return holder(handle) if isinstance(error, BlockingIOError) else ""
+    finally:
+        os.close(handle)
+    return ""
+
+
 def is_older(path: Path, layout_version: int) -> bool:
     """Return whether a store has an older layout, which opening it for writing upgrades."""
     form = _FORM.fullmatch(read_bounded(path / MARKER, MARKER_BYTES_MAX))
