@@ -314,7 +314,9 @@ def assemble(
         membership=base.membership,
         revocations=revocations,
         links=links,
-        resolved=ResolvedKeeper(base.resolved, store, ingest, base.hosted),
+        resolved=ResolvedKeeper(
+            base.resolved, store, ingest, base.hosted, lambda: replicas.default_replicas
+        ),
         losses=base.losses,
         seals=seals,
         seal_streams=seal_streams,

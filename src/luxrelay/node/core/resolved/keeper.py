@@ -1,7 +1,7 @@
 """`ResolvedKeeper`: takes, saves and publishes a relay's table once a second."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter, is_
@@ -89,7 +89,12 @@ class ResolvedKeeper:
     """Runs on the event loop."""
 
     def __init__(
-        self, resolved: ResolvedTime, store: RelayStore, ingest: Ingest, hosted: HostedNamespaces
+        self,
+        resolved: ResolvedTime,
+        store: RelayStore,
+        ingest: Ingest,
+        hosted: HostedNamespaces,
+        replicas: Callable[[], int],
     ) -> None:
         self.time, self._book, self._store = resolved, resolved.book, store
         self._ingest = ingest
@@ -98,7 +103,7 @@ class ResolvedKeeper:
         self._payloads = LackingPayloads(
             store, ingest.wanted, self._counts, resolved.topic, time.monotonic
         )
-        self.report = ResolvedReport(resolved)
+        self.report = ResolvedReport(resolved, replicas)
         self._saved: ResolvedTable | None = None
         self._claimed_ms = 0
         self._searched = self._reopened = self._follows_others = False

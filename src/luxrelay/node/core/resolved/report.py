@@ -4,7 +4,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,13 +19,14 @@ from luxrelay.node.core.resolved.service import (
     ResolvedTime,
     log,
 )
-from luxrelay.node.core.resolved.values import LostSpan, MarkSource
+from luxrelay.node.core.resolved.values import LossReason, LostSpan, MarkSource
 
 LOSSES_SHOWN: Final = 8
 """The latest losses of each source that the status page lists."""
 UNKNOWN_S: Final = 60.0
 """How long an obstacle lasts before health warns; restarting a few relays takes less."""
 _LOG_INTERVAL_S: Final = 60.0
+_LOST_STORE: Final = frozenset({LossReason.RESET, LossReason.REMOVED})
 
 
 @dataclass(slots=True)
@@ -56,7 +57,9 @@ class ResolvedMetrics:
 class ResolvedReport:
     """Thread-safe."""
 
-    def __init__(self, resolved: ResolvedTime) -> None:
+    def __init__(self, resolved: ResolvedTime, replicas: Callable[[], int] = lambda: 1) -> None:
+        """``replicas`` returns the number of disks that a receipt means by default."""
+        self._replicas = replicas
         self._resolved = resolved
         self.writes = 0
         self._late = Counter[MarkSource]()
@@ -67,7 +70,30 @@ class ResolvedReport:
     def _log(self, source: MarkSource, span: LostSpan) -> None:
         if time.monotonic() - self._logged_at.get(source, -math.inf) >= _LOG_INTERVAL_S:
             self._logged_at[source] = time.monotonic()
-            log(logging.WARNING, "messages may be lost", **_loss_view(source, span))
+            if (stores := self._stores_lost_with(source, span)) in range(1, self._replicas()):
+                # The period still counts as lost, because no relay knows what that store had.
+                event = "a relay's store is gone; its messages with the default replicas are kept"
+                at_risk = f"only messages published with replicas={stores}" + " or less" * (
+                    stores > 1
+                )
+                log(logging.WARNING, event, at_risk=at_risk, **_loss_view(source, span))
+            else:
+                log(logging.WARNING, "messages may be lost", **_loss_view(source, span))
+
+    def _stores_lost_with(self, source: MarkSource, span: LostSpan) -> int:
+        """Return how many of the cluster's stores went in a loss's period; 0 for another cause."""
+        if source.is_member or span.reason not in _LOST_STORE:
+            return 0
+        return sum(
+            any(
+                x.reason in _LOST_STORE
+                and x.since_ms < span.until_ms
+                and span.since_ms < x.until_ms
+                for x in spans
+            )
+            for each, spans in self._resolved.book.table.losses.items()
+            if not each.is_member
+        )
 
     def committed(self, commit: Commit) -> None:
         """Count the messages of a commit that have come late."""

@@ -34,6 +34,7 @@ from luxrelay.node.core.resolved.values import (
     SharingTerms,
     SourceRow,
     TopicCover,
+    reset_between,
 )
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.deployment.can_stop import _members_behind
@@ -415,6 +416,24 @@ def test_a_stalled_member_hides_no_late_message_of_another(shipper):
         batch = SimpleNamespace(sources=[*firm.peers], headers=[header], provenance=routes)
         report.committed(SimpleNamespace(stored=batch))
     assert {name: count for name, count in report.metrics().late.items() if count} == {"north": 1}
+
+
+@pytest.mark.parametrize(
+    ("wiped", "replicas", "says_lost"),
+    [("a", 2, [False]), ("a", 1, [True]), ("ab", 2, [False, True]), ("ab", 3, [False, False])],
+)
+def test_the_log_says_lost_only_if_a_default_receipt_may_be_broken(
+    caplog, wiped, replicas, says_lost
+):
+    table = SimpleNamespace(losses={})
+    listeners = []
+    lost = SimpleNamespace(subscribe=listeners.append)
+    ResolvedReport(SimpleNamespace(book=SimpleNamespace(table=table), lost=lost), lambda: replicas)
+    for name in wiped:
+        source, span = MarkSource(name), reset_between(NOW, NOW + 1000)
+        table.losses[source] = (span,)
+        listeners[0](source, span)
+    assert ["may be lost" in each.getMessage() for each in caplog.records] == says_lost
 
 
 @pytest.mark.parametrize(
