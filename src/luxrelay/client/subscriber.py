@@ -67,7 +67,8 @@ def _reader(
 ) -> ClientSubscription | GroupMember:
     """Return what reads the topics; ``in_flight_max`` makes acknowledgements explicit."""
     names, config = list(topics.names.values()), config or SubscriberConfig()
-    for warning in filter(None, map(topic_warning, topics.named if all_named(names) else ())):
+    named = topics.named if all_named(names) else ()
+    for warning in filter(None, (topic_warning(x, takes_patterns=group is None) for x in named)):
         LOG.warning("%s", warning)
     if ordered and (group is not None or not topics.named):
         hint = "name the topics; for jobs in order, give Group(name, ordered=True)"

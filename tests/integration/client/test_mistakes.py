@@ -109,6 +109,9 @@ def test_commands_name_the_remedy(
     text = said("pub", ROOM, "x", *gateway)
     assert all(each in text for each in ("no token was sent", "--token-file", "1 refused"))
     assert "queued" not in text
+    (empty := tmp_path / "empty.token").write_text("\n")
+    text = said("pub", ROOM, "x", *gateway, "--token-file", str(empty))
+    assert ("empty.token is empty" in text, "empty.token was sent" in text) == (True, False)
     monkeypatch.setenv("LUXRELAY_TOKEN", "lrt_wrong")
     assert "in LUXRELAY_TOKEN was sent" in said("sub", ROOM, *gateway)
     assert "no wildcards" in said("sub", "/chat/1/*", *gateway)

@@ -291,6 +291,16 @@ def test_a_topic_that_looks_like_a_wildcard_gets_a_warning(relay, caplog):
 
     asyncio.run(main())
     assert caplog.text.count("there are no wildcards") == 1
+    assert "pattern=" in caplog.text
+
+
+def test_a_worker_is_not_advised_to_give_a_pattern(relay, caplog):
+    async def main():
+        async with AsyncClient(relay.stand.address, relay.token) as client:
+            client.subscribe("/fleet/1/*", group="workers")
+
+    asyncio.run(main())
+    assert ("no wildcards" in caplog.text, "pattern=" in caplog.text) == (True, False)
 
 
 def test_a_handler_that_hangs_fails_at_its_time_limit_and_the_worker_goes_on(

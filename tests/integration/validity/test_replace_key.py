@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from archives import archive_of
 from planned_stream import rows
+from ports import held_port
 
 from luxrelay import Client, connect
 from luxrelay.archive.policies import current_rules
@@ -206,6 +207,11 @@ def test_a_silent_key_is_retired_only_once_the_new_one_has_published(firm, capsy
     firm.while_waiting = lambda: firm.publish(JOINS, "new")
     assert firm.replace(STAYS, JOINS, "--quiet-s", "1") == 0
     assert firm.listed() == [2]
+
+
+def test_a_relay_that_is_down_ends_the_command_with_the_advice_to_repeat_it(firm, capsys):
+    assert firm.replace(STAYS, JOINS, "--gateway", f"127.0.0.1:{held_port()}") != 0
+    assert "give this command again" in capsys.readouterr().err
 
 
 def test_an_interrupted_run_can_be_repeated(firm, monkeypatch):

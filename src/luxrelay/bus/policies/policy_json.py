@@ -153,7 +153,7 @@ def _writers_to_json(policy: NamespacePolicy) -> dict[str, object]:
 
 def _writers(form: object) -> dict[str, Any]:
     obj = _object(form, "writers", frozenset({"mode", "list", "tokenGate"}))
-    mode = _choice(WritersMode, obj, "mode", None)
+    mode = _choice(WritersMode, obj, "mode", None, "writers")
     _object(form, f"writers of mode {mode.name.lower()}", _WRITERS_KEYS[mode])
     if mode is WritersMode.ALLOWLIST:
         listed = obj.get("list")
@@ -173,7 +173,7 @@ def _gate(form: object) -> TokenGate:
     obj = _object(form, "tokenGate", keys)
     token_id = obj.get("tokenId")
     return TokenGate(
-        kind=_choice(TokenKind, obj, "kind", None),
+        kind=_choice(TokenKind, obj, "kind", None, "writers.tokenGate"),
         chain_id=_integer(obj, "chainId", MAX_U64, None),
         contract=_bytes(obj.get("contract", _hex(bytes(20))), "contract"),
         min_balance=_integer(obj, "minBalance", MAX_U256, None),
@@ -194,7 +194,7 @@ def _identity_to_json(identity: Identity) -> dict[str, object]:
 
 def _identity(form: object, where: str) -> Identity:
     obj = _object(form, where, frozenset({"type", "value"}))
-    kind = _choice(IdentityType, obj, "type", None)
+    kind = _choice(IdentityType, obj, "type", None, where)
     value = obj.get("value")
     if kind in _TEXTUAL and isinstance(value, str) and not value.startswith("0x"):
         try:
@@ -276,11 +276,13 @@ def _bytes(value: object, where: str) -> bytes:
 
 
 def _choice[Choice: IntEnum](
-    kind: type[Choice], obj: Mapping[str, object], key: str, default: str | None
+    kind: type[Choice], obj: Mapping[str, object], key: str, default: str | None, within: str = ""
 ) -> Choice:
     value = obj.get(key, default)
     for choice in kind:
         if value == choice.name.lower():
             return choice
     names = ", ".join(choice.name.lower() for choice in kind)
-    raise PolicyError("no such value", where=key, hint=f"one of {names}")
+    what = f"unknown value {value!r:.60}" if key in obj else "a value is missing"
+    where = f"{within}.{key}" if within else key
+    raise PolicyError(what, where=where, hint=f"write one of {names}")

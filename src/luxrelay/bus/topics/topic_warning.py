@@ -12,17 +12,20 @@ _INVISIBLE: Final = frozenset("\u200b\u200e\u200f\u2060\ufeff\u00ad")
 _SHOWN_MAX: Final = 5
 
 
-def topic_warning(topic: str) -> str:
+def topic_warning(topic: str, *, takes_patterns: bool = False) -> str:
     """Return what is suspicious about a topic, or an empty string.
 
     A topic is hashed as it is written, so every variant is another, usually empty, topic.
+    ``takes_patterns`` says that the caller could have given a pattern in its place.
     """
     levels = topic.split("/")
     if "*" in topic or _has_foreign_wildcard(topic):
-        return (
-            f"there are no wildcards in a topic: only the one named {topic!r} matches; for "
-            "several, ask for a pattern such as /fleet/1/* (pattern=, --pattern)"
-        )
+        what = f"there are no wildcards in a topic: only the one named {topic!r} matches"
+        if takes_patterns:
+            return (
+                f"{what}; for several, ask for a pattern such as /fleet/1/* (pattern=, --pattern)"
+            )
+        return f"{what}; name one topic in full"
     if any(level != level.strip() for level in levels):
         return f"the topic {topic!r} has a stray space, which is part of its name"
     if any(each in _INVISIBLE or (each != " " and _is_blank(each)) for each in topic):

@@ -273,6 +273,8 @@ def chosen_source(arguments: argparse.Namespace) -> str:
     if getattr(arguments, "context_tokens", None) or len(_token_files(arguments)) > 1:
         return OWN_TOKENS_SENT
     if arguments.token_file is not None:
+        if not chosen_token(arguments):
+            return f"no token was sent: {arguments.token_file} is empty"
         return f"the token in {arguments.token_file} was sent"
     return token_source(chosen_token(arguments), getattr(arguments, "context_name", ""))
 

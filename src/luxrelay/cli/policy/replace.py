@@ -43,7 +43,7 @@ from luxrelay.cli.policy.key_messages import KeyMessages
 from luxrelay.cli.policy.relay import print_versions
 from luxrelay.client import RelayClient
 from luxrelay.client.wire.lanes import policy_page
-from luxrelay.errors import BusArgumentError, ClientRemoteError, UsageError
+from luxrelay.errors import BusArgumentError, ClientRemoteError, ClientUnreachableError, UsageError
 
 _RESERVED_PARTS: Final = 32
 """Closure parts that a routine replacement leaves for `policy close` after a theft."""
@@ -95,6 +95,17 @@ def register(actions: SubParsers) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    try:
+        return _replace(arguments)
+    except ClientUnreachableError as error:
+        # Every step first looks at what the relays have, so none is done twice.
+        hint = "every relay must answer; give this command again when it does, and it continues"
+        raise ClientUnreachableError(
+            error.what, where=error.where, hint=hint, code=error.code
+        ) from error
+
+
+def _replace(arguments: argparse.Namespace) -> int:
     name = chosen_namespace(arguments)
     old = _identity(arguments.old, "--old")
     new = _identity(arguments.new, "--new")

@@ -189,7 +189,7 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
     most, by_topic = config.max_storage_bytes, {x.content_topic: x for x in config.namespaces}
     for entry in config.namespaces:
         index = entry.table
-        if warning := topic_warning(entry.content_topic):
+        if warning := topic_warning(entry.content_topic, takes_patterns=True):
             yield index, "content_topic", warning
         if entry.quota_bytes > most:
             reason = f"{entry.quota_bytes:,} is limited to {most:,} by store.max_storage_bytes"

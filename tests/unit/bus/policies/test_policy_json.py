@@ -138,3 +138,15 @@ def test_only_the_rates_that_are_given_limit_a_topic():
     assert (limited.sets_rate, limited.bytes_per_second) == (True, policy.bytes_per_second)
     largest = {"messagesPerSecond": 2**32 - 1, "bytesPerSecond": 2**64 - 1}
     assert policy_from_json(form | {"rateLimit": largest}).sets_rate
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"owner": {"type": "walet", "value": "0x12"}}, "unknown value 'walet'; owner.type; "),
+        ({"writers": {"list": []}}, "a value is missing; writers.mode; write one of open, "),
+    ],
+)
+def test_a_wrong_choice_is_named_with_its_place(change, said):
+    with pytest.raises(PolicyError, match=said):
+        policy_from_json(GOOD | change)
