@@ -156,7 +156,8 @@ def distribution_chart(values_ms: Sequence[float], *, label: str) -> Chart:
                 text, (value, place),
                 xycoords=("data", "axes fraction"), xytext=(-5 if right else 5, 0),
                 textcoords="offset points", ha="right" if right else "left", va="center",
-                fontsize=12,
+                # A label to the left of its line crosses the lines of the lower percentiles.
+                fontsize=12, bbox={"facecolor": "white", "edgecolor": "none", "pad": 1},
             )  # fmt: skip
 
     return _both(draw, label)

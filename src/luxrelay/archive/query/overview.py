@@ -125,7 +125,7 @@ def _tables(
     if namespaces.num_rows:
         counts = ("records", "Records"), ("messages", "Signed messages")
         largest = _top(
-            "Largest namespaces",
+            "Largest lanes",
             namespaces,
             ("namespace_id",),
             (*counts, ("slots", "Slots"), ("blob_bytes", "Payload")),
@@ -196,7 +196,7 @@ def _top(
         )
     return ReportTable(
         title=title,
-        head=(names[-1].removesuffix("_id").replace("_", " ").capitalize(), *(n for _, n in sums)),
+        head=("Lane" if names[-1] == "namespace_id" else "Sender address", *(n for _, n in sums)),
         rows=tuple(cells),
         note=f"{grouped.num_rows:,} in all." if grouped.num_rows > TOP else "",
     )

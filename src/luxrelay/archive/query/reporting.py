@@ -79,7 +79,7 @@ class RunReport:
     throughput: tuple[Series, ...] = ()
     """Records per second over time."""
     latencies_ms: Sequence[float] = ()
-    """Time from signing to storing, one value a delivery."""
+    """Time from signing to storing, one value for each message and relay."""
     stored: tuple[Series, ...] = ()
     """Messages stored over time, one line a relay."""
     outages: tuple[OutageSpan, ...] = ()
@@ -159,7 +159,7 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
             ReportTable(
                 title="Missing sequences",
                 head=(
-                    "Namespace",
+                    "Lane",
                     "First",
                     "Last",
                     "Possibly still available from",
@@ -174,7 +174,7 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
         tables.append(
             ReportTable(
                 title="Lanes that begin above 1",
-                head=("Namespace", "First"),
+                head=("Lane", "First"),
                 rows=tuple((x.namespace.hex(), _count(x.last + 1)) for x in audit.late_starts),
                 note="No relay has had a lower sequence. A relay may be catching up, or the key"
                 " may have published elsewhere.",
@@ -188,7 +188,7 @@ def audit_tables(audit: AuditReport) -> list[ReportTable]:
         tables.append(
             ReportTable(
                 title="Still to be read",
-                head=("Namespace", "Archived up to", "Relays have up to", "Rejected there"),
+                head=("Lane", "Archived up to", "Relays have up to", "Rejected there"),
                 rows=ahead,
             )
         )
@@ -255,7 +255,7 @@ def _days_text(days: Sequence[DayAudit]) -> str:
 
 def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     yield "Signed messages archived", _count(audit.rows), ""
-    yield "Namespaces", _count(len(audit.namespaces)), ""
+    yield "Lanes", _count(len(audit.namespaces)), ""
     for copies, count in sorted(audit.messages_by_copies.items(), reverse=True):
         name = "relay" if copies == 1 else "relays"
         yield f"Messages served by {copies} {name}", _count(count), _share(count, audit.rows)
@@ -276,7 +276,7 @@ def _findings(audit: AuditReport) -> Iterable[tuple[str, str, str]]:
     )
     if audit.unnamed is not None:
         yield "Topics without a name, which no pattern matches", _count(audit.unnamed), ""
-    behind = "Namespaces behind the relays"
+    behind = "Lanes behind the relays"
     if audit.compared or audit.behind:
         yield behind, _count(len(audit.behind)), _verdict(good=not audit.behind)
     else:
@@ -352,10 +352,8 @@ def _chart_sections(run: RunReport) -> list[str]:
         _chart_section(
             "Latency",
             "From the sender's clock to the moment a relay had stored the message."
-            f" {len(run.latencies_ms):,} deliveries.",
-            distribution_chart(run.latencies_ms, label="deliveries")
-            if len(run.latencies_ms)
-            else None,
+            f" {len(run.latencies_ms):,} copies: a message counts once for each relay.",
+            distribution_chart(run.latencies_ms, label="copies") if len(run.latencies_ms) else None,
         ),
         _chart_section(
             "Stored messages",

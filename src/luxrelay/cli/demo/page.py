@@ -149,5 +149,7 @@ def _seconds(outcome: DemoOutcome) -> ReportTable:
     return ReportTable(
         title="Time",
         head=("part", "seconds"),
-        rows=tuple((name, f"{value:.1f}") for name, value in outcome.seconds.items()),
+        rows=tuple(
+            (name.replace("_", "-"), f"{value:.1f}") for name, value in outcome.seconds.items()
+        ),
     )

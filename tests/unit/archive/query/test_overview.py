@@ -130,7 +130,7 @@ def test_packs_are_counted_by_their_records(archive_of, forge, tmp_path, uncount
     tiles = {x.label: x.value for x in page.tiles}
     tables = {x.title: [row[1:3] for row in x.rows] for x in page.tables}
     assert (tiles["Records"], tiles["Signed messages"]) == ("12", "3")
-    assert tables["Largest namespaces"] == [("10", "1"), ("2", "2")]
+    assert tables["Largest lanes"] == [("10", "1"), ("2", "2")]
     assert tables["Busiest senders"] == [("12", "3")]
     assert tables["Latency by day"][0][0] == tables["Retention forecast"][-1][0] == "12"
     assert page.throughput[0].points[0] == (0, 12 / 60)
@@ -146,10 +146,10 @@ def test_no_payload_is_read_once_a_run_has_counted(archive_of, forge, tmp_path, 
 
 
 def test_tables_and_forecast(archive: Path) -> None:
-    """Largest namespaces and senders first, and what retention takes within some days."""
+    """Largest lanes and senders first, and what retention takes within some days."""
     tables = {part.title: part for part in overview(archive, now_ms=T0 + 45 * DAY).tables}
 
-    assert [row[:2] for row in tables["Largest namespaces"].rows] == [
+    assert [row[:2] for row in tables["Largest lanes"].rows] == [
         (A.hex(), "5"), (B.hex(), "1"),
     ]  # fmt: skip
     assert tables["Busiest senders"].rows == (("cc" * 20, "5", "5", "10B"),)

@@ -175,7 +175,7 @@ def test_what_was_not_checked_gets_no_tick() -> None:
     def verdicts(audit: AuditReport) -> dict[str, str]:
         return {row[0]: row[2] for row in audit_tables(audit)[0].rows}
 
-    behind = "Namespaces behind the relays"
+    behind = "Lanes behind the relays"
     assert verdicts(AUDIT)[behind] == "not checked: no relay was asked"
     assert verdicts(replace(AUDIT, compared=("a:1",)))[behind] == "✓ none"
     cut = verdicts(replace(AUDIT, cut=True))
