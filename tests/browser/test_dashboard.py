@@ -5,6 +5,7 @@ import os
 import random
 import re
 import select
+import signal
 import socket
 import socketserver
 import subprocess
@@ -331,6 +332,37 @@ def test_it_survives_a_restart_of_the_node(node: Any, browser: Browser) -> None:
     assert browser.errors == []
 
 
+def test_a_frozen_relay_is_noticed_by_its_page_and_by_a_peers(
+    node: Any, new_node: Any, browser: Browser
+) -> None:
+    """Its connections stay open, and nothing answers on them."""
+    other = new_node("ferry")
+    other.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
+    pair = node, other
+    ids = [peer_id_of(DataFolder(each.folder / "data").identity()) for each in pair]
+    places = [f"/ip4/127.0.0.1/tcp/{held_port()}" for _ in pair]
+    for own, each in enumerate(pair):
+        each.sections["gossip"]["listen"] = [places[own]]
+        each.sections["gossip"]["peers"] = [f"{places[1 - own]}/p2p/{ids[1 - own]}"]
+    at_peer = browser.new_tab()
+    browser.open(f"http://{node.start().gateway}/", dark=False)
+    at_peer.open(f"http://{other.start().gateway}/", dark=False)
+    browser.until(READY, seconds=60)
+    at_peer.until(says("peer-rows", "harbour"), seconds=60)
+
+    node.process.send_signal(signal.SIGSTOP)
+    try:
+        # Chromium itself gives the socket up after 79 s.
+        browser.until(f"{element('stale')}.checkVisibility()", seconds=45)
+        assert browser.evaluate(says("stale", "No connection"))
+        at_peer.until(says("alarm-list", "o connection to harbour"), seconds=90)
+        assert at_peer.evaluate(says("peers", "0 of 1"))
+    finally:
+        node.process.send_signal(signal.SIGCONT)
+    browser.until(f"{READY} && {element('stale')}.hidden", seconds=60)
+    assert browser.errors == []
+
+
 def test_a_locked_node_asks_for_a_token(node: Any, browser: Browser) -> None:
     """Without a token the page asks for one, takes it and keeps it out of the address."""
     node.sections["gateway"]["anonymous"] = "nobody"
@@ -513,6 +545,35 @@ def test_attributes_are_shown_as_text_and_found(node: Any, browser: Browser) -> 
     assert browser.errors == []
 
 
+def test_both_views_agree_on_text_and_say_where_they_cut(node: Any, browser: Browser) -> None:
+    runtime = node.start()
+    plain = ["5\u00a0kg", "東京\u3000駅", "👩\u200d👩\u200d👧", "one\r\ntwo"]
+    binary = "08011203000007"
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.until(READY)
+    with Client(runtime.gateway, token_of(node, "read", "publish")) as client:
+        for each in (*plain, bytes.fromhex(binary)):
+            client.publish(TOPICS[0], each)
+        client.publish(TOPICS[1], json.dumps({"note": "x" * 400, "order": "A-430"}))
+        client.publish(TOPICS[1], "é" * 3_000 + "far behind")
+    expected = ["Binary data is shown as hex.", "one\ntwo", *plain[2::-1]]
+
+    browser.until(shows("Cut from 5.9 KiB"))
+    live = browser.evaluate(texts("#messages .text"))
+    assert live[0] == "é" * 160 + "…"
+    assert live[4:] == [binary, *expected]
+    for typed, found in (("東京", "東京"), ("a-430", "A-430")):
+        type_into(browser, "filter", typed)
+        browser.until(f"{texts('#messages mark')}.join() === '{found}'")
+    type_into(browser, "filter", "far behind")
+    browser.until(says("messages-empty", "sees only the beginning of long messages"))
+
+    browser.evaluate(f"location.hash = 'topic={TOPICS[0]}'")
+    browser.until(says("history", binary))
+    assert browser.evaluate(texts("#history .text")) == [binary, *expected]
+    assert browser.errors == []
+
+
 def test_binary_payloads_and_packs_are_shown_and_found(node: Any, browser: Browser) -> None:
     runtime, token = node.start(), token_of(node, "read", "publish")
     binary = ["000102fffe8089504e47deadbeef", "000102fdfc8188504e47deadbfee"]
@@ -556,12 +617,17 @@ def test_a_record_is_shown_as_dead_as_the_oldest_job_and_as_erased(
         assert job.packed
     browser.open(dev["dashboard"], dark=False)
     browser.until(f"{shows('A-199')} && {shows('n=199')}")
+    browser.until(f"{texts('#messages li:has(.letter) .text')}.join() === 'A-140'")
 
     click(browser, "#group-rows td.warn a")
     browser.until(says("history", "no card"))
     assert browser.evaluate(texts("#history :is(.envelope, .text)")) == ["n=140", "A-140"]
     click(browser, "#group-rows .job a")
     browser.until(f"{texts('#history .marked .text')}.join() === 'A-150'")
+    click(browser, "#newest")
+    browser.until(says("history", "A-199"))
+    click(browser, "#group-rows .job a")  # the address stays the same
+    browser.until(f"{texts('#history li:first-child.marked .text')}.join() === 'A-150'")
 
     config = next(tmp_path.glob("DATA/**/relay.toml"))
     files = "--config", str(config), "--key", str(config.with_name("erase.key"))
@@ -603,6 +669,28 @@ def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
     browser.until(f"{says('history', 'Retried.')} && {says('group-rows', '01 retried')}")
     assert browser.evaluate(texts("#group-rows td.warn")) == []
     pictures(browser, "retried")
+    assert browser.errors == []
+
+
+def test_groups_that_share_a_topic_have_their_own_dead_letters(node: Any, browser: Browser) -> None:
+    node.topics += [ORDERS, f"{ORDERS}/dead-letters"]
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    with Client(runtime.gateway, token) as client:
+        for number in range(5):
+            client.publish(ORDERS, f"A-{number}")
+        for group, count in (("billing", 5), ("packers", 4)):
+            member = client.subscribe(ORDERS, group=group)
+            for _ in range(count):
+                member.receive(60).reject("broken")
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    cells = texts("#group-rows td:nth-child(5)")
+    browser.until(f"{cells}.join() === '5,4'")
+
+    words = "group", "retry", ORDERS, "--group", "billing", "--all", "--gateway", runtime.gateway
+    done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
+
+    assert done.returncode == 0, done.stderr
+    browser.until(f"{cells}.join() === '05 retried or expired,4'")
     assert browser.errors == []
 
 

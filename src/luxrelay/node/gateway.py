@@ -109,6 +109,7 @@ def gateway_of(config: NodeConfig, node: Parts, views: Views, relay: Relay) -> G
         info=relay.parts.info,
         listed_peers=config.gossip_peers,
         peer_names=node.peer_fitness.peer_names,
+        unreached=node.peer_fitness.unreached,
     )
     serving = serving_of(config, node.store.config)
     dashboard = Dashboard(sources, relay)

@@ -17,7 +17,7 @@ from luxrelay.bus.records.pack import encode_attributes, pack, record_id
 from luxrelay.client import LaneSigner, TopicMessage
 from luxrelay.client.core.message import MessageSource
 from luxrelay.errors import ProofError
-from luxrelay.node.api.http.dashboard.state import previews_json
+from luxrelay.node.api.http.dashboard.previews import previews_json
 from luxrelay.node.core.feed import RECENT_MAX, Preview
 
 TOPIC = "/shop/1/orders"

@@ -22,6 +22,11 @@ def cursor_of(header: MsgHeader, index: int | None = None) -> str:
     return cursor if index is None else f"{cursor}{index:04x}"
 
 
+def place_text(seq: int, index: int | None) -> str:
+    """Name a message by its sequence, and a record also by its index in that pack."""
+    return f"message {seq}" if index is None else f"record {index} of message {seq}"
+
+
 def whole_bound(cursor: str, index: int) -> str:
     """Return the cursor below which the signed messages have all that precedes a record."""
     if not index:

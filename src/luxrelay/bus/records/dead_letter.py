@@ -211,6 +211,16 @@ def _record_in(header: MsgHeader, excerpt: bytes, index: int) -> bytes:
         raise _invalid("the original record does not match its header") from None
 
 
+def letter_of_line(data: bytes) -> DeadLetter | None:
+    """Return what the first line of a dead letter says, unverified; None for another payload."""
+    if not data.startswith(b'{"deadLetter"'):
+        return None
+    try:
+        return DeadLetter._parse(data)[0]  # noqa: SLF001
+    except ClientRemoteError:
+        return None
+
+
 def messages_of(letter: DeadLetter) -> list[bytes]:
     """Return the payloads of the one or two messages that carry a dead letter."""
     if len(whole := letter.encode()) <= MAX_BLOB_BYTES:

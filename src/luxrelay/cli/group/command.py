@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from luxrelay.base.settings.units import rounded_duration_text
+from luxrelay.bus.model.history import place_text
 from luxrelay.cli.common.arguments import SubParsers, add_command
 from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
 from luxrelay.cli.common.output import print_json, printable, table
@@ -109,7 +110,8 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
             more = f" (and {row['blocked'] - 1} more)" if row["blocked"] > 1 else ""
             print(printable(f"{group} is blocked at message {each['seq']}{more}: {each['detail']}"))
         if job := row.get("overdue"):
-            held = f"has held message {job['seq']} for {rounded_duration_text(job['heldMs'])}"
+            place = place_text(job["seq"], job.get("index"))
+            held = f"has held {place} for {rounded_duration_text(job['heldMs'])}"
             print(printable(f"{group} may hang: {job['holder'] or 'a member'} {held}"))
 
 

@@ -118,6 +118,10 @@ class PeerFitness:
         """Return whether a peer is configured and connected."""
         return peer_id in self._reached
 
+    def unreached(self) -> list[str]:
+        """Return the ids of the configured peers that have not been reached for a while."""
+        return list(map(peer_text, self._unreached))
+
     def problems(self) -> Iterator[Problem]:
         """Warn of the configured peers that have no connection, or keep other amounts."""
         if differing := [
@@ -127,10 +131,10 @@ class PeerFitness:
             remedy = "unless an upgrade is under way, "
             remedy += "give all relays the same times to live, quotas and patterns"
             yield Problem("peer-retention", "; ".join(sorted(differing)), remedy, failing=False)
-        if peers := self._unreached:
+        if peers := self.unreached():
             yield Problem(
                 "peer-unreachable",
-                f"no connection to {', '.join(map(peer_text, peers))} of gossip.peers",
+                f"no connection to {', '.join(peers)} of gossip.peers",
                 "start that relay, or check the network and the firewall between the two",
                 failing=False,
             )

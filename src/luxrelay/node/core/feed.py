@@ -29,8 +29,6 @@ EVERY_TOPIC: Final = NamespaceId(b"")
 """A listener that follows this is notified of all namespaces."""
 RECENT_MAX: Final = 64
 """Messages remembered for the dashboard."""
-PREVIEW_BYTES: Final = 160
-"""Bytes of a payload that the dashboard shows."""
 _KEPT_BYTES: Final = PACK_BYTES_MAX
 """A whole pack, or any envelope with the start of its payload."""
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from luxrelay.base.settings.units import rounded_duration_text
+from luxrelay.bus.model.history import place_text
 from luxrelay.node.core.groups.registry import Groups
 from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.values import is_visitor
@@ -34,7 +35,7 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         job = overdue[0][1]
         text = (
             f"{_named([x for x, _ in overdue])} may hang: {job.holder or 'a member'} has held "
-            f"message {job.header.seq} for {job.held_ms // 1000:,} s"
+            f"{place_text(job.header.seq, job.record)} for {job.held_ms // 1000:,} s"
         )
         remedy = (
             "restart that worker and give its handler a time limit; for long jobs raise ack_wait_s"

@@ -63,6 +63,7 @@ def _job_json(job: JobStatus) -> dict[str, Any]:
     return {
         "namespaceId": to_hex(job.header.namespace_id),
         "seq": job.header.seq,
+        "index": job.record,
         "contentId": to_hex(job.content_id),
         "cursor": cursor_of(job.header, job.record),
         "ageMs": job.age_ms,

@@ -469,6 +469,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         {
             "namespaceId": bytes_in_hex(20),
             "seq": _U64,
+            "index": {"type": ["integer", "null"], "minimum": 0},
             "contentId": bytes_in_hex(32),
             "cursor": _TEXT,
             "ageMs": _COUNT,

@@ -74,7 +74,7 @@ export const numberCell = (value, warn) => make("td", warn ? "n warn" : "n", who
 
 /** Shows control characters and changes of direction as escapes, so that no text can pose as another. */
 export function visible(text) {
-  return text.replace(/[^\P{Cc}\n\t]|\p{Bidi_Control}/gu, (each) => "\\u" + each.charCodeAt(0).toString(16).padStart(4, "0"));
+  return text.replaceAll("\r\n", "\n").replace(/[^\P{Cc}\n\t]|\p{Bidi_Control}/gu, (each) => "\\u" + each.charCodeAt(0).toString(16).padStart(4, "0"));
 }
 
 /** Returns a link that opens a topic, at the message with the cursor if one is given. */

@@ -32,7 +32,7 @@ function jobCell(group) {
 
 function deadLetterCell(group) {
   if (!group.deadLettered || !group.deadLetters) return numberCell(group.deadLettered);
-  const { openLetters: open, deadLettered: all } = group, bound = open && group.sharesLetters ? "at most " : "";
+  const { openLetters: open, deadLettered: all } = group, bound = open && group.hasUnreadLetters ? "at most " : "";
   const link = topicLink(group.deadLetters, group.deadLettersId, bound + whole.format(open));
   link.setAttribute("aria-label", `${bound}${counted(open, "open dead letter")} of ${group.group}`);
   const cell = make("td", open ? "n warn" : "n", link);

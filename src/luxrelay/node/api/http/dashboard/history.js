@@ -2,14 +2,13 @@
 
 import { afterTyping, get, oneAtATime } from "./api.js";
 import { ago, at, counted, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
-import { envelopeNodes, envelopeTexts, recordsOf } from "./envelope.js";
+import { contains, labelNodes, patternOf, payloadNodes } from "./records.js";
 
 const PAGE_MESSAGES = 50;
 const SEARCH_PAGE_MESSAGES = 500;
 /** One step of a search through history ends at any of these; the user can go on. */
 const SEARCHED_MAX = 20_000, SEARCHED_BYTES_MAX = 64 * 2 ** 20;
 const SHOWN_MAX = 500;
-const EXCERPT_CHARS = 600, PAYLOAD_CHARS_MAX = 65_536;
 const SENDERS_MAX = 100;
 /** A record's cursor is that of its pack, and four digits for its index. */
 const CURSOR_CHARS = 136;
@@ -27,29 +26,11 @@ let newest;
 /** The addresses of the lanes in that history. */
 const senders = new Map();
 
-function cursorOf({ header, contentId }) {
-  const hex = (number) => number.toString(16).padStart(16, "0");
-  return hex(header.timestamp) + header.namespaceId.slice(2) + hex(header.seq) + contentId.slice(2);
-}
-
-const hex16 = (number) => number.toString(16).padStart(4, "0");
-
-/** Returns a stored message's records or its one payload, each with its own `id` and `cursor`. */
-function entriesOf(message) {
-  const { contentId } = message, cursor = cursorOf(message);
-  // A dead letter may hold a whole pack, whose records have no ids in this topic.
-  return recordsOf(message).map((each) => each.index === undefined || each.letter
-    ? { ...each, message, id: contentId, cursor }
-    : { ...each, message, id: `0x${hex16(parseInt(contentId.slice(2, 6), 16) ^ (each.index + 1))}${contentId.slice(6)}`, cursor: cursor + hex16(each.index) });
-}
+/** Returns the records of a page, the oldest first, each with its `message`. */
+const entriesOf = ({ messages }) => messages.flatMap((message) => message.records.map((record) => ({ ...record, message }))).reverse();
 
 /** A page holds what is below its cursor, so this is the cursor of the page that begins with a message. */
 const above = (cursor) => (BigInt("0x" + cursor) + 1n).toString(16).padStart(cursor.length, "0");
-
-function letterText({ group, attempts, reason, error, contentId }) {
-  const id = typeof contentId === "string" ? ` (id ${contentId.slice(2, 14)})` : "";
-  return `Dead letter of ${group} after ${counted(attempts, "attempt")}: ${error || reason}`.slice(0, EXCERPT_CHARS) + id;
-}
 
 /** Marks the dead letters that `luxrelay group retry` has put back. */
 async function markRetried(signal) {
@@ -65,42 +46,23 @@ async function markRetried(signal) {
 }
 
 /** A search finds a part of the payload or of what is shown beside it, or a whole address or id. */
-function matches({ message, id, letter, envelope, text, hex = "" }, typed, wanted) {
-  const texts = [text, hex, ...envelopeTexts(envelope), letter ? letterText(letter) : ""];
-  return texts.some((each) => wanted.test(each)) || [message.sender, message.contentId, id].includes(typed);
+function matches(entry, typed, wanted) {
+  return contains(entry, wanted) || [entry.message.sender, entry.message.contentId, entry.id].includes(typed);
 }
 
-function payloadNodes(text, wanted) {
-  const match = wanted?.exec(text);
-  const from = match && text.length > EXCERPT_CHARS ? Math.max(0, match.index - EXCERPT_CHARS / 4) : 0, to = from + EXCERPT_CHARS;
-  const end = match ? match.index + match[0].length : from;
-  const before = match ? [visible(text.slice(from, match.index)), make("mark", "", visible(match[0]))] : [];
-  const excerpt = make("p", "text mono", from ? "…" : "", ...before, visible(text.slice(end, to)), to < text.length ? "…" : "");
-  if (text.length <= EXCERPT_CHARS) return [excerpt];
-  const label = text.length > PAYLOAD_CHARS_MAX ? `The first ${whole.format(PAYLOAD_CHARS_MAX)} characters` : "The whole payload";
-  return [excerpt, make("details", "", make("summary", "", label), make("p", "text mono", visible(text.slice(0, PAYLOAD_CHARS_MAX))))];
-}
-
-function historyRow({ message: { header, sender }, id, cursor, index, letter, envelope, text, hex, isErased }, wanted) {
-  const by = make("span", "by", `${short(sender)} · ${placeOf(header.seq, index)}`);
+function historyRow(entry, wanted) {
+  const { message: { namespaceId, seq, timestamp, sender }, id, cursor, index } = entry;
+  const by = make("span", "by", `${short(sender)} · ${placeOf(seq, index)}`);
   by.title = `sender ${sender}\ncontent id ${id}`;
-  const time = make("time", "", dated.format(header.timestamp));
-  time.dateTime = new Date(header.timestamp).toISOString();
+  const time = make("time", "", dated.format(timestamp));
+  time.dateTime = new Date(timestamp).toISOString();
   const row = make("li", "", swatch(sender), by, time);
   if (marked && cursor.startsWith(marked)) {
     row.className = "marked";
     row.append(make("p", "label", "The job that you chose"));
   }
-  if (letter) {
-    const label = make("p", "label letter", make("span"), visible(letterText(letter)));
-    Object.assign(label.dataset, { lane: header.namespaceId, seq: header.seq, timestamp: header.timestamp });
-    row.append(label);
-  }
-  row.append(...envelopeNodes(envelope));
-  const isAbsent = header.blobLen && !envelope && !letter && index === undefined;
-  if (text) row.append(...payloadNodes(hex ?? text, wanted));
-  else row.append(make("p", "text none", isErased ? "This record was erased." : isAbsent ? "The payload has not reached this relay." : "(empty)"));
-  if (hex) row.append(make("p", "text none", "Binary data is shown as hex."));
+  row.append(...labelNodes(entry), ...payloadNodes(entry, wanted));
+  if (entry.letter) Object.assign(row.querySelector(".letter").dataset, { lane: namespaceId, seq, timestamp });
   return row;
 }
 
@@ -108,7 +70,7 @@ function historyRow({ message: { header, sender }, id, cursor, index, letter, en
 const showHistory = oneAtATime("history-note", async (signal, before = "", more = false) => {
   if (!opened) return;
   const list = at("history"), text = at("find").value.trim();
-  const wanted = text ? new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu") : undefined;
+  const wanted = patternOf(text);
   if (!more) {
     list.replaceChildren();
     reached = { cursor: before, unread: [], count: 0, matches: 0 };
@@ -121,12 +83,12 @@ const showHistory = oneAtATime("history-note", async (signal, before = "", more 
   const hasMore = () => Boolean(reached.cursor || reached.unread.length);
   do {
     if (!reached.unread.length) {
-      const page = await get("v1/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
+      const page = await get("dashboard/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
       [reached.cursor, impaired] = [page.nextCursor, impaired || Boolean(page.impaired?.history)];
-      if (!before && !more) newest ??= page.messages.at(-1)?.contentId ?? "";
+      if (!before && !more) newest ??= page.messages[0]?.contentId ?? "";
       // The chosen job may be inside a pack.
-      reached.unread = page.messages.flatMap(entriesOf).filter(({ cursor }) => !before || cursor.slice(0, marked.length) <= marked);
-      readBytes += page.messages.reduce((sum, { header }) => sum + header.blobLen, 0);
+      reached.unread = entriesOf(page).filter(({ cursor }) => !before || cursor.slice(0, marked.length) <= marked);
+      readBytes += reached.unread.reduce((sum, { bytes }) => sum + bytes, 0);
     }
     for (let entry; found < PAGE_MESSAGES && (entry = reached.unread.pop());) {
       read += 1;
@@ -134,7 +96,7 @@ const showHistory = oneAtATime("history-note", async (signal, before = "", more 
       if (wanted && (entry.isErased || !matches(entry, text, wanted))) continue;
       found += 1;
       reached.matches += 1;
-      senders.set(entry.message.header.namespaceId, entry.message.sender);
+      senders.set(entry.message.namespaceId, entry.message.sender);
       list.append(historyRow(entry, wanted));
       if (list.children.length > SHOWN_MAX) list.firstElementChild.remove();
     }
@@ -209,3 +171,5 @@ at("older").addEventListener("click", async () => {
 });
 at("senders").addEventListener("toggle", () => showSenders());
 addEventListener("hashchange", openTopic);
+// A link to the present address causes no `hashchange`, but the user may have left its job since.
+addEventListener("click", ({ target }) => { if (opened && target.closest("a")?.href === location.href) openTopic(); });

@@ -2,8 +2,8 @@
 
 A watcher gets the samples of the last minutes, then a state every second and each stored message
 soon after its commit. What a watcher does not take is not kept for it: it gets the newest state and
-the newest messages of the feed's short memory. The page searches topics and reads their history
-through the public API, so the same tokens and limits apply to it as to any client.
+the newest messages of the feed's short memory. The page searches topics through the public API,
+and reads their history through `history.py`, so tokens and limits apply to it as to any client.
 
 Source: docs/how-to/monitor.md.
 """
@@ -20,13 +20,15 @@ import trio
 from luxrelay.errors import LuxRelayError
 from luxrelay.node.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay.node.api.http.bodies import Bodies
+from luxrelay.node.api.http.dashboard.history import history_route
+from luxrelay.node.api.http.dashboard.letters import OpenLetters
+from luxrelay.node.api.http.dashboard.previews import previews_json
 from luxrelay.node.api.http.dashboard.state import (
     SAMPLE_MS,
     DashboardSources,
     Samples,
     groups_state,
     network_state,
-    previews_json,
     stored_state,
 )
 from luxrelay.node.api.http.event_json import json_text
@@ -59,10 +61,10 @@ _SCRIPTS: Final = (
     "script.js",
     "api.js",
     "dom.js",
-    "envelope.js",
     "groups.js",
     "history.js",
     "messages.js",
+    "records.js",
     "relay.js",
     "topics.js",
 )
@@ -92,6 +94,10 @@ class Dashboard:
         self._config = relay.config
         self._groups = relay.recent_groups
         self._retried = relay.groups.retried
+        self._letters = OpenLetters(sources.store)
+        info = relay.parts.info
+        self._bound_network: str = info["network"] if info.get("signing") == "bound" else ""
+        self._history = history_route(relay, self._bound_network)
         self._samples = Samples(sources)
         self._names = relay.parts.names
         self._tick = trio.Event()
@@ -112,7 +118,8 @@ class Dashboard:
             await trio.sleep(SAMPLE_MS / 1000)
 
     def _read_state(self, net: dict[str, Any]) -> dict[str, Any]:
-        groups = groups_state(self._groups(), self._sources.store, self._retried.runs)
+        now_ms = self._sources.clock_ms()
+        groups = groups_state(self._groups(), self._letters, self._retried.runs, now_ms)
         return stored_state(self._sources, net) | groups
 
     def routes(self) -> list[Route]:
@@ -127,7 +134,7 @@ class Dashboard:
             answers={101: HttpAnswer("The WebSocket is open.")} | problem_answers(),
             takeover=self,
         )
-        return [*pages, live]
+        return [*pages, self._history, live]
 
     async def take_over(
         self, request: HttpRequest, slot: StreamSlot, stream: Stream, received: bytes
@@ -176,7 +183,8 @@ class Dashboard:
         while True:
             total, fresh = self._feed.since(told)
             if fresh:
-                shown = previews_json(fresh, self._names.name_of)
+                decode = partial(previews_json, fresh, self._names.name_of, self._bound_network)
+                shown = await self._work.wait_and_run(decode)
                 said = {"type": "messages", "first": not told, "messages": shown}
                 told = total
                 await socket.send([json_text(said)])

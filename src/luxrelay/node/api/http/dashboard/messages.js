@@ -1,22 +1,20 @@
 // The live view of the messages that the relay stores, of all topics.
 
-import { at, clock, make, placeOf, say, short, size, swatch, topicLink, visible } from "./dom.js";
-import { envelopeNodes, envelopeTexts } from "./envelope.js";
+import { at, clock, make, placeOf, say, short, swatch, topicLink } from "./dom.js";
+import { contains, labelNodes, patternOf, previewNodes } from "./records.js";
 
-const MESSAGES_MAX = 200;
+const MESSAGES_MAX = 200, PREVIEW_CHARS = 160;
 
 let messages = [];
 let paused = false;
 
-function messageRow(message) {
+function messageRow(message, wanted) {
   const row = make("li", "new");
   const by = make("span", "by");
   by.append(topicLink(message.topic, message.topicId), ` · ${short(message.sender)} · ${placeOf(message.seq, message.index)} · ${message.door === "sync" ? "replicated" : message.door}`);
   const time = make("time", "", clock.format(message.storedAt));
   time.dateTime = new Date(message.storedAt).toISOString();
-  let text = make("p", "text", visible(message.text ?? ""));
-  if (message.text === null) text = message.hex === null ? make("p", "text none", `${size(message.bytes)}, not here yet`) : make("p", "text bytes mono", message.bytes ? `${message.hex}${message.bytes > 32 ? "…" : ""}  (${size(message.bytes)})` : "(empty)");
-  row.append(swatch(message.sender), by, time, ...envelopeNodes(message.envelope), text);
+  row.append(swatch(message.sender), by, time, ...labelNodes(message), ...previewNodes(message, wanted, PREVIEW_CHARS));
   return row;
 }
 
@@ -27,22 +25,27 @@ export function showMessages({ messages: fresh, first }) {
   if (!paused) drawMessages(first ? undefined : fresh);
 }
 
-function wanted(message) {
-  const words = at("filter").value.trim().toLowerCase();
-  return !words || [message.text, message.topic, message.sender, message.id, ...envelopeTexts(message.envelope)].some((each) => (each || "").toLowerCase().includes(words));
+function rowsOf(some) {
+  const wanted = patternOf(at("filter").value.trim());
+  const matches = (message) => contains(message, wanted) || [message.topic, message.sender, message.id].some((each) => wanted.test(each));
+  return (wanted ? some.filter(matches) : some).map((message) => messageRow(message, wanted));
 }
 
 export function drawMessages(fresh) {
   const list = at("messages");
   if (fresh) {
-    const rows = fresh.filter(wanted).map(messageRow).reverse();
-    list.prepend(...rows);
+    list.prepend(...rowsOf(fresh).reverse());
     while (list.children.length > MESSAGES_MAX) list.lastElementChild.remove();
   } else {
-    list.replaceChildren(...messages.filter(wanted).map(messageRow));
+    list.replaceChildren(...rowsOf(messages));
   }
-  at("messages-empty").hidden = list.children.length > 0;
-  say("messages-empty", messages.length ? "No message contains that." : "No message since the relay started.");
+  const isPartial = at("filter").value.trim() && messages.some(({ isCut, envelope }) => isCut || envelope?.moreAttributes);
+  const notes = [
+    !list.children.length && (messages.length ? "No recent message contains that." : "No message since the relay started."),
+    isPartial && "The filter sees only the beginning of long messages; open a topic to search all of them.",
+  ].filter(Boolean);
+  at("messages-empty").hidden = !notes.length;
+  say("messages-empty", notes.join(" "));
 }
 
 at("pause").addEventListener("click", () => {

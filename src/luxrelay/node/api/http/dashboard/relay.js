@@ -145,8 +145,10 @@ export function showRelay(state) {
   const relays = state.consortium?.relays ?? [];
   // Partners do not gossip, so the router does not count them.
   const partners = relays.filter((relay) => LINKED.includes(relay.link) && !net.peers.some((peer) => peer.peerId === relay.peer_id));
-  const absent = Object.keys(net.listed).filter((id) => !net.peers.some(({ peerId }) => peerId === id));
-  const present = net.connected + partners.length, lacking = net.peers.length < net.peersTotal ? [] : absent;
+  // The connection to a peer that is frozen, or behind a cut network, stays open for a while.
+  const isOpen = (id) => net.peers.some(({ peerId }) => peerId === id);
+  const absent = Object.keys(net.listed).filter((id) => !isOpen(id) || net.unreached.includes(id));
+  const present = net.connected + partners.length - absent.filter(isOpen).length, lacking = net.peers.length < net.peersTotal ? [] : absent;
   say("peers", whole.format(present) + (lacking.length ? ` of ${whole.format(present + lacking.length)}` : ""));
   at("peers").className = lacking.length ? "warn" : "";
   const meshes = Object.values(net.mesh);

@@ -156,5 +156,10 @@ setInterval(() => {
   refreshTopics();
   refreshTopic();
 }, REFRESH_MS);
-setInterval(() => { if (page.socket && Date.now() - page.heard > SILENCE_MS) page.socket.close(); }, 1000);
+setInterval(() => {
+  if (!page.socket || Date.now() - page.heard <= SILENCE_MS) return;
+  // The browser reports the end only when the relay has answered the close, or after a minute.
+  page.socket.close();
+  retry();
+}, 1000);
 connect();

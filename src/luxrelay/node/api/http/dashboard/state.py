@@ -11,28 +11,24 @@ Source: docs/how-to/monitor.md; LP-6491.
 """
 
 import heapq
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from luxrelay.base.parsing.wire import to_hex
-from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
-from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
-from luxrelay.bus.records.fields import decode_fields
-from luxrelay.bus.records.pack import first_payload, rows_of
+from luxrelay.bus import VerdictKind, topic_namespace
 from luxrelay.gossip import PeerId
+from luxrelay.node.api.http.dashboard.letters import OpenLetters
 from luxrelay.node.api.http.dashboard.troubles import troubles
 from luxrelay.node.api.http.group_routes import group_json
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
-from luxrelay.node.core.feed import PREVIEW_BYTES, RECENT_MAX, Preview
 from luxrelay.node.core.groups.values import GroupStatus, RetriedRange, is_visitor
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.reports import peer_rows
 from luxrelay.node.core.topics.hosted import HostedNamespace
 from luxrelay.node.net.stats import NetStats
-from luxrelay.node.store import NamespaceHead, RelayStore
+from luxrelay.node.store import RelayStore
 
 SAMPLES_MAX: Final = 180
 """Samples kept: three minutes."""
@@ -49,7 +45,6 @@ PEERS_MAX: Final = 200
 """Peers shown."""
 GAPS_MAX: Final = 1000
 """Gaps counted of one namespace."""
-_ATTRIBUTES_SHOWN: Final = 8
 ORIGINS: Final = ("gossip", "publish", "sync")
 
 
@@ -75,6 +70,8 @@ class DashboardSources:
     """The multiaddresses of ``gossip.peers``."""
     peer_names: Callable[[], Mapping[str, str]] = dict
     """What those call themselves, by their ids."""
+    unreached: Callable[[], Sequence[str]] = tuple
+    """The ids of those that the health checks report as unreachable."""
 
 
 class Samples:
@@ -119,6 +116,7 @@ def network_state(sources: DashboardSources) -> dict[str, Any]:
         "peers": rows[:PEERS_MAX],
         "peersTotal": len(rows),
         "listed": _listed_peers(sources),
+        "unreached": list(sources.unreached()),
         "connected": net.host.peers,
         "mesh": dict(net.router.mesh),
         "pending": net.router.pending,
@@ -185,12 +183,8 @@ def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str,
     return state | {"troubles": listed, "topics": topics[:TOPICS_MAX], "topicsTotal": total}
 
 
-def _heads(store: RelayStore, topic: NamespaceId) -> tuple[Sequence[NamespaceHead], bytes]:
-    return store.heads(topic, b"", LANES_READ_MAX)
-
-
 def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
-    heads, cursor = _heads(store, hosted.namespace_id)
+    heads, cursor = store.heads(hosted.namespace_id, b"", LANES_READ_MAX)
     incomplete = (each for each in heads if each.latest_seq > each.contiguous_seq)
     gaps = (gap for each in incomplete for gap in store.expected(each.namespace_id, GAPS_MAX))
     return {
@@ -204,7 +198,10 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
 
 
 def groups_state(
-    statuses: Sequence[GroupStatus], store: RelayStore, retried: Collection[RetriedRange]
+    statuses: Sequence[GroupStatus],
+    letters: OpenLetters,
+    retried: Collection[RetriedRange],
+    now_ms: int,
 ) -> dict[str, Any]:
     """Return the consumer groups; of many, those in trouble and those furthest behind."""
 
@@ -212,120 +209,20 @@ def groups_state(
         age_ms = group.oldest.age_ms if group.oldest else 0
         return not is_visitor(group.owner), bool(group.overdue or group.blocked), age_ms
 
-    # A letter names its group only in its payload, so groups that share a topic get a bound.
-    writers = Counter(each.dead_letters for each in statuses if each.totals.dead_lettered)
     shown = heapq.nlargest(GROUPS_MAX, statuses, key=urgency)
-    letter_topics = {each.dead_letters for each in shown if each.dead_letters in writers} - {""}
-    open_in = _open_letters(store, letter_topics, retried)
-    groups = [
-        group_json(each)
-        | {
-            "topic": each.topic[:TOPIC_CHARS_MAX],
-            "topicId": to_hex(topic_namespace(each.topic)),
-            "deadLetters": each.dead_letters[:TOPIC_CHARS_MAX],
-            "deadLettersId": each.dead_letters and to_hex(topic_namespace(each.dead_letters)),
-            "openLetters": min(each.totals.dead_lettered, open_in.get(each.dead_letters, 0)),
-            "sharesLetters": writers[each.dead_letters] > 1,
+    topics = {each.dead_letters for each in shown if each.totals.dead_lettered} - {""}
+    counts = letters.count(topics, {(x.topic, x.name) for x in statuses}, retried, now_ms)
+
+    def shown_json(group: GroupStatus) -> dict[str, Any]:
+        found = counts.get(group.dead_letters)
+        open_letters = found.by_group[group.topic, group.name] + found.unread if found else 0
+        return group_json(group) | {
+            "topic": group.topic[:TOPIC_CHARS_MAX],
+            "topicId": to_hex(topic_namespace(group.topic)),
+            "deadLetters": group.dead_letters[:TOPIC_CHARS_MAX],
+            "deadLettersId": group.dead_letters and to_hex(topic_namespace(group.dead_letters)),
+            "openLetters": min(group.totals.dead_lettered, open_letters),
+            "hasUnreadLetters": bool(found and found.unread),
         }
-        for each in shown
-    ]
-    return {"groups": groups, "groupsTotal": len(statuses)}
 
-
-def _open_letters(
-    store: RelayStore, topics: Collection[str], retried: Collection[RetriedRange]
-) -> dict[str, int]:
-    """Return how many stored messages of some dead-letter topics nobody has retried."""
-    runs_of = defaultdict[NamespaceId, list[RetriedRange]](list)
-    for run in sorted(retried) if topics else ():
-        runs_of[run.lane].append(run)
-    found = dict.fromkeys(topics, 0)
-    for topic in topics:
-        for head in _heads(store, topic_namespace(topic))[0]:
-            count = head.messages
-            reached = head.earliest_seq - 1  # runs may overlap
-            for run in runs_of[head.namespace_id]:
-                last = min(run.last, head.latest_seq)
-                count -= max(0, last - max(reached, run.first - 1))
-                reached = max(reached, last)
-            found[topic] += max(0, count)
-    return found
-
-
-class _Content(NamedTuple):
-    """Of a plain message, or of one record."""
-
-    start: bytes | None
-    """Of the payload; None if the relay lacks it."""
-    size_bytes: int
-    envelope: MessageEnvelope | None = None
-    place: int | None = None
-    """In its pack."""
-
-
-def previews_json(
-    messages: Sequence[Preview], name_of: Callable[[NamespaceId], str]
-) -> list[dict[str, Any]]:
-    """Return the newest records of some stored messages for the live view, the oldest first."""
-    newest = ((x, each) for x in reversed(messages) for each in _newest_first(x))
-    return [_preview_json(*each, name_of) for each in islice(newest, RECENT_MAX)][::-1]
-
-
-def _newest_first(message: Preview) -> Iterator[_Content]:
-    blob, blob_len = message.preview, message.header.blob_len
-    if blob is None:
-        yield _Content(None, blob_len)
-    elif rows := rows_of(blob):
-        for index, (payload, cell) in reversed(list(enumerate(rows))):
-            envelope = decode_fields(cell).envelope() if cell else None
-            yield _Content(payload, len(payload), envelope, index)
-    else:
-        envelope, size = read_envelope(blob) or (None, 0)
-        first = first_payload(blob, blob_len) if len(blob) < blob_len else None
-        if first is None:
-            yield _Content(blob[size:], blob_len - size, envelope)
-        else:  # a pack that is too large to keep, which has one large record
-            yield _Content(first, blob_len - size, None, 0)
-
-
-def _preview_json(
-    message: Preview, content: _Content, name_of: Callable[[NamespaceId], str]
-) -> dict[str, Any]:
-    """Return it with text where it is text."""
-    preview, envelope = content.start and content.start[:PREVIEW_BYTES], content.envelope
-    text: str | None = None
-    if preview is not None:
-        try:
-            text = preview.decode()
-        except UnicodeDecodeError as error:
-            # A cut inside the last letter is no reason to show hex.
-            cut = len(preview) - error.start < 4 and content.size_bytes > len(preview)
-            text = preview[: error.start].decode() if cut else None
-        if text is not None and not all(c.isprintable() or c in "\n\t" for c in text):
-            text = None
-    return {
-        "id": to_hex(message.header.namespace_id),
-        "topic": name_of(message.parent)[:TOPIC_CHARS_MAX],
-        "topicId": to_hex(message.parent),
-        "seq": message.header.seq,
-        "timestamp": message.header.timestamp,
-        "storedAt": message.stored_at,
-        "sender": to_hex(message.header.sender_address),
-        "bytes": content.size_bytes,
-        "text": text,
-        "hex": None if preview is None or text is not None else preview[:32].hex(),
-        "door": message.origin.value,
-        **({} if content.place is None else {"index": content.place}),
-        **({"envelope": _envelope_json(envelope)} if envelope else {}),
-    }
-
-
-def _envelope_json(envelope: MessageEnvelope) -> dict[str, Any]:
-    """Return the beginning of an envelope; a topic's history has all of it."""
-    first = islice(envelope.attributes.items(), _ATTRIBUTES_SHOWN)
-    return {
-        "id": envelope.id,
-        "delayMs": envelope.delay_ms,
-        "retry": envelope.retry,
-        "attributes": [[name, value[:PREVIEW_BYTES]] for name, value in first],
-    }
+    return {"groups": list(map(shown_json, shown)), "groupsTotal": len(statuses)}
