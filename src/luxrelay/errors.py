@@ -322,6 +322,11 @@ _ENTRIES: Final = (
         "Send one of the content types that /openapi.json lists.",
     ),
     ErrorEntry(
+        "gateway.format",
+        "The answer has a pack of a format that the reader has not announced.",
+        "Upgrade the reader, or read single records from /v1/events.",
+    ),
+    ErrorEntry(
         "gateway.range",
         "The requested range is outside the blob.",
         "Request bytes below the length in Content-Range.",

@@ -15,6 +15,7 @@ from urllib.parse import quote, urlsplit
 
 import h11
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import is_loopback
 from luxrelay.base.parsing.http import HttpReader
 from luxrelay.client.calls import Call, GatewayResponse, refused
@@ -119,7 +120,8 @@ class Endpoint:
 
     def headers(self, more: Mapping[str, str]) -> list[tuple[str, str]]:
         """Return the headers of a request."""
-        found = [("Host", self.authority), ("User-Agent", "luxrelay"), *more.items()]
+        accept = {"Accept": f"{more.get('Accept', '*/*')};{ACCEPT_PARAMETER}"}
+        found = [("Host", self.authority), ("User-Agent", "luxrelay"), *{**more, **accept}.items()]
         if self.token:
             found.append(("Authorization", f"Bearer {self.token}"))
         return found + self.changing_headers()

@@ -13,6 +13,7 @@ from functools import partial
 
 import trio
 
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.node.api.grpc.server import RelaySyncServer
@@ -102,7 +103,7 @@ from luxrelay.node.parts.ingest import (
 from luxrelay.node.parts.link import links_of
 from luxrelay.node.parts.message_limits import MessageLimits, make_guards
 from luxrelay.node.parts.only_copies import confirming_of, only_copies_of
-from luxrelay.node.parts.packs import allows_packs_of
+from luxrelay.node.parts.packs import pack_offer_of, withheld_pack_problems
 from luxrelay.node.parts.refill import refill_of
 from luxrelay.node.parts.repair import repair_notices_of, repairer_of
 from luxrelay.node.parts.replicas import replicas_of
@@ -126,7 +127,7 @@ class Parts:
     gossip_ingest: GossipIngest
     barrier: StartupBarrier
     replicas: ReplicaCollector
-    allows_packs: Callable[[NamespaceId], bool]
+    pack_offer: Callable[[NamespaceId], PackOffer]
     host: RelayHost
     driver: GossipDriver
     spread: Spread
@@ -309,7 +310,7 @@ def assemble(
         confirm_copies=confirming_of(base, only_copies),
         blame=blame,
         replicas=replicas,
-        allows_packs=allows_packs_of(base, ingest, guards.rates),
+        pack_offer=pack_offer_of(base, ingest, guards.rates),
         policy_streams=policy_streams,
         membership=base.membership,
         revocations=revocations,
@@ -395,6 +396,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(seal_problems, parts.store, parts.names, parts.clock_ms),
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
+        partial(withheld_pack_problems, base),
         parts.certificates.problems,
         lambda: parts.consortium.problems() if parts.consortium else (),
         partial(policy_problems, parts.policies.store, base.config),

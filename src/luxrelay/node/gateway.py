@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from luxrelay import __version__
+from luxrelay.node.parts.peering import guards_format
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.errors import AddressError
@@ -54,7 +55,8 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         is_shared=node.membership.shares,
         membership=node.membership,
         replicas=node.replicas,
-        allows_packs=node.allows_packs,
+        pack_offer=node.pack_offer,
+        guards_format=guards_format(config),
         feed=node.feed,
         blocks=_block_calls(config, node),
         tokens=tokens,

@@ -5,6 +5,7 @@ import math
 from functools import partial
 from typing import Final, TypeGuard
 
+from luxrelay.bus.records.announcement import SUBPROTOCOL_OFFER
 from luxrelay.base.pause import doubled
 from luxrelay.client.core.activity import Signal
 from luxrelay.client.core.lanes.uplink import Uplink
@@ -155,7 +156,8 @@ class RelayDialler:
             self._by_http_until = self._runtime.now() + _REFUSED_S  # a call says what is wrong
 
     async def _greeted(self, timeout_s: float) -> MultiplexedSocket:
-        upgraded = await upgrade(self._client, {"Sec-WebSocket-Protocol": self._offered}, timeout_s)
+        offered = f"{self._offered}, {SUBPROTOCOL_OFFER}"
+        upgraded = await upgrade(self._client, {"Sec-WebSocket-Protocol": offered}, timeout_s)
         if upgraded.subprotocol != SUBPROTOCOL:
             await upgraded.line.aclose()
             raise ClientRemoteError(

@@ -46,7 +46,7 @@ class NamespaceTable:
     of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
     and travel between relays that list each other in gossip.peers, and to the members of a
     consortium if they are shared. A topic's own table comes first.
-    Of the other keys, packs, quota_bytes, ttl_ms and when_full apply."""
+    Of the other keys, compress, packs, quota_bytes, ttl_ms and when_full apply."""
     policy_hash: str = setting(
         "",
         key="namespace.policy_hash",
@@ -70,6 +70,9 @@ class NamespaceTable:
     packs: bool | str = setting("", key="namespace.packs", check=_boolean_or_empty)
     """true or false: whether senders may pack records unasked. If empty, a matching pattern
     decides, else node.packs."""
+    compress: bool | str = setting("", key="namespace.compress", check=_boolean_or_empty)
+    """true or false: whether senders compress their packs. The size of a compressed pack says
+    something about its records. If empty, a matching pattern decides, else they do."""
     headers_only: bool = setting(False, key="namespace.headers_only")
     """Receive headers from headers/global instead of the namespace's own topic, and fetch a payload
     when a reader requests it; for validators and indexers (LP-6420 §2.2)."""
@@ -133,6 +136,8 @@ class NamespaceEntry:
     """None for what the store does."""
     packs: bool | None = field(default=None, compare=False)
     """Whether senders may pack unasked; None if the table does not say."""
+    compress: bool | None = field(default=None, compare=False)
+    """Whether they may compress; None likewise."""
 
 
 def namespaces_of(
@@ -212,10 +217,11 @@ def _completed(
 
 def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
     choice = WhenFull(table.when_full) if table.when_full else None
-    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, _packs(table))
-    others = replace(table, packs="", ttl_ms=0, quota_bytes=0, when_full="")
+    packing = _chosen(table.packs), _chosen(table.compress)
+    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, *packing)
+    others = replace(table, compress="", packs="", ttl_ms=0, quota_bytes=0, when_full="")
     if others != NamespaceTable(pattern=rule.text):
-        what = "a pattern takes only packs, ttl_ms, quota_bytes and when_full"
+        what = "a pattern takes only compress, packs, ttl_ms, quota_bytes and when_full"
         hint = "a topic with a policy, a queue or a thin_ratio needs a table of its own"
         raise ConfigError(what, where=where, hint=hint)
     try:
@@ -231,8 +237,8 @@ def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> Top
     return rule
 
 
-def _packs(table: NamespaceTable) -> bool | None:
-    return table.packs if isinstance(table.packs, bool) else None
+def _chosen(value: object) -> bool | None:
+    return value if isinstance(value, bool) else None
 
 
 def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
@@ -273,5 +279,6 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         table.ttl_ms,
         tuple(dict.fromkeys(table.queue_groups)),
         when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
-        packs=_packs(table),
+        packs=_chosen(table.packs),
+        compress=_chosen(table.compress),
     )

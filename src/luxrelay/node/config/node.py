@@ -115,6 +115,10 @@ class NodeConfig:
     the open network, with fees or a provider, or to a topic that is thinned, shared with partners,
     or has a set rate of messages (of its policy, or for senders or namespaces in [limits]): there
     namespace.packs decides."""
+    pack_format: int = setting(1, key="node.pack_format", low=1, high=2)
+    """The newest format of packs that senders may use. Format 2 is compressed, and also holds ids
+    and delays. Set it once every relay and every reader runs 0.9.0 or later; older ones cannot
+    read it."""
     restart_modules: bool = setting(True, key="node.restart_modules")
     """Restart a failed module after a pause. If false, or after eight failed starts in a row, the
     node shuts down with exit code 1."""

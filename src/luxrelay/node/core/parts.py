@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip import PeerId
@@ -113,8 +114,9 @@ class RelayParts:
     load: PublishLoad = field(default_factory=PublishLoad)
     is_shared: Callable[[str], bool] = lambda _: False
     """Whether a topic crosses to the partners of a consortium."""
-    allows_packs: Callable[[NamespaceId], bool] = lambda _: False
-    """Whether senders may pack the records of a topic unasked."""
+    pack_offer: Callable[[NamespaceId], PackOffer] = lambda _: PackOffer()
+    guards_format: bool = True
+    """Whether a reader gets packs of the newest format only if it has announced that."""
     membership: PeerMembership | None = None
     partners: PartnerOutlook | None = None
     losses: LossNotices | None = None

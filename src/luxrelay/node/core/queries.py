@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import Digest, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
@@ -90,8 +91,7 @@ class Policies(NamedTuple):
     rivals: Sequence[PolicyRecord]
     """The newest of those that lost to another document with the same version."""
     closures: Sequence[Closure]
-    packs: bool
-    """Senders may pack records unasked."""
+    packs: PackOffer
     retirements: Sequence[Retirement]
 
     @classmethod
@@ -108,7 +108,7 @@ class Policies(NamedTuple):
             chain.records[chain.given :][-_RECEIVED_SHOWN:] if chain else (),
             chain.history.rivals[-_RECEIVED_SHOWN:] if chain else (),
             chain.history.closures if chain else (),
-            parts.allows_packs(hosted.namespace_id),
+            parts.pack_offer(hosted.namespace_id),
             [x for own in chain.history.retirements.values() for x in own] if chain else (),
         )
 

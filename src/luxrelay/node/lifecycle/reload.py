@@ -45,6 +45,8 @@ def changes_between(old: NodeConfig, new: NodeConfig) -> ConfigChanges:
         refused.append("when_full")
     elif _packs(old.namespaces) != _packs(new.namespaces):
         refused.append("packs")
+    elif _compression(old.namespaces) != _compression(new.namespaces):
+        refused.append("compress")
     if _names(old.namespaces) == _names(new.namespaces) and old.namespaces != new.namespaces:
         taken.append("policies")
     return ConfigChanges(tuple(taken), tuple(refused))
@@ -78,6 +80,10 @@ def _quotas(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
 
 def _choices(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, str | None]:
     return {bytes(entry.namespace_id): entry.when_full for entry in entries}
+
+
+def _compression(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, bool | None]:
+    return {bytes(entry.namespace_id): entry.compress for entry in entries}
 
 
 def _packs(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, bool | None]:

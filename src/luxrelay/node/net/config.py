@@ -47,6 +47,8 @@ class NetConfig:
     are accepted up to this size or the default, whichever is larger."""
     verifies_kzg: bool = False
     """Whether the hello says that KZG commitments are accepted."""
+    pack_format: int = 1
+    """The newest format of packs that the hello accepts."""
     checks_blocks: bool = False
     """Whether the hello says that only known validators' blocks are forwarded."""
     announce: tuple[str, ...] = ()

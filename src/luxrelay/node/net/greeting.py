@@ -118,6 +118,7 @@ class Greeter:
             lazy_push=self._lazy_push,
             batches=self._batches,
             kzg=config.verifies_kzg,
+            packs=config.pack_format,
             checks_blocks=config.checks_blocks,
             protocols=tuple(filter(self._host.serves, NAMED_PROTOCOLS)),
             proof=config.validator_proof,

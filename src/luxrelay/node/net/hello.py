@@ -61,6 +61,8 @@ class Hello:
     """Whether it accepts many headers in one envelope."""
     kzg: bool = False
     """Whether it verifies and stores blobs with KZG commitments."""
+    packs: int = 1
+    """The newest format of packs that its operator has allowed."""
     checks_blocks: bool = False
     """Whether it forwards only the block announcements of validators that it knows."""
     protocols: tuple[str, ...] = ()
@@ -93,6 +95,7 @@ class Hello:
                 "lazy_push": self.lazy_push,
                 "batches": self.batches,
                 "kzg": self.kzg,
+                "packs": self.packs,
                 "checks_blocks": self.checks_blocks,
                 "protocols": list(self.protocols),
                 "time_ms": self.time_ms,
@@ -136,6 +139,7 @@ class Hello:
             lazy_push=document.get("lazy_push") is True,
             batches=document.get("batches") is True,
             kzg=document.get("kzg") is True,
+            packs=_number(document, "packs") or 1,
             checks_blocks=document.get("checks_blocks") is True,
             protocols=_texts(document, "protocols"),
             time_ms=_number(document, "time_ms"),

@@ -37,10 +37,14 @@ from luxrelay.node.mesh.gossip.global_topics import GlobalTopics
 from luxrelay.node.mesh.repair.notices import RepairNotices
 from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.message_limits import MessageLimits
-from luxrelay.node.parts.peering import gossip_params_of, verifies_kzg
+from luxrelay.node.parts.peering import gossip_params_of, takes_new_packs, verifies_kzg
+from luxrelay.bus.records.announcement import is_new_pack
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.store import RelayStore
 
+_NOT_SWITCHED: Final = ignore(
+    Code.CATCHING_UP, "this relay takes no packs of format 2; see node.pack_format", 1000
+)
 _RESTRICTED: Final = ignore(
     Code.CATCHING_UP, "a new roster restricts the topic, whose last messages cross first", 1000
 )
@@ -232,11 +236,19 @@ def admission_rules_of(
         return base.store.config.ttl_ms_of(topic, base.names.get(topic))
 
     rules: list[AdmissionRule] = [signed_topics_wait, partial(within_half_the_ttl, ttl_ms_of)]
+    if not takes_new_packs(base.config):
+        rules.append(_without_new_packs)
     if base.membership.closed:
         rules.append(restricted_topics_wait)
     if hosted.patterns:
         rules += [patterns_wait, partial(within_reserve, base.store, hosted)]
     return rules
+
+
+def _without_new_packs(batch: Batch) -> Batch:
+    """Refuse them for now: one would stop every older reader, and the switch may be under way."""
+    topics = {batch.parents[row] for row, blob in enumerate(batch.blobs) if is_new_pack(blob)}
+    return _without_topics(batch, topics.__contains__, _NOT_SWITCHED) if topics else batch
 
 
 def _without_topics(

@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
+from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import PeerId
@@ -71,6 +72,7 @@ def links_of(
         shown=receipts.cache.shown,
         take_losses=take_losses,
         exchange_policies=exchange_policies,
+        takes_new_packs=takes_new_packs(config),
     )
     cleared = None if base.roster is None else base.roster.peers.cleared
     server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes, cleared)

@@ -1,8 +1,15 @@
-"""Decides in which topics a relay lets senders pack records unasked."""
+"""Decides in which topics senders pack records unasked, and in which format."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 
+from luxrelay.bus.records.pack import NEWEST_FORMAT
+from luxrelay.node.config.namespaces import NamespaceEntry
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.core.topics.pack_offer import PackOffer
+from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
+from luxrelay.node.parts.peering import takes_new_packs
+from luxrelay.node.store.topic_rules import TopicRule
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U32
 from luxrelay.bus.policy import NamespacePolicy
@@ -12,30 +19,51 @@ from luxrelay.node.core.commit.rates import NodeRates
 from luxrelay.node.parts.foundation import BaseParts
 
 
-def allows_packs_of(
+def pack_offer_of(
     base: BaseParts, ingest: Ingest, rates: NodeRates
-) -> Callable[[NamespaceId], bool]:
-    """Return whether the relay announces ``packs`` for a topic; any thread may ask."""
+) -> Callable[[NamespaceId], PackOffer]:
+    """Return what the relay offers the senders of a topic; any thread may ask."""
     config = base.config
     tables = {each.namespace_id: each for each in config.namespaces}
+    listed = listed_peers(config)
     # A fee for each message would cover hundreds of records.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
     by_default = config.packs and not (config.peering.on_open_network or charges)
 
-    def allows_packs(topic: NamespaceId) -> bool:
-        table, name = tables.get(topic), base.names.get(topic)
-        choices = [each.packs for each in config.topic_rules.matches(name)] if name else []
-        for choice in [table.packs, *choices] if table else choices:
-            if choice is not None:
-                return choice
+    def packs_by_default(topic: NamespaceId) -> bool:
         policy = next(iter(ingest.validator.policies(topic).values()), None)
         if _limits_messages(rates.config, policy):
             return False
-        # Thinning would keep every Nth pack, and the readers of a partner may know no records.
-        is_thinned = table is not None and table.thin_ratio > 0
-        return by_default and not is_thinned and not _may_be_shared(base, name)
+        # Thinning would keep every Nth pack.
+        return by_default and not (topic in tables and tables[topic].thin_ratio > 0)
 
-    return allows_packs
+    def offer(topic: NamespaceId) -> PackOffer:
+        name = base.names.get(topic)
+        rules: list[NamespaceEntry | TopicRule] = [tables[topic]] if topic in tables else []
+        rules += config.topic_rules.matches(name) if name else []
+        chosen = _first(each.packs for each in rules)
+        # The readers of a partner may know no records, unless the operator says so.
+        is_foreign = _may_be_shared(base, name) and not chosen
+        unasked = not is_foreign and packs_by_default(topic) if chosen is None else chosen
+        hellos = filter(None, map(base.gossip.hello_of, listed))
+        if is_foreign or not takes_new_packs(config) or any(x.packs < NEWEST_FORMAT for x in hellos):
+            return PackOffer(unasked)
+        return PackOffer(unasked, NEWEST_FORMAT, _first(x.compress for x in rules) is not False)
+
+    return offer
+
+
+def withheld_pack_problems(base: BaseParts) -> Iterator[Problem]:
+    """Yield a warning for each partner that lacks packs whose format it has not announced."""
+    for backlog in base.links.backlogs.values():
+        if backlog.withheld_packs and not backlog.takes_new_packs:
+            text = f"the partner {backlog.relay} is not sent packs of format {NEWEST_FORMAT}"
+            remedy = f"its operator has to upgrade it, and set node.pack_format = {NEWEST_FORMAT}"
+            yield Problem("packs", text, remedy, failing=False)
+
+
+def _first(choices: Iterable[bool | None]) -> bool | None:
+    return next((each for each in choices if each is not None), None)
 
 
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:

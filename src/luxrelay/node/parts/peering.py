@@ -1,6 +1,7 @@
 """Build the parameters of the gossip port and the router from a relay's configuration."""
 
 from luxrelay import __version__
+from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.base.settings.field import arguments_for, values_in
 from luxrelay.bus import kzg_available
 from luxrelay.gossip import DiversityParams, GossipParams, ScoreParams
@@ -18,6 +19,19 @@ def outbound_max(config: NodeConfig) -> int:
     Every configured peer gets one of them.
     """
     return max(config.connections_max * 16 // 50, len(config.gossip_peers), 1)
+
+
+def guards_format(config: NodeConfig) -> bool:
+    """Return whether readers must announce the newest format of packs.
+
+    On the open network anybody can gossip such a pack, and would stop the older readers with it.
+    """
+    return not config.peering.on_open_network
+
+
+def takes_new_packs(config: NodeConfig) -> bool:
+    """Return whether clients and partners may send packs of the newest format."""
+    return config.pack_format == NEWEST_FORMAT and guards_format(config)
 
 
 def verifies_kzg(config: NodeConfig) -> bool:
@@ -49,6 +63,7 @@ def net_config_of(config: NodeConfig) -> NetConfig:
         network=config.network,
         roles=(peering.role,),
         verifies_kzg=verifies_kzg(config),
+        pack_format=NEWEST_FORMAT if takes_new_packs(config) else 1,
         checks_blocks=bool(peering.validators or config.following.block_proposers),
         validator_proof=peering.validator_proof,
         agent=f"luxrelay/{__version__}",

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from luxrelay.node.parts.peering import guards_format
 from luxrelay.base.limits.cost import CostConfig
 from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.base.limits.metering import SharedMeter, pace_here
@@ -33,6 +34,7 @@ def serving_of(config: NodeConfig, store: RelayStoreConfig | None = None) -> Syn
         port=int(port),
         window_ms=store.unnamed_ttl_ms(),
         namespace_windows=store.namespace_ttls,
+        _guards_format=guards_format(config),
         limit_local=not limits.exempt_loopback,
         _known_exempt=limits.known_exempt,
         validator_keys=limits.validator_keys,

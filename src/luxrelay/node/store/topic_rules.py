@@ -47,6 +47,7 @@ class TopicRule(NamedTuple):
     quota_bytes: int = 0
     when_full: WhenFull | None = None
     packs: bool | None = None
+    compress: bool | None = None
 
     @property
     def account(self) -> NamespaceId:

@@ -15,6 +15,8 @@ from typing import Final, Never
 
 import grpc
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
+from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.base.limits.cost import Payer, Price, price_of_bytes
 from luxrelay.base.limits.fair_queue import FairScheduler, ScheduledCall
 from luxrelay.base.limits.fairness import PEER_RATES
@@ -53,6 +55,7 @@ _GATEWAY: Final = {
     "gateway.busy": grpc.StatusCode.UNAVAILABLE,
     "gateway.impaired": grpc.StatusCode.UNAVAILABLE,
     "gateway.replicas": grpc.StatusCode.UNAVAILABLE,
+    UNANNOUNCED: grpc.StatusCode.FAILED_PRECONDITION,
     "gateway.absent": grpc.StatusCode.NOT_FOUND,
     "gateway.range": grpc.StatusCode.OUT_OF_RANGE,
 }
@@ -72,6 +75,7 @@ class ServedCall:
         "caller",
         "code",
         "ended",
+        "new_packs",
         "renew",
     )
 
@@ -95,6 +99,8 @@ class ServedCall:
         """Set when the client has left or its time is over."""
         self.renew: Callable[[], None] = lambda: None
         """Begins the life of the stream again."""
+        self.new_packs = True
+        """Whether the caller may get packs of the newest format."""
         # Stands when the client leaves and gRPC drops the stream without a word.
         self.code = grpc.StatusCode.CANCELLED
 
@@ -119,6 +125,16 @@ class ServedCall:
         """End the call with a status; does not return."""
         self.code = code
         self._context.abort(code, text)
+
+    def require_readable(self, frames: Iterable[pb.StoredMessage]) -> None:
+        """Raise `GatewayError` if a message has a format that the caller may not get."""
+        if not self.new_packs and any(is_new_pack(x.blob_data, x.excerpt) for x in frames):
+            raise unannounced()
+
+    def require_readable_blob(self, blob: bytes | None) -> None:
+        """Do as `require_readable` does, for a blob."""
+        if not self.new_packs and is_new_pack(blob):
+            raise unannounced()
 
     def pass_through(self, scheduled: ScheduledCall | None) -> None:
         """Attach the call to the fair scheduler; None detaches it."""
@@ -291,6 +307,7 @@ class CallTracker:
         scheduler: FairScheduler,
         *,
         limit_local: bool = False,
+        guards_format: bool = True,
         known_exempt: frozenset[str] = frozenset(),
         meter: SharedMeter | None = None,
         peers: PeerMeter | None = None,
@@ -301,6 +318,7 @@ class CallTracker:
         self._meter = meter
         self._peers = peers
         self._record_call = record_call or (lambda _peer, _known, _relay: nullcontext())
+        self._guards_format = guards_format
         self._gate = gate
         self._scheduler = scheduler
         self._local_exempt = frozenset() if limit_local else PEER_RATES
@@ -332,6 +350,9 @@ class CallTracker:
         caller = caller_of(context)
         relay = self._relay(caller, context)
         call = ServedCall(context, relay or caller, self._peers if relay else self._meter)
+        # A stream between peers has no metadata; their hellos say what they take.
+        if self._guards_format and not getattr(context, "peer_id", b""):
+            call.new_packs = GRPC_METADATA in map(tuple, context.invocation_metadata() or ())
         PAYER.set(call.caller.payer)
         with ExitStack() as leaving:
             leaving.callback(PAYER.set, None)  # the thread's next call has another payer

@@ -19,6 +19,7 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Any, Final, Protocol
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.parsing.wire import varint
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
@@ -200,6 +201,8 @@ class ServedPageRequest:
     """Of each blob only the first byte is sent."""
     excerpts: bool = False
     """The reader takes excerpts; for any other a partly erased pack is a gap."""
+    new_packs: bool = True
+    """The reader may get packs of the newest format."""
 
     @classmethod
     def check(
@@ -420,6 +423,8 @@ class PageReader:
 
     def _filled(self, rows: Sequence[StoreRow], sizes: Sequence[int]) -> Iterator[bytes]:
         """Yield the frames that ``rows`` fill, and leave the last of them open."""
+        if not self._request.new_packs and has_new_pack(rows):
+            raise unannounced()
         frame, rows_max, size_max = self._frame, self._request.frame_rows, self._request.frame_size
         ends, start = list(accumulate(sizes[: len(rows)], initial=0)), 0
         self.messages += len(rows)

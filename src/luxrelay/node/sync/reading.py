@@ -4,6 +4,7 @@ Source: LP-6421 §2.2; decisions P18, P22, P23, P35, J6; 21-18 to 21-24, 21-53, 
 """
 
 from collections.abc import Callable, Container, Iterator
+from dataclasses import replace
 from functools import partial
 from math import ceil
 from typing import Final
@@ -99,6 +100,7 @@ class SyncServicer(RelaySyncServicer):
         ) as call:
             store, margin_s = self._open_store(call), self._config.deadline_margin_s
             page = ServedPageRequest.check(request, self._config, store.cursor_key)
+            page = replace(page, new_packs=call.new_packs)
             _refuse_unseen_lanes(request, store, call)
             reader: PageReader = PageReader(
                 store,
@@ -125,6 +127,7 @@ class SyncServicer(RelaySyncServicer):
                 turn.read(answer.ByteSize())
             if self._beyond is not None and request.ids and answer.missing:
                 self._complete_from_archive(self._beyond, answer)
+            call.require_readable(answer.found)
             return answer
         raise AssertionError  # the call above returns or aborts
 
@@ -203,6 +206,7 @@ class SyncServicer(RelaySyncServicer):
             if (losers := self._open_store(call).losers) is None:
                 call.refuse(grpc.StatusCode.UNIMPLEMENTED, "this store keeps no displaced messages")
             page = list_displaced(losers, request, self._time_of(request))
+            call.require_readable(each.message for each in page.messages)
             turn.read(page.ByteSize())
             if page.messages:  # an empty poll serves nothing
                 self._calls.counters.sent(messages=len(page.messages), size_bytes=page.ByteSize())
@@ -280,6 +284,7 @@ class SyncServicer(RelaySyncServicer):
                 blob = self._beyond.blob(request.commitment)
             if blob and _withheld(blob, request):
                 blob = None
+            call.require_readable_blob(blob)
             self._calls.counters.sent(size_bytes=len(blob or b""))
             return pb.GetBlobResponse(found=blob is not None, blob=blob or b"")
         raise AssertionError  # the call above returns or aborts
@@ -300,6 +305,7 @@ class SyncServicer(RelaySyncServicer):
             if blob is None or _withheld(blob, request):
                 yield pb.BlobPart()
                 return
+            call.require_readable_blob(blob)
             total = len(blob)
             later_s = self._uplink.begin(
                 request.commitment,

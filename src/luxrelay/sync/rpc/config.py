@@ -162,6 +162,8 @@ class SyncServerConfig:
     """Idle time after which a Publish stream may be evicted for a new one."""
     fairness: FairnessConfig = field(default_factory=FairnessConfig)
     """How clients share turns, bytes and calls (P33, P34)."""
+    _guards_format: bool = True
+    """Whether a caller gets packs of the newest format only if it has announced that."""
     limit_local: bool = False
     """Whether the rates of a peer hold for programs of this machine as well."""
     limit_known: bool = True

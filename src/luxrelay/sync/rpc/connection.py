@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import grpc
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import is_address, is_loopback
 from luxrelay.base.limits.certificates import PROOF_METADATA
 from luxrelay.errors import (
@@ -230,6 +231,7 @@ class RelayConnection:
                 self._channel = None
             if self._channel is None:
                 channel = with_token(self._dial(), self._read_token or self._token)
+                channel = grpc.intercept_channel(channel, _CredentialsInterceptor(*GRPC_METADATA))
                 for name, value in self._beside_token() if self._token else ():
                     channel = grpc.intercept_channel(channel, _CredentialsInterceptor(name, value))
                 if proof := self._identity_proof:

@@ -84,10 +84,10 @@ class GatewayServicer(RelayGatewayServicer):
             response.partial = page.partial
             return response
 
-        with self._call("SearchMessages", context):
+        with self._call("SearchMessages", context) as call:
             if request.sender:
                 check_length("SearchRequest.sender", request.sender, c.ADDRESS_BYTES)
-            return self._loop.run(
+            answer = self._loop.run(
                 lambda: self._queries.search(
                     encode,
                     sender=request.sender or None,
@@ -99,6 +99,8 @@ class GatewayServicer(RelayGatewayServicer):
                     bytes_max=PAGE_BYTES,
                 )
             )
+            call.require_readable(answer.messages)
+            return answer
 
     def ListGaps(self, request: pb.GapsRequest, context: grpc.ServicerContext) -> pb.GapsResponse:
         """Return what is missing below the latest sequence."""
@@ -118,9 +120,10 @@ class GatewayServicer(RelayGatewayServicer):
         self, request: pb.ReadBlobRequest, context: grpc.ServicerContext
     ) -> pb.ReadBlobResponse:
         """Return a part of a blob; one that begins past the end is OUT_OF_RANGE."""
-        with self._call("ReadBlob", context):
+        with self._call("ReadBlob", context) as call:
             check_length("ReadBlobRequest.commitment", request.commitment, c.HASH_BYTES)
             blob = self._loop.run(self._queries.blob, request.commitment)
+            call.require_readable_blob(blob)
             if request.offset > len(blob):
                 what, where = f"the blob has {len(blob)} bytes", request.commitment.hex()
                 raise GatewayError(what, where=where, code="gateway.range")

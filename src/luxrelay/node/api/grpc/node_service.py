@@ -11,6 +11,7 @@ from typing import Protocol, runtime_checkable
 
 import grpc
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes, price_of_sent
 from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeServicer
@@ -147,6 +148,9 @@ class NodeServicer(RelayNodeServicer):
                     # A heartbeat: a client that does not read it is disconnected.
                     yield pb.SubscribeReply(knows=KNOWS)
                     continue
+                followed = (each.message for each in events if isinstance(each, Followed))
+                if not call.new_packs and has_new_pack(followed):
+                    raise unannounced()
                 frames = list(from_events(events))
                 size_bytes = sum(frame.ByteSize() for frame in frames)
                 with self._following.share(call, context, size_bytes):

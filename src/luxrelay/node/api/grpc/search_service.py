@@ -78,6 +78,7 @@ class SearchServicer(RelayGatewayServicer):
             answer = search_response(
                 self._page(request), self._calls, descending=request.descending
             )
+            call.require_readable(answer.messages)
             turn.read(answer.ByteSize())
             return answer
         raise AssertionError  # the call above returns or aborts

@@ -179,6 +179,7 @@ class RelaySyncServer:
         tracker = partial(
             CallTracker,
             limit_local=self.config.limit_local,
+            guards_format=self.config._guards_format,  # noqa: SLF001
             known_exempt=exempt if self.config.limit_known else exempt | PEER_RATES,
             meter=meter,
             peers=peers,

@@ -16,6 +16,7 @@ from functools import partial
 from hashlib import sha1
 from typing import Final
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import BrowserGate
 from luxrelay.base.limits.cost import Payer, price_of_bytes
 from luxrelay.base.limits.metering import PAYER
@@ -193,6 +194,7 @@ class RoutedApp:
             content_type=_content_type(head),
             caller=caller,
             subprotocol=next((each for each in spoken if each in _protocols(head)), ""),
+            new_packs=_announces_packs(head) or not self._relay.parts.guards_format,
         )
         return _Admitted(
             request=request,
@@ -367,6 +369,11 @@ def _topics(head: RequestHead) -> Iterator[str]:
 
 def _protocols(head: RequestHead) -> list[str]:
     return [p.strip() for p in head.headers.get("sec-websocket-protocol", "").split(",")]
+
+
+def _announces_packs(head: RequestHead) -> bool:
+    accept = head.headers.get("accept", "")
+    return ACCEPT_PARAMETER in accept or SUBPROTOCOL_OFFER in _protocols(head)
 
 
 def _slot(slots: StreamSlots, caller: Caller, head: RequestHead) -> StreamSlot:

@@ -52,6 +52,8 @@ class HttpRequest:
     """Without parameters, lower case; empty without a body."""
     caller: Caller
     subprotocol: str = ""
+    new_packs: bool = True
+    """Whether it may get packs of the newest format."""
     """What the handshake of a WebSocket has selected."""
 
     def accepts(self, content_type: str) -> bool:

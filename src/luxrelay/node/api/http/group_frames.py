@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
@@ -138,7 +139,9 @@ class WebSocketMemberSink:
         on_joined: Callable[[], None],
         *,
         binary: bool,
+        new_packs: bool,
     ) -> None:
+        self._new_packs = new_packs
         self._socket = socket
         self._counters = counters
         self._account = account
@@ -169,6 +172,8 @@ class WebSocketMemberSink:
 
     async def send(self, output: Output, saved_id: int | None) -> None:
         """Send the output, and ``saved`` for an id."""
+        if not self._new_packs and has_new_pack(each.message for each in output.deliveries):
+            raise unannounced()
         values: list[dict[str, Any]] = [{"type": "revoked"}] * output.revoked
         if output.timed_out:
             values.append({"type": "revoked", "ids": list(map(to_hex, output.timed_out))})

@@ -8,6 +8,8 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
+from luxrelay.node.store import StoredMessage
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
@@ -194,6 +196,7 @@ class Handlers:
         """Return every candidate of a slot."""
 
         def encode(found: list[WithParent]) -> Response:
+            _require_readable(request, found)
             return as_json({"messages": [message_json(*each) for each in found], "missing": []})
 
         return await self._queries(request).slot(request.values["message"], encode)
@@ -223,9 +226,12 @@ class Handlers:
 
     async def displaced(self, request: HttpRequest) -> Response:
         """Return a message that lost its slot."""
-        return await self._queries(request).displaced(
-            request.values["digest"], lambda message, parent: as_json(message_json(message, parent))
-        )
+
+        def encode(message: StoredMessage, parent: NamespaceId) -> Response:
+            _require_readable(request, [(message, parent)])
+            return as_json(message_json(message, parent))
+
+        return await self._queries(request).displaced(request.values["digest"], encode)
 
     async def heads(self, request: HttpRequest) -> Response:
         """Return the heads of a namespace and its lanes, or of all namespaces."""
@@ -264,6 +270,8 @@ class Handlers:
         """Return a blob, or the requested range of it."""
         commitment: bytes = request.values["commitment"]
         blob = await self._queries(request).blob(commitment)
+        if not request.new_packs and is_new_pack(blob):
+            raise unannounced()
         # A shared cache gives a public answer to anybody, even if a token fetched it (RFC 9111
         # §3.5). Loopback's exemption is not enough: a proxy on this machine may ask for a login.
         caching = _PUBLIC if self._relay.config.anonymous == "anybody" else _PRIVATE
@@ -354,7 +362,9 @@ def policies_json(found: Policies) -> dict[str, Any]:
             {"policyHash": to_hex(each.policy_hash), "messages": len(each.listed)}
             for each in found.closures
         ],
-        "packs": found.packs,
+        "packs": found.packs.unasked,
+        "packFormat": found.packs.format,
+        "compress": found.packs.compress,
         "retirements": [
             {"address": to_hex(each.address), "messages": each.messages}
             for each in found.retirements
@@ -375,12 +385,18 @@ def _takes_excerpts(request: HttpRequest) -> bool:
     return not request.accepts(MESSAGES_TYPE) or request.accepts("excerpts=1")
 
 
+def _require_readable(request: HttpRequest, found: list[WithParent]) -> None:
+    if not request.new_packs and has_new_pack(message for message, _ in found):
+        raise unannounced()
+
+
 def _page(
     request: HttpRequest,
     found: list[WithParent],
     about: dict[str, Any],
     contested: Collection[tuple[NamespaceId, int]] = (),
 ) -> Response:
+    _require_readable(request, found)
     if request.accepts(MESSAGES_TYPE):
         text = json.dumps(about, separators=(",", ":"))
         if len(text) > _HEADER_BYTES:
@@ -406,6 +422,8 @@ def _ranged(headers: Mapping[str, str], blob: bytes, tag: str, caching: str) -> 
     """Return the whole or a part, as RFC 9110 §13 and §14 say; several ranges get the whole."""
     kept = [("ETag", tag), ("Accept-Ranges", "bytes"), ("Cache-Control", caching)]
     kept.append(("Content-Security-Policy", "sandbox"))  # peers choose these bytes
+    if is_new_pack(blob):
+        kept.append(("Vary", "Accept"))
     known = [
         each.strip().removeprefix("W/") for each in headers.get("if-none-match", "").split(",")
     ]

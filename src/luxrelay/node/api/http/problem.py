@@ -23,6 +23,7 @@ STATUS: Final = {
     "gateway.origin": 403,
     "gateway.absent": 404,
     "gateway.method": 405,
+    "gateway.format": 406,
     "gateway.timeout": 408,
     "gateway.conflict": 409,
     "gateway.size": 413,

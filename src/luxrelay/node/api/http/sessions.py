@@ -181,12 +181,12 @@ class WebSocketSession:
             await self._socket.close(REFUSED, error.what)
             raise SocketOverError(REFUSED) from error
         parts = self._socket, self._counters, relay.rates.account(caller), on_subscribed
-        binary = request.format == "binary"
+        takes = {"binary": request.format == "binary", "new_packs": self._request.new_packs}
         if isinstance(request, SubscribeMessage):
-            sink = WebSocketSink(*parts, binary=binary)
+            sink = WebSocketSink(*parts, **takes)
             await nursery.start(relay.subscribe, caller, request, sink)
         else:
-            member = WebSocketMemberSink(*parts, binary=binary)
+            member = WebSocketMemberSink(*parts, **takes)
             self._membership = await nursery.start(relay.groups.serve, caller, request, member)
         self._subscribed = True
 

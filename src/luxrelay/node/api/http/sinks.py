@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import Any
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
@@ -145,8 +146,10 @@ class WebSocketSink(_HttpSink):
         on_subscribed: Callable[[], None],
         *,
         binary: bool,
+        new_packs: bool,
     ) -> None:
         super().__init__(counters, account, on_subscribed, binary=binary)
+        self._new_packs = new_packs
         self._socket = socket
         self._topic = b""
         """The last one that was named to a subscriber by pattern."""
@@ -176,7 +179,9 @@ class WebSocketSink(_HttpSink):
     async def send(
         self, events: Sequence[Event | ChunkEvent], cache: EncodingCache, *, last: bool
     ) -> None:
-        """Send the events in one write."""
+        """Send the events in one write; raises `GatewayError` for a pack that it may not get."""
+        if self._is_refused(events):
+            raise unannounced()
         frames, sent = [], 0
         topic_of = self.topic_of if self._binary else None
         for event in events:
@@ -205,9 +210,14 @@ class WebSocketSink(_HttpSink):
             known = cache[key] = b"".join(map(self._encode_message, messages))
         return known
 
+    def _is_refused(self, events: Sequence[Event | RunEvent]) -> bool:
+        if self._new_packs:
+            return False
+        return has_new_pack(x.message for x in singly(events) if isinstance(x, MessageEvent))
+
     def write(self, batch: LiveBatch) -> bool | None:
         """Write a batch without waiting; see `DirectSocket`."""
-        if not self._socket.idle:
+        if not self._socket.idle or self._is_refused(batch.events):
             return None
         if (frames := batch.encoded.get(self._binary)) is None:
             frames = b"".join([self._encode_chunk(event, {}) for event in batch.events])

@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay.node.api.http.bodies import Bodies
@@ -27,6 +28,7 @@ from luxrelay.node.api.http.websocket import (
     CROWDED,
     GOING_AWAY,
     INTERNAL,
+    REFUSED,
     SLOW,
     SocketOverError,
     WebSocket,
@@ -93,7 +95,7 @@ class Streams:
             shared = self.counters, quota, self._faults
             offered = request.headers.get("sec-websocket-protocol", "").split(",")
             parts = frames.PARTS_OFFER in map(str.strip, offered)
-            session = MultiplexSession(relay, *shared, caller=caller, socket=socket, parts=parts)
+            session = MultiplexSession(relay, *shared, caller=caller, socket=socket, parts=parts, new_packs=request.new_packs)
             session.on_renewed = partial(self._heartbeat.renew, socket)
         else:
             session = WebSocketSession(relay, self.counters, request, socket)
@@ -201,6 +203,9 @@ class Streams:
             return
         if isinstance(error, GatewayError) and error.code == IMPAIRED:
             await socket.close(CROWDED, f"{IMPAIRED}: {error.what}")
+            return
+        if isinstance(error, GatewayError) and error.code == UNANNOUNCED:
+            await socket.close(REFUSED, f"{UNANNOUNCED}: {error.what}")
             return
         self.counters.faults += 1
         self._faults.note("websocket", group)

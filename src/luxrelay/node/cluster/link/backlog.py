@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Final
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.pause import doubled
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.records.retry import is_private_retry
@@ -79,6 +80,10 @@ class PeerBacklog:
         """Whether a stream takes from it."""
         self.pieces_from = math.inf
         """From when on large payloads are kept with their commits, to be sent in pieces."""
+        self.takes_new_packs = False
+        """What the peer has announced; only for a partner does that count."""
+        self.withheld_packs = 0
+        """How often a pack was not sent for lack of that."""
         self.names_cursor = b""
         self.mark_sent_at = math.inf
         """When the mark that the peer has yet to answer was sent; infinite if there is none."""
@@ -104,6 +109,10 @@ class PeerBacklog:
     def is_partner(self) -> bool:
         """Whether the peer is another firm's."""
         return self.selection.within is not None
+
+    def withholds(self, blob: bytes | None, excerpt: bytes = b"") -> bool:
+        """Return whether a message has a format that the peer's readers would mistake."""
+        return self.is_partner and not self.takes_new_packs and is_new_pack(blob, excerpt)
 
     def lag(self, now_ms: int) -> tuple[int, int | None] | None:
         """Return how many messages the peer is owed, and the timestamp of the oldest.
@@ -196,6 +205,10 @@ class PeerBacklog:
             pushed, offered = (
                 [x for x in rows if _crosses(batch, x)] for rows in (pushed, offered)
             )
+        if any(self.withholds(batch.blobs[x], batch.excerpt(x)) for x in pushed):
+            # An offer asks again, once the peer has said what it takes.
+            offered += pushed
+            pushed = []
         is_own = batch.provenance is None or not any(batch.provenance.routes.values())
         has_room = pushed and is_own and self.attached and self._pushes.has_room
         in_pieces = now >= self.pieces_from

@@ -102,6 +102,7 @@ class PeerCalls:
     async def open(self) -> None:
         """Send the first frame of a link."""
         self._later_kinds = await self.call(Kind.CURSOR, [self._backlog.cursor])
+        self._backlog.takes_new_packs = Kind.NEW_PACKS in self._later_kinds
 
     @property
     def takes_pieces(self) -> bool:
@@ -266,7 +267,10 @@ class PeerCalls:
             )
             stays = self._backlog.is_partner and (lacks or is_private_retry(message.blob))
             own = None if stays else terms.get(entry.parent)
-            if own is not None:
+            if own is not None and self._backlog.withholds(message.blob, message.excerpt):
+                self._backlog.withheld_packs += 1
+                self._backlog.owed.lose([entry], LossReason.REFUSED)
+            elif own is not None:
                 if unlimited and own.payload_max:
                     own = own._replace(payload_max=wire.FRAME_BYTES_MAX)
                 payloads = message.blob, sidecar, message.excerpt

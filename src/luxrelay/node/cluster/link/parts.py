@@ -111,6 +111,8 @@ class StreamParts:
     """Called with a peer and the messages that it has answered for."""
     take_losses: Callable[[Sequence[DisplacedLoss]], None]
     exchange_policies: Callable[[PeerId], Awaitable[None]]
+    takes_new_packs: bool = False
+    """Whether the operator has allowed the newest format of packs."""
     metrics: StreamMetrics = field(default_factory=StreamMetrics)
 
     def peer(self, peer: PeerId) -> LinkPeer | None:

@@ -119,7 +119,9 @@ class Receiver:
                 # A relay that may not keep a large payload decides itself whether to fetch it.
                 keeps = not (self._peer.member or self._parts.store.config.bounds_blobs())
                 pieces = [Kind.PIECE, Kind.PIECED_COMMIT] * keeps
-                return bytes([Kind.PROMPT_OFFER, *routes, Kind.MARK, *pieces, Kind.DEFLATED_MARK])
+                packs = [Kind.NEW_PACKS] * self._parts.takes_new_packs
+                marks = Kind.MARK, *pieces, Kind.DEFLATED_MARK
+                return bytes([Kind.PROMPT_OFFER, *routes, *marks, *packs])
             case Kind.ROUTES, _ if self._parts.membership.closed:
                 self._routes.take(fields)
             case _:

@@ -96,6 +96,8 @@ class Kind(IntEnum):
     """A `COMMIT` whose empty payloads are those that have come whole in pieces."""
     DEFLATED_MARK = 20
     """A `MARK` with a field, which like its answer continues the link's DEFLATE stream."""
+    NEW_PACKS = 21
+    """No frame: in the answer to `CURSOR`, that the receiver takes packs of the newest format."""
 
 
 MARKS: Final = frozenset({Kind.MARK, Kind.DEFLATED_MARK})

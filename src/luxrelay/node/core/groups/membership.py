@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 import trio
 
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import JoinRequest, MemberReport
@@ -60,6 +61,17 @@ class MemberSink(Protocol):
 
     async def send(self, output: Output, saved_id: int | None) -> None:
         """Send the output, and confirm that the reports up to ``saved_id`` are durable."""
+
+
+async def deliver(sink: MemberSink, member: Member, output: Output, saved_id: int | None) -> None:
+    """Send a member's output; jobs whose format it may not get go back without an attempt."""
+    try:
+        await sink.send(output, saved_id)
+    except GatewayError as error:
+        if error.code == UNANNOUNCED:
+            unsent = dict.fromkeys((each.content_id for each in output.deliveries), 0)
+            member.report(MemberReport(release=unsent, window=0))
+        raise
 
 
 class Membership:
@@ -121,7 +133,7 @@ class Membership:
                     runner.step()  # they had limited its room
                 self._gaps += [*output.gaps, *output.missed]
                 self._gaps_sent += len(output.gaps) + len(output.missed)
-                await sink.send(output, saved_id)
+                await deliver(sink, self, output, saved_id)
                 self._confirm_gaps()
                 if self._member.failure:
                     raise cannot_read(self._member.failure)

@@ -93,7 +93,9 @@ class MultiplexSession:
         caller: Caller,
         socket: WebSocket,
         parts: bool = False,
+        new_packs: bool,
     ) -> None:
+        self._new_packs = new_packs
         self._relay = relay
         self._counters = counters
         self._quota = quota
@@ -132,6 +134,7 @@ class MultiplexSession:
             owner=self._caller,
             on_subscribed=on_subscribed,
             problem_of=self._problem,
+            new_packs=self._new_packs,
         )
         nursery.start_soon(self._writer.run)
         self._send(

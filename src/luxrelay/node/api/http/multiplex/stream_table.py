@@ -69,6 +69,7 @@ class StreamTable:
         owner: Who opened the connection; the quota counts for it whatever token comes later.
         on_subscribed: Called when a stream has started.
         problem_of: Returns the problem JSON of a failure.
+        new_packs: Whether the client may get packs of the newest format.
 
     """
 
@@ -83,7 +84,9 @@ class StreamTable:
         owner: Caller,
         on_subscribed: Callable[[], None],
         problem_of: Callable[[Exception], dict[str, Any]],
+        new_packs: bool,
     ) -> None:
+        self._new_packs = new_packs
         self._relay = relay
         self._counters = counters
         self._quota = quota
@@ -211,14 +214,14 @@ class StreamTable:
         relay, request = self._relay, stream.request
         parts = stream.socket, self._counters, relay.rates.account(caller), self._on_subscribed
         if isinstance(request, SubscribeMessage):
-            sink = WebSocketSink(*parts, binary=request.format == "binary")
+            sink = WebSocketSink(*parts, binary=request.format == "binary", new_packs=self._new_packs)
             sink.turn, sink.page_bytes = stream.socket.turn, lambda: self._scheduler.page_bytes
             naming = relay.with_topics(caller, stream.topics)
             await relay.subscribe(naming, request, sink, task_status=stream)
         elif isinstance(request, HeadsRequest):
             await send_heads(relay, caller, request, stream.socket, partial(self._watch, stream))
         else:
-            member = WebSocketMemberSink(*parts, binary=request.format == "binary")
+            member = WebSocketMemberSink(*parts, binary=request.format == "binary", new_packs=self._new_packs)
             await relay.groups.serve(caller, request, member, task_status=stream)
 
     def _watch(self, stream: _StreamEntry) -> None:

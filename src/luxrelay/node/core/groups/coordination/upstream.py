@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from luxrelay.node.core.groups.membership import deliver
 from luxrelay.bus.model.groups import JoinRequest, MemberReport
 from luxrelay.errors import FrameError
 from luxrelay.node.core.access.auth import Caller
@@ -126,9 +127,9 @@ class Upstream:
             try:
                 if isinstance(frame := await inbox.take(ANSWER_S), JoinedFrame):
                     await sink.joined(frame.group)
-                    joined.started(_ForwardedMember(self, number))
+                    joined.started(member := _ForwardedMember(self, number))
                     while isinstance(frame := await inbox.take(), OutputFrame):
-                        await sink.send(frame.output, frame.saved_id)
+                        await deliver(sink, member, frame.output, frame.saved_id)
                         self.pipe.send(TakenFrame(number))
                 raise rejoin_error("the group's coordinator has ended the membership")
             finally:
