@@ -1476,6 +1476,7 @@ class GroupLane(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
     DELETED_JOBS_FIELD_NUMBER: _builtins.int
+    RECORD_IDS_FIELD_NUMBER: _builtins.int
     namespace_id: _builtins.bytes
     """20 bytes"""
     content_ids: _builtins.bytes
@@ -1502,6 +1503,10 @@ class GroupLane(_message.Message):
     def deleted_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """ranges that left the store unfinished; in an answer, those still stored"""
 
+    @_builtins.property
+    def record_ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupJobId]:
+        """since 0.9.0: those for which records of packs have run"""
+
     def __init__(
         self,
         *,
@@ -1513,10 +1518,11 @@ class GroupLane(_message.Message):
         deleted: Global___GroupDeleted | None = ...,
         ids: _abc.Iterable[Global___GroupJobId] | None = ...,
         deleted_jobs: _abc.Iterable[_builtins.int] | None = ...,
+        record_ids: _abc.Iterable[Global___GroupJobId] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "deleted_jobs", b"deleted_jobs", "ids", b"ids", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "seqs", b"seqs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_ids", b"content_ids", "deleted", b"deleted", "deleted_jobs", b"deleted_jobs", "ids", b"ids", "namespace_id", b"namespace_id", "newest_ms", b"newest_ms", "ranges", b"ranges", "record_ids", b"record_ids", "seqs", b"seqs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1529,22 +1535,26 @@ class GroupJobId(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     SENT_MS_FIELD_NUMBER: _builtins.int
+    PACK_ID_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """in `seqs`"""
     key: _builtins.bytes
     """16 bytes: BLAKE2b of the id, keyed with the sender's address if `ids_per_sender`"""
     sent_ms: _builtins.int
     """the timestamp of the message"""
+    pack_id: _builtins.bytes
+    """in `record_ids`, instead of `index`: the content id of the record's pack"""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         key: _builtins.bytes = ...,
         sent_ms: _builtins.int = ...,
+        pack_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "key", b"key", "sent_ms", b"sent_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "key", b"key", "pack_id", b"pack_id", "sent_ms", b"sent_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -349,7 +349,7 @@ class GroupRunner:
         state = self._state
         if state.handled:
             if self._remembers_finished:
-                self.finished.add(state.handled)
+                self.finished.add([each for each in state.handled if not each.is_record])
             self._peers.changed(self.record, state.handled, ())
             state.handled = []
         if state.dispatcher.failed or state.jobs.packs.advanced:

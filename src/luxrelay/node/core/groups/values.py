@@ -316,6 +316,8 @@ class JobMetadata(NamedTuple):
     """When the job that runs for the id is due, if it waits in the table."""
     is_foreign: bool = False
     """It is the retry of another group's dead letter."""
+    records: Mapping[int, JobMetadata] = {}
+    """Those of a pack's records that have an id, by index."""
 
 
 class WaitingRow(NamedTuple):
@@ -500,6 +502,8 @@ class FinishedMessage(NamedTuple):
     content_id: ContentId
     job_id: JobId | None = None
     """If it has run for an id."""
+    is_record: bool = False
+    """Only a record of this pack has run for that id; the message itself may be unfinished."""
 
 
 class Deleted(NamedTuple):

@@ -13,17 +13,17 @@ the later process, and *reads ahead* until those of the earlier one end.
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus.model.groups import REQUEST_LINE
+from luxrelay.bus.model.groups import REQUEST_LINE, id_of_job
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
-from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
@@ -86,6 +86,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self.finished,
             changed=lambda job: lanes.changed.add(job.order[1]),
             finish=self.finish,
+            ids=ids,
+            offer=self._offer,
+            withdrawn=self._record_withdrawn,
             epoch_ms=lambda: self.epoch_ms,
         )
 
@@ -214,6 +217,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         if metadata.is_foreign:
             self._finish_copy(job, now)
             return False
+        if metadata.records and job.pack is not None:
+            self._take_record_ids(job.pack, metadata.records, now)
         job.not_before_ms = metadata.not_before_ms
         if metadata.not_before_ms > now_ms:
             job.is_early, job.due = True, self._end_of_delay(job, now)
@@ -225,6 +230,18 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.ids.add(job, job_id)
         job.first_due_ms = metadata.first_due_ms
         return True
+
+    def _take_record_ids(
+        self, pack: PackOfJobs, records: Mapping[int, JobMetadata], now: float
+    ) -> None:
+        self.packs.take_ids(pack, records)
+        pack_id = pack.job.content_id
+        for index, metadata in records.items():
+            # It has run at a peer that could not say so, or was acknowledged before this read.
+            has_run = index not in pack.ids or id_of_job(pack_id, index) in self.finished
+            job_id = metadata.job_id
+            if has_run and job_id and not (metadata.is_finished or self.ids.is_finished(job_id)):
+                self._record_has_run(pack.job, job_id, id_of_job(pack_id, index), now)
 
     def _end_of_delay(self, job: GroupJob, now: float) -> float:
         # Never now or earlier, whatever the rounding: only `wake` ends a delay, by the wall clock.
@@ -248,6 +265,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
         if job.job_id is not None:
             firsts = [each.due for each in self.ids.copies(job.job_id) if each.is_first]
             firsts += [] if job.first_due_ms is None else [self.time_of(job.first_due_ms)]
+            is_overtaking = job.record is None and not self.dispatcher.settings.ordered
+            if is_overtaking and self.ids.has_older_record(job.job_id):
+                firsts.append(now)
             job.is_first, job.is_copy = not firsts, bool(firsts)
             if firsts:
                 job.is_early = False
@@ -262,23 +282,51 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self._handled(FinishedMessage(job.order[1], job.seq, content_id, job.job_id))
             if job.job_id is not None:
                 self._finish_id(job.job_id, content_id, now)
-        elif self.packs.finish(content_id, now):
-            return
+            if job.pack is not None:  # it has run whole
+                for record in list(job.pack.ids.values()):
+                    self._record_has_run(job, record.job_id, content_id, now)
+        else:
+            if (found := self.packs.id_of(content_id)) is not None:
+                self._record_has_run(*found, content_id, now)
+            if self.packs.finish(content_id, now):
+                return
         self.close(content_id, now)
+
+    def _record_has_run(self, pack: GroupJob, job_id: JobId, run: ContentId, now: float) -> None:
+        self._handled(FinishedMessage(pack.order[1], pack.seq, pack.content_id, job_id, True))
+        self._finish_id(job_id, pack.content_id, now, run)
 
     def finished_elsewhere(self, messages: Iterable[FinishedMessage], now: float) -> None:
         """End the jobs that a peer has finished, and the copies of those that have run there."""
         for each in messages:
             if each.job_id is not None:
                 self._finish_id(each.job_id, each.content_id, now)
-            self.close(each.content_id, now)
+            if not each.is_record:
+                self.close(each.content_id, now)
 
-    def _finish_id(self, job_id: JobId, content_id: ContentId, now: float) -> None:
-        """Learn that a message with an id has run; finish the copies that no member works on."""
+    def _finish_id(
+        self, job_id: JobId, content_id: ContentId, now: float, run: ContentId | None = None
+    ) -> None:
+        """Learn that an id has run in a message; finish the copies that no member works on.
+
+        ``run`` is the job that has run, if that is not the message itself.
+        """
         self.ids.finish(job_id, content_id)
         for copy in self.ids.copies(job_id):
-            if copy.content_id != content_id and copy.content_id in self and copy.holder is None:
+            if copy.content_id == (run or content_id) or copy.holder is not None:
+                continue
+            if copy.content_id in self:
                 self._finish_copy(copy, now)
+            elif self.packs.job_of(copy.content_id) is copy:
+                self.ids.duplicates += 1
+                self.packs.finish(copy.content_id, now)
+
+    def _record_withdrawn(self, job: GroupJob) -> None:
+        assert job.job_id is not None
+        self.ids.remove(job, job.job_id)
+        self.doubted.pop(job, None)
+        if job.is_first:
+            self._doubt(each for each in self.ids.copies(job.job_id) if each.is_copy)
 
     def _finish_copy(self, job: GroupJob, now: float) -> None:
         job.is_void = True
@@ -383,8 +431,19 @@ class OpenJobs(dict[ContentId, GroupJob]):
         """Have the copies read again whose first may be gone."""
         while self.doubted:
             job, _ = self.doubted.popitem()
-            if job.holder is None and job.due:  # or a member has claimed it
+            if job.holder is not None or not job.due:  # a member has claimed it
+                continue
+            if job.record is None:
                 self.unload(job, now, now)
+            else:
+                self._offer_record_again(job, now)
+
+    def _offer_record_again(self, job: GroupJob, now: float) -> None:
+        """Look for its first in memory: one that was due on disk has come back, or is gone."""
+        if job.first_due_ms is not None and self.time_of(job.first_due_ms) + COPY_WAIT_S <= now:
+            job.first_due_ms = None
+        job.due = 0.0
+        self._offer(job, now)
 
     def _follow_clock(self, now: float, now_ms: int) -> None:
         epoch_ms = now_ms - round(1000 * now)

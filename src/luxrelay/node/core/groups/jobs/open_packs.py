@@ -11,7 +11,7 @@ is blocked. So is a begun pack, whose finished records would run again, until no
 records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other records would expire.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -22,7 +22,9 @@ from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, PackOfJobs
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job, save_jobs, saved_pack
-from luxrelay.node.core.groups.values import SavedJob, SavedPack
+from luxrelay.node.core.groups.values import JobId, JobMetadata, SavedJob, SavedPack
+from luxrelay.node.core.groups.waiting.ids import JobIds
+from luxrelay.node.core.groups.waiting.record_ids import RECORD_ID_BYTES
 from luxrelay.node.store import StoredMessage
 
 BEGUN_WAIT_S: Final = 60.0
@@ -42,6 +44,9 @@ class OpenPacks:
         acknowledged: The ids that members have finished before the group knew them.
         changed: Called with each pack whose state is to be saved.
         finish: Called with the content id of each pack whose last record is finished.
+        ids: Learns the ids of the records.
+        offer: Called with each new job of a record, to give it to the dispatcher.
+        withdrawn: Called with each such job that has an id, when it leaves.
         epoch_ms: Returns the Unix milliseconds at which the monotonic clock was 0.
 
     """
@@ -53,8 +58,14 @@ class OpenPacks:
         *,
         changed: Callable[[GroupJob], None],
         finish: Callable[[ContentId, float], None],
+        ids: JobIds,
+        offer: Callable[[GroupJob, float], None],
+        withdrawn: Callable[[GroupJob], None],
         epoch_ms: Callable[[], int],
     ) -> None:
+        self._ids = ids
+        self._offer = offer
+        self._withdrawn = withdrawn
         self._dispatcher = dispatcher
         self._acknowledged = acknowledged
         self._changed = changed
@@ -82,6 +93,13 @@ class OpenPacks:
         found = self._find(record_id)
         return None if found is None else found[0].jobs.get(found[1])
 
+    def id_of(self, record_id: ContentId) -> tuple[GroupJob, JobId] | None:
+        """Return the pack and the id of an unfinished record that has one."""
+        if (found := self._find(record_id)) is None:
+            return None
+        pack, index = found
+        return (pack.job, pack.ids[index].job_id) if index in pack.ids else None
+
     def _find(self, record_id: ContentId) -> tuple[PackOfJobs, int] | None:
         if (pack := self._packs.get(record_id[INDEX_BYTES:])) is None:
             return None
@@ -106,15 +124,23 @@ class OpenPacks:
             pack.keep(stored)
             self._count_bytes(pack)
 
+    def take_ids(self, pack: PackOfJobs, records: Mapping[int, JobMetadata]) -> None:
+        """Take the ids of a pack's records, once `take` has had its payload."""
+        for index in records.keys() & set(_indexes(pack.unfinished)):
+            pack.ids[index] = self._ids.add_record(records[index])
+        self._count_bytes(pack)
+
     def _count_bytes(self, pack: PackOfJobs) -> None:
         message = pack.job.message
         self.size_bytes -= pack.size_bytes
-        pack.size_bytes = len(message.blob or message.excerpt)
+        pack.size_bytes = len(message.blob or message.excerpt) + RECORD_ID_BYTES * len(pack.ids)
         self.size_bytes += pack.size_bytes
 
     def discard(self, pack: PackOfJobs, now: float) -> None:
         """Forget a pack and the jobs of its records."""
         self.shut(pack, now)
+        for record in pack.ids.values():
+            self._ids.remove_record(record)
         del self._packs[pack.job.content_id[INDEX_BYTES:]]
         self.size_bytes -= pack.size_bytes
         pack.job.pack = None  # or only the garbage collector would free its payload
@@ -123,11 +149,16 @@ class OpenPacks:
         """End the jobs of a pack's records, and keep their state."""
         save_jobs(pack.jobs.values(), pack.attempts, pack.states, self._epoch_ms())
         for job in pack.jobs.values():
-            self._dispatcher.remove(job, now)
+            self._remove(job, now)
         pack.jobs = {}
         pack.unmade = pack.unfinished
         pack.is_open = False
         self.waiting.discard(pack.job)
+
+    def _remove(self, job: GroupJob, now: float) -> None:
+        self._dispatcher.remove(job, now)
+        if job.job_id is not None:
+            self._withdrawn(job)
 
     def shrink(self, pack: PackOfJobs, excerpt: StoredMessage, now: float) -> None:
         """Put an excerpt in a pack's place; the records that it omits are finished."""
@@ -242,11 +273,18 @@ class OpenPacks:
             if job.content_id in self._acknowledged:
                 finished |= 1 << index
                 continue
+            if (record := pack.ids.get(index)) is not None:
+                if record.is_finished:
+                    self._ids.duplicates += 1
+                    finished |= 1 << index
+                    continue
+                self._ids.add(job, record.job_id)
+                job.first_due_ms = record.first_due_ms
             if pack.attempts or pack.states:
                 attempts = pack.attempts.pop(index, 0)
                 restore_job(job, attempts, pack.states.pop(index, None), now, epoch_ms)
             pack.jobs[index] = job
-            self._dispatcher.add(job, now)
+            self._offer(job, now)
         if not pack.unmade:
             self.waiting.discard(whole)
         if finished:
@@ -272,8 +310,10 @@ class OpenPacks:
 
     def _end(self, pack: PackOfJobs, index: int, now: float) -> None:
         pack.unfinished &= ~(1 << index)
+        if (record := pack.ids.pop(index, None)) is not None:
+            self._ids.remove_record(record)
         if (job := pack.jobs.pop(index, None)) is not None:
-            self._dispatcher.remove(job, now)
+            self._remove(job, now)
             return
         pack.unmade &= pack.unfinished
         pack.attempts.pop(index, None)

@@ -117,6 +117,17 @@ class GroupJob:
 
 
 @dataclass(slots=True, eq=False)
+class RecordId:
+    """The id of an unfinished record."""
+
+    job_id: JobId
+    is_finished: bool
+    """Another job has run for it."""
+    first_due_ms: int | None
+    """As of a `GroupJob`."""
+
+
+@dataclass(slots=True, eq=False)
 class PackOfJobs:
     """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``."""
 
@@ -132,6 +143,7 @@ class PackOfJobs:
     attempts: dict[int, int] = field(default_factory=dict)
     """Like ``states``, of records that have no job."""
     states: dict[int, SavedJob] = field(default_factory=dict)
+    ids: dict[int, RecordId] = field(default_factory=dict)
     size_bytes: int = 0
 
     def __post_init__(self) -> None:

@@ -192,12 +192,18 @@ def has_same_range(store: RelayStore, name: NamespaceId, span: ReleasedRange, no
 
 
 def pages(
-    store: RelayStore, topic: NamespaceId, turn: GroupTurn, now_ms: int, *, is_queue: bool = False
+    store: RelayStore,
+    topic: NamespaceId,
+    turn: GroupTurn,
+    now_ms: int,
+    *,
+    is_queue: bool = False,
+    bytes_max: int = READ_BYTES,
 ) -> dict[NamespaceId, GroupPage]:
     """Return the pages of a turn; a lane that was not needed has none."""
     reads, until, rows = turn
     lanes = [LaneFrom(x.from_ms, x.namespace_id, x.after, to=x.to, limit=x.limit) for x in reads]
-    merged = store.merge(lanes, until, rows, READ_BYTES, now_ms)
+    merged = store.merge(lanes, until, rows, bytes_max, now_ms)
     messages: dict[NamespaceId, list[StoredMessage]] = {name: [] for name in merged.ends}
     for message in merged.messages:
         _ = message.header.content_id  # decoded and hashed here, not on the loop

@@ -76,6 +76,8 @@ class LaneOffer(NamedTuple):
     """Only in an answer."""
     deleted_jobs: SeqRanges = ()
     """They have left the sender's store unfinished; in an answer, those that the receiver has."""
+    records: Sequence[FinishedMessage] = ()
+    """The ids for which records of its packs have run."""
 
 
 class GroupOffer(NamedTuple):
@@ -134,6 +136,11 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
                 pb.GroupJobId(index=at, key=each.job_id.key, sent_ms=each.job_id.sent_ms)
                 for at, each in enumerate(lane.contents)
                 if each.job_id is not None
+            ],
+            record_ids=[
+                pb.GroupJobId(pack_id=x.content_id, key=x.job_id.key, sent_ms=x.job_id.sent_ms)
+                for x in lane.records
+                if x.job_id is not None
             ],
             newest_ms=lane.newest_ms,
             deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
@@ -287,7 +294,11 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
         len(name) == NAMESPACE_BYTES
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
-        and all(len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX for x in lane.ids)
+        and all(
+            len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX
+            for x in (*lane.ids, *lane.record_ids)
+        )
+        and all(len(each.pack_id) == HASH_BYTES for each in lane.record_ids)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
         and len(numbers) == 3 * len(runs) <= 3 * RELEASED_MAX
         and all(0 < span.first <= span.last for span in runs)
@@ -303,7 +314,11 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     ]
     deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
     word, jobs = deleted if gone.seq or runs else None, _to_ranges(lane.deleted_jobs)
-    return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or ())
+    records = [
+        FinishedMessage(name, 0, ContentId(x.pack_id), JobId(x.key, x.sent_ms), is_record=True)
+        for x in lane.record_ids
+    ]
+    return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or (), records or ())
 
 
 def _to_ranges(bounds: Sequence[int]) -> SeqRanges:

@@ -70,12 +70,15 @@ class PeerProgress:
         async with self._compared():
             return list(self._state.lanes)
 
-    def offer(self, name: NamespaceId, contents: Sequence[FinishedMessage]) -> LaneOffer:
+    def offer(self, name: NamespaceId, handled: Sequence[FinishedMessage]) -> LaneOffer:
         """Return what was handled of a lane, with some of those messages."""
+        records = [each for each in handled if each.is_record]
+        contents = [each for each in handled if not each.is_record]
         if (lane := self._state.lanes.get(name)) is None:
-            return LaneOffer(name, of_seqs(each.seq for each in contents), contents)
-        deleted = () if contents else self._state.losses.unreported(name)
-        return LaneOffer(name, lane.finished(), contents, lane.progress.newest_ms, None, deleted)
+            return LaneOffer(name, of_seqs(x.seq for x in contents), contents, records=records)
+        deleted = () if handled else self._state.losses.unreported(name)
+        newest_ms = lane.progress.newest_ms
+        return LaneOffer(name, lane.finished(), contents, newest_ms, None, deleted, records)
 
     def has_rows(self, name: NamespaceId) -> bool:
         """Return whether `behind_waiting` may have something."""
@@ -113,18 +116,18 @@ class PeerProgress:
             if (lane := state.lanes.get(name)) is None:
                 return [], 0
             found, recent = await self._work.wait_and_run(partial(read, lane.progress.known()))
-            on_disk, ids = await self._waiting.describe(name, found)
+            on_disk, ids, cut = await self._waiting.describe(name, found, limit)
         # A content may have come into a finished slot while its notice is still on its way.
         unsure = {x for x in recent if not state.merging.has_finished(x)}
         finished = minus(lane.finished(span=False), on_disk)
-        slots = ((seq, own) for seq, own in found.items() if inside(finished, seq))
-        contents = [
-            FinishedMessage(name, seq, x, ids.get(x))
-            for seq, own in slots
-            for x in own
-            if x not in unsure
-        ]
-        return contents, max(found) if len(found) >= limit else 0
+        contents: list[FinishedMessage] = []
+        for seq, own in found.items():
+            if inside(finished, seq) and seq <= (cut or seq):
+                for content_id in (each for each in own if each not in unsure):
+                    first, *more = ids.get(content_id) or [None]
+                    contents.append(FinishedMessage(name, seq, content_id, first))
+                    contents += (FinishedMessage(name, seq, content_id, x, True) for x in more)
+        return contents, cut or (max(found) if len(found) >= limit else 0)
 
     async def merge(self, offers: Sequence[LaneOffer]) -> list[LaneOffer]:
         """Merge a peer's progress; return what each lane still wants, and what was deleted."""
@@ -159,6 +162,7 @@ class PeerProgress:
                     deleted = (deleted or Deleted(0))._replace(runs=runs)
                 if is_current:
                     state.merging.hear(name, offer.ranges, offer.newest_ms)
+                state.jobs.finished_elsewhere(offer.records, trio.current_time())
                 if offer.contents:
                     if self._releases:
                         self._finished.add(offer.contents)
@@ -212,7 +216,7 @@ class PeerProgress:
             self._parts.clock_ms(),
             dict[NamespaceId, SeqRanges](),
         )
-        for name, _, _, newest_ms, _, deleted in offers:
+        for name, _, _, newest_ms, _, deleted, _ in offers:
             first = next(reading.messages_in(store, name, deleted, now_ms, page=1), None)
             # A later one is of a lane that has begun again.
             if first is not None and first.timestamp <= newest_ms:
@@ -278,7 +282,7 @@ class PeerProgress:
             )
 
         def named(answer: LaneOffer) -> LaneOffer:
-            name, wanted, _, newest_ms, deleted, _ = answer
+            name, wanted, _, newest_ms, deleted, *_ = answer
             assert deleted is not None
             runs = (x for x in deleted.runs if reading.has_same_range(store, name, x, now_ms))
             same = spans(runs)

@@ -1,7 +1,8 @@
 """`WaitingDriver`: moves a group's waiting jobs between its state machine and its table."""
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -38,6 +39,7 @@ from luxrelay.node.core.groups.values import (
 from luxrelay.node.core.groups.waiting.finished_slots import FinishedSlots
 from luxrelay.node.core.groups.waiting.ids import metadata_of, since_ms
 from luxrelay.node.core.groups.waiting.jobs import by_lane
+from luxrelay.node.core.groups.waiting.record_ids import RECORD_ID_BYTES, most_ids, record_ids_of
 from luxrelay.node.core.groups.waiting.table import WaitingTable
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.limits.work import WorkerPool
@@ -51,6 +53,8 @@ FORGOTTEN_MAX: Final = 8192
 """Ids that are deleted in one transaction, for which saves wait."""
 GAPS_MAX: Final = 65_536
 """Gaps after which a check for expired rows leaves the rest to the next one."""
+READ_IDS_MAX: Final = 32_768
+"""Ids of records in one read."""
 _RETRY_S: Final = 1.0
 
 
@@ -183,6 +187,7 @@ class WaitingDriver:
                 )[name]
                 pages[name, seq] = page
                 size_bytes += sum(len(each.blob or b"") for each in page.messages)
+                size_bytes += RECORD_ID_BYTES * sum(map(most_ids, page.messages))
                 if size_bytes >= READ_BYTES:
                     break
             taken = self._take(list(pages))
@@ -227,10 +232,14 @@ class WaitingDriver:
         now_ms = self._parts.clock_ms()
         self._state.jobs.ids.forget_saved()
 
-        def read() -> dict[NamespaceId, GroupPage]:
+        def read(bytes_max: int = READ_BYTES) -> dict[NamespaceId, GroupPage]:
+            store, is_queue = self._parts.store, self._is_queue
             pages = reading.pages(
-                self._parts.store, self._topic, turn, now_ms, is_queue=self._is_queue
+                store, self._topic, turn, now_ms, is_queue=is_queue, bytes_max=bytes_max
             )
+            ids = sum(most_ids(each) for page in pages.values() for each in page.messages)
+            if ids > READ_IDS_MAX and bytes_max > 1:  # they take far more memory than their packs
+                return read(max(1, bytes_max * READ_IDS_MAX // (2 * ids)))
             return {name: self._marked(page) for name, page in pages.items()}
 
         return await self._work.wait_and_run(read)
@@ -260,7 +269,16 @@ class WaitingDriver:
                 with suppress(OSError):  # a repeated job is better than a group that stands still
                     metadata = self.table.look_up(metadata, self._state.jobs.ids.window_ms)
                 found[message.header.content_id] = metadata
+            if ids := record_ids_of(message, per_sender=per_sender):
+                own = metadata or JobMetadata(None)
+                found[message.header.content_id] = own._replace(records=self._of_records(ids))
         return found
+
+    def _of_records(self, ids: Mapping[int, JobId]) -> dict[int, JobMetadata]:
+        try:
+            return self.table.look_up_records(ids, self._state.jobs.ids.window_ms)
+        except OSError:  # as for a message
+            return {index: JobMetadata(job_id) for index, job_id in ids.items()}
 
     # Peers.
 
@@ -322,21 +340,33 @@ class WaitingDriver:
         return await self._try(lambda: [each for each in failures if not is_known(each)]) or ()
 
     async def describe(
-        self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]]
-    ) -> tuple[SeqRanges, Mapping[ContentId, JobId]]:
-        """Return which of some slots may have rows, and the ids for which their contents ran."""
+        self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]], ids_max: int
+    ) -> tuple[SeqRanges, Mapping[ContentId, Collection[JobId]], int]:
+        """Return which of some slots may have rows, and the ids for which their contents ran.
+
+        The third value is the slot at which ``ids_max`` has ended the search, or else 0.
+        """
         lane, table = self._state.lanes[name], self.table
-        ids = {x: job_id for job_id, x in self._state.jobs.ids.unsaved.items()}
-        if not table.exists:
-            return (), ids
-        asked = within(of_seqs(slots), *lane.on_disk.span)
+        ids = defaultdict[ContentId, set[JobId]](set)
+        for job_id, content_id in self._state.jobs.ids.unsaved.items():
+            ids[content_id].add(job_id)
+        asked = within(of_seqs(slots), *lane.on_disk.span) if table.exists else ()
 
-        def read() -> SeqRanges:
-            ids.update(table.ids_of(x for own in slots.values() for x in own))
-            return of_seqs(seq for _, seq in table.slots(name, asked, sys.maxsize))
+        def read() -> tuple[SeqRanges, int]:
+            rows = of_seqs(seq for _, seq in table.slots(name, asked, sys.maxsize))
+            count = 0
+            for seq, contents in slots.items():
+                for content_id in contents:
+                    with suppress(OSError):
+                        ids[content_id].update(table.ids_of(content_id))
+                    count += len(ids[content_id])
+                if count >= ids_max:
+                    return rows, seq
+            return rows, 0
 
-        found = await self._try(read)
-        return asked if found is None else found, ids
+        # Without the table, only one slot is sure to stay within the limit.
+        rows, last = await self._try(read) or (asked, min(slots, default=0))
+        return rows, ids, last
 
     # Expiry.
 

@@ -201,11 +201,24 @@ class WaitingTable:
         found = self._select(query + _NEAR, *near)
         return metadata._replace(first_due_ms=found[0][0]) if found else metadata
 
-    def ids_of(self, content_ids: Iterable[ContentId]) -> dict[ContentId, JobId]:
-        """Return the ids of those messages that have run with one."""
+    def look_up_records(self, ids: Mapping[int, JobId], window_ms: int) -> dict[int, JobMetadata]:
+        """Return the metadata of a pack's records, which have one timestamp, as `look_up` does."""
+        keys = [each.key for each in ids.values()]
+        values = next(iter(ids.values())).sent_ms, window_ms, *keys
+        near = (
+            f"sent_ms > ?1 - ?2 AND sent_ms < ?1 + ?2 AND id_key IN ({','.join('?' * len(keys))})"
+        )
+        finished = {key for (key,) in self._select(f"SELECT id_key FROM ids WHERE {near}", *values)}  # noqa: S608
+        query = "SELECT id_key, due_ms FROM jobs INDEXED BY by_id WHERE taken = 0 AND is_copy = 0"
+        due_ms = dict(self._select(f"{query} AND id_key IS NOT NULL AND {near}", *values))
+        return {
+            at: JobMetadata(x, 0, x.key in finished, due_ms.get(x.key)) for at, x in ids.items()
+        }
+
+    def ids_of(self, content_id: ContentId) -> list[JobId]:
+        """Return the ids for which a message, or its records, have run."""
         query = "SELECT id_key, sent_ms FROM ids WHERE content_id = ?"
-        asked = content_ids if self.exists else ()
-        return {x: JobId(*found) for x in asked for found in self._select(query, x)}
+        return list(map(JobId._make, self._select(query, content_id)))
 
     def oldest_id_ms(self) -> int | None:
         """Return the lowest timestamp of a finished id."""
