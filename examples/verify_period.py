@@ -15,11 +15,12 @@ import sys
 from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import reduce
-from hashlib import sha3_256, sha256
+from hashlib import sha3_256, sha256, shake_128
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,6 +39,7 @@ BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 SECP256K1_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 RETRY = b"\xfflux.envelope.1\0\1", b"\xfflux.envelope.1\0\3"
 EXCERPT = b"\xfflux.excerpt.1\0"
+NEW_EXCERPT = b"\xfflux.excerpt.2\0"
 NONE_OMITTED = "+no-retry-omitted"
 N, ID, PLACE = "(0|[1-9][0-9]{0,19})", "([0-9a-f]{40})", "(-|(?:[0-9a-f]{2}){1,128})"
 PEER = f"12D3KooW[{BASE58}]{{44}}"
@@ -373,6 +375,61 @@ def signed_records(message: Message) -> tuple[bytes, bytes]:
     return sha3(b"luxrelay/records/1", *fields, sha256(branches).digest()), signature
 
 
+def records_in(body: bytes, count: int, size_max: int) -> list[bytes]:
+    """Return what follows the salt in the leaf of each record of an excerpt of format 2."""
+    (columns, size, frame), table = struct.unpack_from(">BII", body), body[9:]
+    require(columns in {1, 2} and size <= size_max and len(table) == (frame or size), "a body")
+    if frame:
+        require(size <= 2**20 and table[4] & 0x20, "a frame's size")
+        decompressor = zstd.ZstdDecompressor()
+        table = decompressor.decompress(table, size + 1)
+        require(decompressor.eof and not decompressor.unused_data, "one whole frame")
+    data = BytesIO(table)
+    lengths = struct.unpack(f">{count * columns}I", data.read(4 * count * columns))
+    require(4 * len(lengths) + sum(lengths) == len(table) == size, "a table's lengths")
+    values = [*map(data.read, lengths), *[b""] * count]
+    return [
+        len(values[count + x]).to_bytes(4) + values[count + x] + values[x] for x in range(count)
+    ]
+
+
+def signed_new_records(message: Message) -> tuple[bytes, bytes]:
+    """Return what `signed_records` does, for an excerpt of format 2."""
+    data = BytesIO(message.excerpt or b"")
+    count, delay, signature, runs = struct.unpack(">15xH8s64sH", data.read(91))
+    bounds = struct.unpack(f">{2 * runs}H", data.read(4 * runs))
+    is_ordered = list(bounds) == sorted({*bounds})
+    require(is_ordered and max(bounds, default=0) <= count <= 4096, "an excerpt's runs")
+    shown = {x for at in range(0, len(bounds), 2) for x in range(*bounds[at : at + 2])}
+    require(len(shown) < count, "an excerpt omits a record")
+
+    def salts(first: int, span: int, seed: bytes = b"") -> list[bytes]:
+        if not seed and shown.issuperset(range(first, min(first + span, count))):
+            seed = data.read(16)
+        if span == 1:
+            return [seed] * bool(seed)
+        children = BytesIO(seed and shake_128(seed).digest(256))
+        starts = range(first, min(first + span, count), span // 16)
+        return [salt for at in starts for salt in salts(at, span // 16, children.read(16))]
+
+    def tree(first: int, span: int) -> Any:
+        if shown.isdisjoint(range(first, first + span)):
+            return data.read(32)
+        starts = range(first, min(first + span, count), max(1, span // 4))
+        return None if span == 1 else [tree(at, span // 4) for at in starts]
+
+    def root(node: Any) -> bytes:
+        if isinstance(node, bytes):
+            return node
+        return sha256(next(leaves) if node is None else b"".join(map(root, node))).digest()
+
+    own, shape = salts(0, 4096), tree(0, next(4**x for x in range(7) if 4**x >= count))
+    records = records_in(data.read(), len(shown), 16 * int.from_bytes(message.header[70:74]))
+    leaves = map(bytes.__add__, own, records, strict=True)
+    fields = message.header[2:38], message.header[70:74], count.to_bytes(2), delay
+    return sha3(b"luxrelay/records/2", *fields, root(shape)), signature
+
+
 def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> Iterator[str]:
     """Rule 3; ``seal`` is any that counts."""
     header, blob = message.header, message.blob
@@ -397,8 +454,10 @@ def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> 
     check_signature(key, signed, signature)
     if message.excerpt is not None:
         require(message.time in period and not flags, "a message may have an excerpt")
-        require(len(message.excerpt) <= size + 139_264, "an excerpt's length")
-        check_signature(key, *signed_records(message))
+        is_new = message.excerpt.startswith(NEW_EXCERPT)
+        most = 16 * size + 262_144 if is_new else size + 139_264
+        require(len(message.excerpt) <= most, "an excerpt's length")
+        check_signature(key, *(signed_new_records if is_new else signed_records)(message))
     if blob is not None:
         require(message.time in period, "no payload outside the period")
         require(len(blob) == size and (not size or sha3(blob) == commitment), "a payload")
@@ -497,8 +556,9 @@ if __name__ == "__main__":
     parser.add_argument("signer", nargs="+")
     parser.add_argument("--seals", action="append", default=[], help="a kept file; repeatable")
     parser.add_argument("--network", help="its name")
+    formats = struct.error, zstd.ZstdError
     signatures = BadSignatureError, InvalidSignature
     try:
         sys.exit(main(parser.parse_args()))
-    except (*signatures, LookupError, OSError, TypeError, ValueError, struct.error) as error:
+    except (*signatures, *formats, LookupError, OSError, TypeError, ValueError) as error:
         require(False, f"valid signatures in a well-formed file ({error})")

@@ -20,15 +20,21 @@ def blobs() -> list[bytes]:
 
 def pack_blobs() -> list[bytes]:
     """Return the blobs of the vectors of packs, between plain messages."""
-    files = (json.loads(path.read_text()) for path in sorted(_VECTORS.glob("../pack/*.json")))
-    found = [bytes.fromhex(case["given"]["blob"][2:]) for each in files for case in each["cases"]]
+    paths = sorted([*_VECTORS.glob("../pack/*.json"), *_VECTORS.glob("../records/*.json")])
+    cases = (case["given"] for path in paths for case in json.loads(path.read_text())["cases"])
+    found = [bytes.fromhex(given["blob"][2:]) for given in cases if "blob" in given]
     return [b"plain", *found, wrap(b"text", MessageEnvelope({"a": "1"}))]
 
 
 def record_rows(given: list[bytes]) -> list[tuple[int, bytes, dict[str, str] | None]]:
     """Return the index, payload and attributes of their records."""
     messages = (x for blob in given for x in MessageSource(None, blob, "", "").messages())
-    return [(x.index, x.payload, x.attributes or None) for x in messages]
+    return [(x.index, x.payload, _with_key(x) or None) for x in messages]
+
+
+def _with_key(message) -> dict[str, str]:
+    key = {} if message.key is None else {"luxrelay.key": message.key}
+    return {**message.attributes, **key, **({"luxrelay.deleted": ""} if message.deleted else {})}
 
 
 def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:

@@ -4,10 +4,13 @@ import json
 import urllib.request
 
 import pytest
+from packed import signed_pack
 
+from luxrelay import connect
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy
+from luxrelay.client import LaneSigner
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +21,7 @@ content_topic = "/own/on"
 packs = true
 [[namespace]]
 content_topic = "/own/off"
+compress = false
 packs = false
 [[namespace]]
 content_topic = "/own/thinned"
@@ -29,6 +33,7 @@ pattern = "/logs/**"
 packs = true
 [[namespace]]
 pattern = "/logs/raw/**"
+compress = false
 packs = false
 """
 TOPICS = [ROOM, "/own/on", "/own/off", "/own/thinned", "/logs/listed", "/logs/a", "/logs/raw/a"]
@@ -52,11 +57,11 @@ def started(node, /, **sections):
     return node.start()
 
 
-def announces(runtime, topic=ROOM):
+def announces(runtime, topic=ROOM, member="packs"):
     url = f"http://{runtime.gateway}/v1/namespaces/{topic_namespace(topic).hex()}/policy"
     request = urllib.request.Request(url, headers={"Luxrelay-Topic": topic})
     with urllib.request.urlopen(request, timeout=30) as answer:  # noqa: S310
-        return json.load(answer)["packs"]
+        return json.load(answer)[member]
 
 
 @pytest.mark.parametrize(
@@ -81,3 +86,27 @@ def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected)
     runtime = started(node, **sections)
     assert [each for each in TOPICS if announces(runtime, each)] == expected
     assert [announces(runtime, each) for each in RATES] == [False, ROOM in expected]
+
+
+@pytest.mark.parametrize(
+    ("sections", "version"),
+    [
+        ({"node": {"pack_format": 1}}, 1),
+        ({"node": {"pack_format": 2}}, 2),
+        ({"node": {"pack_format": 2}, "gossip": {"open": True}}, 1),
+    ],
+    ids=["not switched", "switched", "open network"],
+)
+def test_only_a_switched_relay_offers_and_takes_the_new_format(new_node, sections, version):
+    node = new_node("one")
+    node.tables = TABLES
+    runtime = started(node, **sections)
+    topics = ROOM, "/own/off", "/logs/a", "/logs/raw/a"
+    assert {announces(runtime, each, "packFormat") for each in topics} == {version}
+    compressed = [each for each in topics if announces(runtime, each, "compress")]
+    assert compressed == [ROOM, "/logs/a"] * (version == 2)
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(ROOM))
+    with connect(runtime.gateway).client() as client:
+        (receipt,) = client.publish([signed_pack(signer, b"a", b"b", version=2)])
+    assert receipt.stored == (version == 2)
+    assert receipt.stored or "node.pack_format" in receipt.reason

@@ -107,6 +107,29 @@ def test_the_rest_of_a_pack_is_reported_and_comes_once_both_firms_have_erased(fi
     wait_for(lambda: not said(carrier, "declined"), "no warning", 90)
 
 
+def test_a_pack_of_the_new_format_crosses_once_the_partner_is_switched(firms):
+    (shipper,), (carrier,) = map(firms.found, ("shipper", "carrier"))
+    shipper.set("node", pack_format=2)
+    carrier.set("node", pack_format=1)
+    firms.start(shipper, carrier)
+    with shipper.application() as client:
+        client.publish(ORDERS, b"before")
+    wait_for(lambda: carrier.payloads(ORDERS) == {b"before"}, "the link", 90)
+    signer = LaneSigner(new_sender(), topic_namespace(ORDERS))
+    with shipper.client() as raw:
+        assert raw.publish([signed_pack(signer, b"a", b"b", version=2)])[0].stored
+    with shipper.application() as client:
+        client.publish(ORDERS, b"after")
+
+    until_said(shipper, "packs", "node.pack_format = 2")
+    wait_for(lambda: carrier.payloads(ORDERS) == {b"before", b"after"}, "the others", 90)
+
+    carrier.set("node", pack_format=2)
+    restart(firms, carrier)
+    wait_for(lambda: len(carrier.messages(ORDERS)) == 3, "the pack", 90)
+    assert not said(shipper, "packs")
+
+
 @pytest.mark.long
 def test_a_new_store_waits_for_each_member_and_then_names_the_absent(firms):
     (shipper,), (carrier,), (port,) = map(firms.found, ("shipper", "carrier", "port"))

@@ -115,7 +115,8 @@ def test_an_event_stream_gives_single_records_to_anybody(relay):
     assert envelopes == [MessageEnvelope({"a": "1"}, x, 7, key=x) for x in "abcdefgh"]
 
 
-def test_grpc_gives_the_pack_only_to_a_reader_that_has_announced_it(relay):
+def test_grpc_gives_the_pack_only_to_a_reader_that_has_announced_it(relays):
+    relay = relays(grpc_listen="127.0.0.1:0")
     header = send(relay, *"abcdefgh")
     commitment = header.blob_commitment
     with grpc.insecure_channel(relay.stand.grpc) as channel:
@@ -149,7 +150,7 @@ def test_a_socket_that_has_not_announced_it_is_closed_before_the_pack(relay, is_
     if not is_live:
         send(relay, *"abcdefgh")
     socket = BrowserSocket(relay.stand.address, relay.token)
-    socket.send(type="subscribe", topic=TOPIC, after=0)
+    socket.send(type="subscribe", namespaces=[PARENT.hex()], after=0)
     if is_live:
         socket.until("live")
         send(relay, *"abcdefgh")

@@ -4,13 +4,16 @@ import json
 import random
 import re
 import sys
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 import seal_vectors
+from nacl.exceptions import BadSignatureError
 from sealed_exports import CARRIER, DAY, SHIPPER, flags, peer
 
+from luxrelay.bus import MsgHeader
 from luxrelay.bus.seals.seal import SealPeriod, read_seal
 from luxrelay.cli.main import main
 
@@ -79,3 +82,15 @@ def test_no_changed_character_or_line_of_the_sample_verifies(tmp_path):
         file.write_bytes(each)
         assert main(["verify", str(file), *flags(DAY, signers)]) == code, each
         assert example(file, seal_vectors.TOPIC, DAY, signers) == code, each
+
+
+@pytest.mark.parametrize("name", ["valid-excerpts", "reject-excerpts"])
+def test_the_example_judges_excerpts_of_format_2_as_the_vectors_do(name):
+    names = {"__name__": __name__}
+    exec(EXAMPLE, names)  # noqa: S102
+    for case in json.loads((ROOT / f"vectors/records/{name}.json").read_text())["cases"]:
+        message, expected = names["read_message"](case["given"]), case["expect"]
+        key = MsgHeader.decode(message.header).sender_pub_key
+        omits = expected["valid"] and len(expected["indexes"]) < expected["count"]
+        with nullcontext() if omits else pytest.raises((SystemExit, BadSignatureError)):
+            names["check_signature"](key, *names["signed_new_records"](message))

@@ -5,7 +5,7 @@ import json
 import pyarrow.compute as pc
 import pytest
 from archives import archive_of
-from bare_relay import SIGNED_MS, lane_of
+from bare_relay import KEY, SIGNED_MS, lane_of
 from deltalake import DeltaTable, write_deltalake
 from lane_packs import id_of, pack_of, served, without
 
@@ -15,8 +15,8 @@ from luxrelay.archive.query.serving import ArchiveStore
 from luxrelay.archive.query.store_query import StoreQueryService
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
-from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.pack import pack
+from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.pack import new_pack, pack
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveArgumentError, ProofError
 from luxrelay.node.store import RelayStore, RelayStoreConfig
@@ -131,3 +131,21 @@ def test_relays_get_whole_packs_and_excerpts(out, tmp_path):
         assert (done.stored, done.whole) == (4, True)
         for each in (store, ArchiveStore(out)):
             assert [(x.blob, x.excerpt) for x in each.query(query, SIGNED_MS).messages] == expected
+
+
+@pytest.mark.slow
+def test_the_views_have_the_ids_and_the_delay_of_compressed_packs(tmp_path):
+    def compressed(seq):
+        payloads = [b"%d" % index + b"." * 2000 for index in range(3)]
+        blob = new_pack((payloads, [b"Ra\0", b"", b"Rc\0k"]), compress=True, delay_ms=2000)
+        place = {"namespace": LANE, "seq": seq, "timestamp": SIGNED_MS}
+        return served(LANE, seq, sign_pack(blob, KEY, **place, seed=bytes(32)))
+
+    reader = ArchiveReader(archive_of(tmp_path, [compressed(1), without(compressed(2), 0)]))
+
+    found = reader.sql("SELECT text, id, delay_s, attributes FROM chat ORDER BY seq, index")
+
+    fields = [("a", None), (None, None), ("c", [("luxrelay.key", "k")])]
+    rows = [(f"{n}" + "." * 2000, x, 2.0, y) for n, (x, y) in enumerate(fields)]
+    assert [tuple(row.values()) for row in found.to_pylist()] == rows + rows[1:]
+    assert [(x.id, x.key, x.delay_s) for x in reader.search().messages[-1:]] == [("c", "k", 2.0)]
