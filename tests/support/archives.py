@@ -17,6 +17,7 @@ from luxrelay.archive.tables.folder import MARKER, ArchiveFolder, Marker
 from luxrelay.bus.inclusion import join, leaf, seal
 from luxrelay.bus.records.pack import rows_of
 from luxrelay.spark.rows.decode import check_batch
+from luxrelay.spark.rows.remainders import with_expanded
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.spark.rows.schema import EXCERPT, RAW
 from luxrelay.sync.messages import WireMessage
@@ -66,7 +67,9 @@ def archive_of(
     ]
     batch = pa.RecordBatch.from_pylist(rows, schema=RAW.arrow())
     excerpts = pa.array([message.excerpt or None for message in messages], pa.binary())
-    checked = check_batch(batch.append_column(EXCERPT, excerpts), rules).to_pylist()
+    good = check_batch(batch.append_column(EXCERPT, excerpts), rules)
+    place = good.schema.get_field_index("remainder")
+    checked = good.set_column(place, "remainder", with_expanded(good)).to_pylist()
     assert {row["code"] for row in checked} == {0}
     own = {"copies": 1, "relays": ["a:1"], "ingested_at": ingested_at}
     kept = [

@@ -11,6 +11,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy
 from luxrelay.client import LaneSigner
+from luxrelay.node.core.access.tokens import TokenFile
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +107,8 @@ def test_only_a_switched_relay_offers_and_takes_the_new_format(new_node, section
     compressed = [each for each in topics if announces(runtime, each, "compress")]
     assert compressed == [ROOM, "/logs/a"] * (version == 2)
     signer = LaneSigner(SigningKey.generate(), topic_namespace(ROOM))
-    with connect(runtime.gateway).client() as client:
+    token = TokenFile(node.folder / "data", 2).new("test", ("read", "publish"), 1)[0]
+    with connect(runtime.gateway, token).client() as client:
         (receipt,) = client.publish([signed_pack(signer, b"a", b"b", version=2)])
     assert receipt.stored == (version == 2)
     assert receipt.stored or "node.pack_format" in receipt.reason

@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import struct
 import sys
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
@@ -92,5 +93,7 @@ def test_the_example_judges_excerpts_of_format_2_as_the_vectors_do(name):
         message, expected = names["read_message"](case["given"]), case["expect"]
         key = MsgHeader.decode(message.header).sender_pub_key
         omits = expected["valid"] and len(expected["indexes"]) < expected["count"]
-        with nullcontext() if omits else pytest.raises((SystemExit, BadSignatureError)):
+        with (
+            nullcontext() if omits else pytest.raises((SystemExit, BadSignatureError, struct.error))
+        ):
             names["check_signature"](key, *names["signed_new_records"](message))

@@ -101,10 +101,7 @@ def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
         start: The blob, or at least its `blob_mark`.
         size: Of the blob without KZG proofs, unless that is the length of ``start``.
     """
-    flags_at = len(MARKER)
-    if not (start.startswith(MARKER) and len(start) > flags_at and start[flags_at] & PACK_FLAG):
-        return None
-    if (found := read_envelope(start)) is None:
+    if (found := _flagged_envelope(start)) is None:
         return None
     envelope, at = found
     payload_bytes = (len(start) if size is None else size) - at
@@ -119,6 +116,13 @@ def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
         return PackHead(envelope, at, count, width, None) if fits else None
     body = read_head(first[BODY_AT:], payload_bytes - BODY_AT, count)
     return None if body is None else PackHead(envelope, at, count, width, body)
+
+
+def _flagged_envelope(start: bytes) -> tuple[MessageEnvelope, int] | None:
+    """Return `read_envelope` if it has the flag; that of any other blob is not parsed."""
+    at = len(MARKER)
+    is_flagged = start.startswith(MARKER) and len(start) > at and start[at] & PACK_FLAG
+    return read_envelope(start) if is_flagged else None
 
 
 def rows_of(blob: bytes) -> list[Row] | None:
@@ -157,10 +161,16 @@ def expanded_size(blob: bytes) -> int:
 
 
 def format_of(blob: bytes, excerpt: bytes = b"") -> int:
-    """Return the format that the reader of a blob or an excerpt has to know; 0 for a plain one."""
+    """Return the format that the reader of a blob or an excerpt has to know; 0 for a plain one.
+
+    Only the marker decides, so KZG proofs may follow.
+    """
     if excerpt:
         return 2 if excerpt.startswith(EXCERPT_MARKERS[1]) else 1
-    return 0 if (head := pack_head(blob)) is None else head.version
+    if (found := _flagged_envelope(blob)) is None:
+        return 0
+    marker = blob[found[1] : found[1] + _COUNT_AT]
+    return PACK_MARKERS.index(marker) + 1 if marker in PACK_MARKERS else 0
 
 
 def delay_of(blob: bytes | None, excerpt: bytes = b"") -> int:

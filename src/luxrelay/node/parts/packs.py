@@ -3,20 +3,21 @@
 import math
 from collections.abc import Callable, Iterable, Iterator
 
-from luxrelay.bus.records.pack import NEWEST_FORMAT
-from luxrelay.node.config.namespaces import NamespaceEntry
-from luxrelay.node.core.fitness.assessment import Problem
-from luxrelay.node.core.topics.pack_offer import PackOffer
-from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
-from luxrelay.node.parts.peering import takes_new_packs
-from luxrelay.node.store.topic_rules import TopicRule
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U32
 from luxrelay.bus.policy import NamespacePolicy
+from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.bus.rules.limits import Layer, LimitConfig
+from luxrelay.gossip import PeerId
+from luxrelay.node.config.namespaces import NamespaceEntry
 from luxrelay.node.core.commit.pipeline import Ingest
 from luxrelay.node.core.commit.rates import NodeRates
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.core.topics.pack_offer import PackOffer
+from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
 from luxrelay.node.parts.foundation import BaseParts
+from luxrelay.node.parts.peering import takes_new_packs
+from luxrelay.node.store.topic_rules import TopicRule
 
 
 def pack_offer_of(
@@ -25,7 +26,7 @@ def pack_offer_of(
     """Return what the relay offers the senders of a topic; any thread may ask."""
     config = base.config
     tables = {each.namespace_id: each for each in config.namespaces}
-    listed = listed_peers(config)
+    listed = list(map(PeerId, listed_peers(config)))
     # A fee for each message would cover hundreds of records.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
     by_default = config.packs and not (config.peering.on_open_network or charges)
@@ -46,7 +47,11 @@ def pack_offer_of(
         is_foreign = _may_be_shared(base, name) and not chosen
         unasked = not is_foreign and packs_by_default(topic) if chosen is None else chosen
         hellos = filter(None, map(base.gossip.hello_of, listed))
-        if is_foreign or not takes_new_packs(config) or any(x.packs < NEWEST_FORMAT for x in hellos):
+        if (
+            is_foreign
+            or not takes_new_packs(config)
+            or any(x.packs < NEWEST_FORMAT for x in hellos)
+        ):
             return PackOffer(unasked)
         return PackOffer(unasked, NEWEST_FORMAT, _first(x.compress for x in rules) is not False)
 

@@ -181,12 +181,13 @@ class WebSocketSession:
             await self._socket.close(REFUSED, error.what)
             raise SocketOverError(REFUSED) from error
         parts = self._socket, self._counters, relay.rates.account(caller), on_subscribed
-        takes = {"binary": request.format == "binary", "new_packs": self._request.new_packs}
+        binary = request.format == "binary"
+        new_packs = self._request.new_packs
         if isinstance(request, SubscribeMessage):
-            sink = WebSocketSink(*parts, **takes)
+            sink = WebSocketSink(*parts, binary=binary, new_packs=new_packs)
             await nursery.start(relay.subscribe, caller, request, sink)
         else:
-            member = WebSocketMemberSink(*parts, **takes)
+            member = WebSocketMemberSink(*parts, binary=binary, new_packs=new_packs)
             self._membership = await nursery.start(relay.groups.serve, caller, request, member)
         self._subscribed = True
 

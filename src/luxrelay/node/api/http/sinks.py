@@ -5,12 +5,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import Any
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Beyond, Live, Progress
 from luxrelay.bus.model.requests import HANDLED_BYTES, SubscribeRequest
+from luxrelay.bus.records.announcement import (
+    has_new_pack,
+    unannounced,
+)
 from luxrelay.bus.records.stored_records import pack_indexes, rows_by_index
 from luxrelay.node.api.http.event_ids import JournalCursor, Move
 from luxrelay.node.api.http.event_json import (
@@ -210,7 +213,7 @@ class WebSocketSink(_HttpSink):
             known = cache[key] = b"".join(map(self._encode_message, messages))
         return known
 
-    def _is_refused(self, events: Sequence[Event | RunEvent]) -> bool:
+    def _is_refused(self, events: Sequence[Event | ChunkEvent]) -> bool:
         if self._new_packs:
             return False
         return has_new_pack(x.message for x in singly(events) if isinstance(x, MessageEvent))

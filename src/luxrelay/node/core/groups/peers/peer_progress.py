@@ -124,7 +124,8 @@ class PeerProgress:
         for seq, own in found.items():
             if inside(finished, seq) and seq <= (cut or seq):
                 for content_id in (each for each in own if each not in unsure):
-                    first, *more = ids.get(content_id) or [None]
+                    more = iter(ids.get(content_id, ()))
+                    first = next(more, None)
                     contents.append(FinishedMessage(name, seq, content_id, first))
                     contents += (FinishedMessage(name, seq, content_id, x, True) for x in more)
         return contents, cut or (max(found) if len(found) >= limit else 0)
