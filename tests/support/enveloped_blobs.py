@@ -20,9 +20,10 @@ def blobs() -> list[bytes]:
 
 def pack_blobs() -> list[bytes]:
     """Return the blobs of the vectors of packs, between plain messages."""
-    paths = sorted([*_VECTORS.glob("../pack/*.json"), *_VECTORS.glob("../records/*.json")])
+    patterns = "../pack/*.json", "../records/*-packs.json", "../records/*-cells.json"
+    paths = [path for pattern in patterns for path in sorted(_VECTORS.glob(pattern))]
     cases = (case["given"] for path in paths for case in json.loads(path.read_text())["cases"])
-    found = [bytes.fromhex(given["blob"][2:]) for given in cases if "blob" in given]
+    found = [bytes.fromhex(given["blob"][2:]) for given in cases]
     return [b"plain", *found, wrap(b"text", MessageEnvelope({"a": "1"}))]
 
 

@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.records.body import EXPANDED_BYTES_MAX, EXPANSION_MAX, LENGTH_BYTES
-from luxrelay.bus.records.fields import Row, decode_fields, old_cell, plain_blob
+from luxrelay.bus.records.fields import Row, old_cell, plain_blob
 from luxrelay.bus.records.pack import FIXED_BYTES, PACK_BYTES_MAX, RECORDS_MAX, new_pack, packs
 
 _AIM: Final = 0.9
@@ -55,8 +55,7 @@ class Packer:
             delay_ms: Of all the records.
             lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
         """
-        # A group knows the ids of a pack only once it is due, and an earlier copy would run first.
-        if version > 1 and not (delay_ms and any(decode_fields(x).id for x in cells or ())):
+        if version > 1:
             found = self._new_packs(payloads, cells, bytes_max, compress, delay_ms)
         elif version and not delay_ms:
             found = _old_packs(payloads, cells, bytes_max)
