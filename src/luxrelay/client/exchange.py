@@ -15,9 +15,11 @@ from urllib.parse import quote, urlsplit
 
 import h11
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import is_loopback
 from luxrelay.base.parsing.http import HttpReader
+from luxrelay.bus.records.announcement import (
+    ACCEPT_PARAMETER,
+)
 from luxrelay.client.calls import Call, GatewayResponse, refused
 from luxrelay.client.io.proxy import Proxy, proxy_for
 from luxrelay.errors import (

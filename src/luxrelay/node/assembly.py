@@ -13,7 +13,6 @@ from functools import partial
 
 import trio
 
-from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.node.api.grpc.server import RelaySyncServer
@@ -47,6 +46,7 @@ from luxrelay.node.core.rounds import Rounds
 from luxrelay.node.core.seals.service import SealService
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.health.assembly import (
     health_parts_of,

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, Final
 
 from luxrelay import __version__
-from luxrelay.node.parts.peering import guards_format
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.errors import AddressError
@@ -37,6 +36,7 @@ from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
 from luxrelay.node.net.addresses import peer_id_from_text, peer_text
 from luxrelay.node.net.driver import GossipDriver
 from luxrelay.node.observe import Views
+from luxrelay.node.parts.peering import guards_format
 from luxrelay.node.parts.serving import serving_of
 from luxrelay.node.parts.subscription_config import global_topics_of
 

@@ -18,7 +18,7 @@ GRPC_METADATA: Final = "luxrelay-packs", str(NEWEST_FORMAT)
 UNANNOUNCED: Final = "gateway.format"
 
 
-class Content(Protocol):
+class _Content(Protocol):
     """A message of a store, or of a relay's answer."""
 
     @property
@@ -32,7 +32,7 @@ def is_new_pack(blob: bytes | None, excerpt: bytes = b"") -> bool:
     return format_of(blob or b"", excerpt) == NEWEST_FORMAT
 
 
-def has_new_pack(messages: Iterable[Content]) -> bool:
+def has_new_pack(messages: Iterable[_Content]) -> bool:
     """Return whether one of these messages needs the announcement."""
     return any(is_new_pack(each.blob, each.excerpt) for each in messages)
 

@@ -155,7 +155,7 @@ def blob_mark(blob: bytes, size: int | None = None) -> bytes:
 
 
 def expanded_size(blob: bytes) -> int:
-    """Return the bytes that a blob takes once its records are read; see also `Excerpt.decode`."""
+    """Return the bytes that a blob takes once its records are read."""
     head = pack_head(blob)
     return len(blob) if head is None or head.body is None else max(len(blob), head.body.size)
 

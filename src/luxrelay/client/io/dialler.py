@@ -5,8 +5,8 @@ import math
 from functools import partial
 from typing import Final, TypeGuard
 
-from luxrelay.bus.records.announcement import SUBPROTOCOL_OFFER
 from luxrelay.base.pause import doubled
+from luxrelay.bus.records.announcement import SUBPROTOCOL_OFFER
 from luxrelay.client.core.activity import Signal
 from luxrelay.client.core.lanes.uplink import Uplink
 from luxrelay.client.core.ports import Limits, Runtime

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.gossip import PeerId
@@ -27,6 +26,7 @@ from luxrelay.node.core.seals.service import SealService
 from luxrelay.node.core.subscriptions.values import InOrder
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.node.core.topics.policy_store import PolicyStore
 from luxrelay.node.net.host import RelayHost
 from luxrelay.node.net.stats import NetStats

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import Digest, MessageId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
@@ -42,6 +41,7 @@ from luxrelay.node.core.reports import firm_report, limits_report, peers_report,
 from luxrelay.node.core.topics.changes import Wanted, changed_lanes
 from luxrelay.node.core.topics.hosted import HostedNamespace
 from luxrelay.node.core.topics.listing import Listed, TopicListing
+from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.node.core.topics.selection import TopicSelection
 from luxrelay.node.store import (
     NamespaceHead,

@@ -7,6 +7,7 @@ from typing import Final
 from luxrelay.bus import Code, NamespaceId, Verdict
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg import load_kzg_setup
+from luxrelay.bus.records.announcement import is_new_pack
 from luxrelay.bus.verdict import ignore
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node.cluster.link.links import PeerLinks
@@ -38,7 +39,6 @@ from luxrelay.node.mesh.repair.notices import RepairNotices
 from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.message_limits import MessageLimits
 from luxrelay.node.parts.peering import gossip_params_of, takes_new_packs, verifies_kzg
-from luxrelay.bus.records.announcement import is_new_pack
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.store import RelayStore
 
@@ -236,8 +236,7 @@ def admission_rules_of(
         return base.store.config.ttl_ms_of(topic, base.names.get(topic))
 
     rules: list[AdmissionRule] = [signed_topics_wait, partial(within_half_the_ttl, ttl_ms_of)]
-    if not takes_new_packs(base.config):
-        rules.append(_without_new_packs)
+    rules += [] if takes_new_packs(base.config) else [_without_new_packs]
     if base.membership.closed:
         rules.append(restricted_topics_wait)
     if hosted.patterns:

@@ -3,7 +3,6 @@
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
-from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
 from luxrelay.gossip import PeerId
@@ -25,6 +24,7 @@ from luxrelay.node.lifecycle.repair import names_peers
 from luxrelay.node.mesh.gossip.envelopes import GossipIngest
 from luxrelay.node.net.driver import GossipDriver
 from luxrelay.node.parts.foundation import BaseParts
+from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.node.parts.subscription_config import headers_only_of
 
 

@@ -1,9 +1,9 @@
 """Build the parameters of the gossip port and the router from a relay's configuration."""
 
 from luxrelay import __version__
-from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.base.settings.field import arguments_for, values_in
 from luxrelay.bus import kzg_available
+from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.gossip import DiversityParams, GossipParams, ScoreParams
 from luxrelay.gossip.announcements import INLINE_BLOB_MAX
 from luxrelay.gossip.roles import NodeRole

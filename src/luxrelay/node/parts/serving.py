@@ -4,7 +4,6 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from luxrelay.node.parts.peering import guards_format
 from luxrelay.base.limits.cost import CostConfig
 from luxrelay.base.limits.fairness import FairnessConfig
 from luxrelay.base.limits.metering import SharedMeter, pace_here
@@ -14,6 +13,7 @@ from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.limits.meters import Meters
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.observe import ObserverConfig
+from luxrelay.node.parts.peering import guards_format
 from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.sync.rpc.config import SyncServerConfig

@@ -15,14 +15,19 @@ from typing import Final, Never
 
 import grpc
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
-from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.base.limits.cost import Payer, Price, price_of_bytes
 from luxrelay.base.limits.fair_queue import FairScheduler, ScheduledCall
 from luxrelay.base.limits.fairness import PEER_RATES
 from luxrelay.base.limits.metering import PAYER, SharedMeter
 from luxrelay.base.limits.peer_meter import PeerMeter
 from luxrelay.base.limits.stream_limit import StreamLimiter, StreamOwner
+from luxrelay.base.proto import relay_sync_pb2 as pb
+from luxrelay.bus.records.announcement import (
+    GRPC_METADATA,
+    UNANNOUNCED,
+    is_new_pack,
+    unannounced,
+)
 from luxrelay.errors import (
     GatewayError,
     LocalError,

@@ -19,11 +19,14 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Any, Final, Protocol
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.parsing.wire import varint
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
 from luxrelay.bus.header import NamespaceId
+from luxrelay.bus.records.announcement import (
+    has_new_pack,
+    unannounced,
+)
 from luxrelay.bus.records.pack import blob_mark
 from luxrelay.bus.seq_ranges import begins_too_early, gaps_begin, union
 from luxrelay.errors import SyncArgumentError

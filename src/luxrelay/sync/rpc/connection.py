@@ -13,9 +13,11 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import grpc
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import is_address, is_loopback
 from luxrelay.base.limits.certificates import PROOF_METADATA
+from luxrelay.bus.records.announcement import (
+    GRPC_METADATA,
+)
 from luxrelay.errors import (
     LuxRelayError,
     SyncArgumentError,

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from luxrelay.bus.records.pack import expanded_size
 from luxrelay.client.core.reader.actions import Passed
 from luxrelay.client.core.subscriptions.feed import Queued
 from luxrelay.client.values import Message
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 def _size_bytes(event: Queued) -> int:
     message = event.message if isinstance(event, Passed) else event
-    return len(message.blob or message.excerpt) if isinstance(message, Message) else 0
+    return expanded_size(message.blob or message.excerpt) if isinstance(message, Message) else 0
 
 
 class SubscriberQueue(deque[Queued]):

@@ -11,12 +11,15 @@ from typing import Protocol, runtime_checkable
 
 import grpc
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes, price_of_sent
 from luxrelay.base.proto import relay_node_pb2 as pb
 from luxrelay.base.proto.relay_node_pb2_grpc import RelayNodeServicer
 from luxrelay.bus import constants as c
 from luxrelay.bus.proofs.storage_receipt import ReplicaRequest, ReplicatedAnswer
+from luxrelay.bus.records.announcement import (
+    has_new_pack,
+    unannounced,
+)
 from luxrelay.errors import GatewayError, PolicyError, StoreArgumentError, SyncArgumentError
 from luxrelay.node.core.caller_request import price_of_refused
 from luxrelay.node.sync.backing import FollowedNode, Handoff, PublishDoor

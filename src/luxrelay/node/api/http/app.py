@@ -16,10 +16,13 @@ from functools import partial
 from hashlib import sha1
 from typing import Final
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.gate import BrowserGate
 from luxrelay.base.limits.cost import Payer, price_of_bytes
 from luxrelay.base.limits.metering import PAYER
+from luxrelay.bus.records.announcement import (
+    ACCEPT_PARAMETER,
+    SUBPROTOCOL_OFFER,
+)
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay.node.api.http.connection import Admission

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
@@ -25,6 +24,10 @@ from luxrelay.bus.model.groups import (
     Blocked,
     JoinRequest,
     MemberReport,
+)
+from luxrelay.bus.records.announcement import (
+    has_new_pack,
+    unannounced,
 )
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.event_json import json_text, notice_json

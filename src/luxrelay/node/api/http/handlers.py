@@ -8,8 +8,6 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
-from luxrelay.node.store import StoredMessage
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
@@ -18,6 +16,11 @@ from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus.policies.policy_json import policy_to_json
 from luxrelay.bus.policies.registry import PolicyRecord
 from luxrelay.bus.proofs.storage_receipt import ReplicaRequest
+from luxrelay.bus.records.announcement import (
+    has_new_pack,
+    is_new_pack,
+    unannounced,
+)
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.exchange import (
     BYTES_TYPE,
@@ -44,7 +47,7 @@ from luxrelay.node.core.history.store_and_archive import Found
 from luxrelay.node.core.history.topic_page import HistoryAnswer
 from luxrelay.node.core.queries import MessagePage, Policies, Queries, WithParent
 from luxrelay.node.core.relay import Relay
-from luxrelay.node.store import NamespaceQuery
+from luxrelay.node.store import NamespaceQuery, StoredMessage
 from luxrelay.node.store.displaced.rows import Displacement
 from luxrelay.sync.messages import PublishReceipt
 

@@ -7,7 +7,9 @@ from functools import partial
 
 import trio
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
+from luxrelay.bus.records.announcement import (
+    UNANNOUNCED,
+)
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay.node.api.http.bodies import Bodies
@@ -95,7 +97,14 @@ class Streams:
             shared = self.counters, quota, self._faults
             offered = request.headers.get("sec-websocket-protocol", "").split(",")
             parts = frames.PARTS_OFFER in map(str.strip, offered)
-            session = MultiplexSession(relay, *shared, caller=caller, socket=socket, parts=parts, new_packs=request.new_packs)
+            session = MultiplexSession(
+                relay,
+                *shared,
+                caller=caller,
+                socket=socket,
+                parts=parts,
+                new_packs=request.new_packs,
+            )
             session.on_renewed = partial(self._heartbeat.renew, socket)
         else:
             session = WebSocketSession(relay, self.counters, request, socket)

@@ -15,9 +15,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Final
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.base.pause import doubled
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.records.announcement import (
+    is_new_pack,
+)
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.link.push_queue import QUEUED_MAX, PushQueue

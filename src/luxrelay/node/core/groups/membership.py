@@ -10,10 +10,12 @@ from typing import Final, Protocol
 
 import trio
 
-from luxrelay.bus.records.announcement import ACCEPT_PARAMETER, GRPC_METADATA, SUBPROTOCOL_OFFER, UNANNOUNCED, has_new_pack, is_new_pack, unannounced
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import JoinRequest, MemberReport
+from luxrelay.bus.records.announcement import (
+    UNANNOUNCED,
+)
 from luxrelay.errors import GatewayError
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.groups.jobs.dispatch import GAPS_MAX, Output

@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.records.body import EXPANSION_MAX
 from luxrelay.bus.records.pack import END_BYTES
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.ledger.facts import PageFindings
@@ -171,7 +172,8 @@ class BatchEnd:
         """Return whether the lanes of some spans may store more than the batch takes."""
         heads = self.survey.by_lane({span.namespace.hex() for span in spans}).values()
         stored = sum(max(head.size_bytes for head in each) for each in heads)
-        may_have_more_rows = self.options.gives_records and stored // END_BYTES > self._room_rows
+        rows_max = EXPANSION_MAX * stored // END_BYTES
+        may_have_more_rows = self.options.gives_records and rows_max > self._room_rows
         return self.bytes_max is not None and (stored > self.bytes_max or may_have_more_rows)
 
     def _advance(self, begin: Offsets, target: Offsets) -> tuple[Offsets, list[Span]]:

@@ -214,14 +214,18 @@ class StreamTable:
         relay, request = self._relay, stream.request
         parts = stream.socket, self._counters, relay.rates.account(caller), self._on_subscribed
         if isinstance(request, SubscribeMessage):
-            sink = WebSocketSink(*parts, binary=request.format == "binary", new_packs=self._new_packs)
+            sink = WebSocketSink(
+                *parts, binary=request.format == "binary", new_packs=self._new_packs
+            )
             sink.turn, sink.page_bytes = stream.socket.turn, lambda: self._scheduler.page_bytes
             naming = relay.with_topics(caller, stream.topics)
             await relay.subscribe(naming, request, sink, task_status=stream)
         elif isinstance(request, HeadsRequest):
             await send_heads(relay, caller, request, stream.socket, partial(self._watch, stream))
         else:
-            member = WebSocketMemberSink(*parts, binary=request.format == "binary", new_packs=self._new_packs)
+            member = WebSocketMemberSink(
+                *parts, binary=request.format == "binary", new_packs=self._new_packs
+            )
             await relay.groups.serve(caller, request, member, task_status=stream)
 
     def _watch(self, stream: _StreamEntry) -> None:

@@ -14,7 +14,6 @@ from typing import Final
 
 import trio
 
-from luxrelay.node.core.groups.membership import deliver
 from luxrelay.bus.model.groups import JoinRequest, MemberReport
 from luxrelay.errors import FrameError
 from luxrelay.node.core.access.auth import Caller
@@ -33,7 +32,7 @@ from luxrelay.node.core.groups.coordination.frames import (
     ended_by,
 )
 from luxrelay.node.core.groups.coordination.pipe import FramePipe
-from luxrelay.node.core.groups.membership import Member, MemberSink, rejoin_error
+from luxrelay.node.core.groups.membership import Member, MemberSink, deliver, rejoin_error
 from luxrelay.node.core.groups.values import GroupKey
 from luxrelay.node.net.scopes import ReadyReport
 
