@@ -162,6 +162,7 @@ class Relay:
         """Return the JSON of a route of its gateway; an empty ``token`` sends none."""
         token = self.token if token is None else token
         headers = {"Authorization": f"Bearer {token}"} if token else {}
+        headers["Accept"] = "application/json;packs=2"
         request = urllib.request.Request(f"{self.url}{path}", headers=headers)  # noqa: S310
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self._tls)
         with urllib.request.build_opener(*handlers).open(request, timeout=60) as answer:

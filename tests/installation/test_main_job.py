@@ -159,11 +159,12 @@ def archived(out):
     rows = (
         DeltaTable(out / "messages")
         .to_pyarrow_dataset()
-        .to_table(columns=["parent_id", "blob"])
+        .to_table(columns=["parent_id", "blob", "remainder"])
         .to_pylist()
     )
     whole = (row for row in rows if row["blob"] is not None)
-    return len(rows), Counter((x["parent_id"], y) for x in whole for y in records_of(x["blob"]))
+    found = ((x["parent_id"], y) for x in whole for y in records_of(x["remainder"] or x["blob"]))
+    return len(rows), Counter(found)
 
 
 def batches(out, log):

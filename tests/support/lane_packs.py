@@ -5,13 +5,14 @@ from bare_relay import KEY, SIGNED_MS, header_of
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.excerpt import Excerpt, sign_pack
-from luxrelay.bus.records.pack import pack
+from luxrelay.bus.records.pack import new_pack, pack
 from luxrelay.sync.messages import WireMessage
 
 
 def pack_of(lane, seq, payloads, signed_ms=SIGNED_MS):
-    """Return the blob of a pack with a second signature."""
-    blob, seed = pack([(each, b"") for each in payloads]), seq.to_bytes(32)
+    """Return the blob of a pack with a second signature; an odd sequence has format 2."""
+    rows, seed = [(each, b"") for each in payloads], seq.to_bytes(32)
+    blob = new_pack((payloads, None), compress=True) if seq % 2 else pack(rows)
     return sign_pack(blob, KEY, namespace=lane, seq=seq, timestamp=signed_ms, seed=seed)
 
 

@@ -23,7 +23,9 @@ def write():
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
             tell("sending")
             try:
-                for word in words:  # one with an id is a plain message between two packs
+                for (
+                    word
+                ) in words:  # in format 1, one with an id is a plain message between two packs
                     client.send(TOPIC, f"{word:100}", id=word if word.endswith("00") else None)
                 client.flush()
             except PublishError as error:

@@ -175,7 +175,9 @@ class Erasure(Messages):
         rng, cluster = self.run.rng, self.run.cluster
         payloads = [rng.randbytes(48) for _ in range(rng.choice((3, 200)))]
         payloads[0] += rng.randbytes(rng.choice(_SIZES))
-        sent = signed_pack(LaneSigner(SigningKey.generate(), topic_namespace(ROOM)), *payloads)
+        is_switched = all("pack_format = 2" in x.config.read_text() for x in cluster.relays)
+        signer = LaneSigner(SigningKey.generate(), topic_namespace(ROOM))
+        sent = signed_pack(signer, *payloads, version=rng.choice((1, 2)) if is_switched else 1)
 
         def is_stored(relay: Relay) -> bool:
             with suppress(LuxRelayError), connect(relay.gateway, cluster.token).client() as raw:

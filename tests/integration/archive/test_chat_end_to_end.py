@@ -40,13 +40,13 @@ def archived(out):
     for row in (
         DeltaTable(out / "messages").to_pyarrow_dataset().to_table(columns=columns).to_pylist()
     ):
-        blob = row["blob"] or row["remainder"]
+        blob = row["remainder"] or row["blob"]
         _, is_pack, body = blob.partition(b"\xfflux.pack.1\x00")
         if not is_pack:
             found[blob] += 1
             continue
-        count = int.from_bytes(body[:2])
-        ends, data = struct.unpack_from(f">{count}I", body, 3), body[3 + 4 * count :]
+        count, width = struct.unpack_from(">HB", body)
+        ends, data = struct.unpack_from(f">{count}I", body, 3), body[3 + 4 * count * width :]
         cells = enumerate(data[start:end] for start, end in pairwise((0, *ends)))
         found.update(cell for index, cell in cells if index not in (row["omitted"] or ()))
     return found

@@ -19,10 +19,6 @@ pytestmark = pytest.mark.slow
 def relays(tmp_path, eventually):
     words = ["cluster", "init", "--relays", "2", "--queue", f"{TOPIC}={GROUP}"]
     assert main([*words, "--out", str(tmp_path / "cluster")]) == 0
-    for path in tmp_path.glob("cluster/*/relay.toml"):
-        path.write_text(
-            path.read_text().replace("packs = true", "packs = true\npack_format = 2", 1)
-        )
     with closing(Relays(tmp_path / "cluster", eventually)) as cluster:
         cluster.start(1, 2)
         yield cluster

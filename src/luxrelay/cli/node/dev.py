@@ -49,6 +49,7 @@ name = "dev"
 data_dir = "data"
 log_level = "warning"
 packs = true
+pack_format = 2
 
 [store]
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from luxrelay.base.settings.load import REPEATED
 from luxrelay.base.settings.template import commented_tables, toml_value
+from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.node.config.settings import KEYS, PROFILES
 
 
@@ -19,7 +20,12 @@ def commented_file(profile: str, topics: Sequence[str] = ()) -> str:
     lines += commented_tables(
         (each for each in KEYS if each.section not in REPEATED),
         PROFILES[profile],
-        {"node.data_dir": "data", "node.profile": profile, "node.packs": True},
+        {
+            "node.data_dir": "data",
+            "node.profile": profile,
+            "node.packs": True,
+            "node.pack_format": NEWEST_FORMAT,
+        },
     )
     for topic in topics:
         lines += ["", "[[namespace]]", f"content_topic = {toml_value(topic)}"]

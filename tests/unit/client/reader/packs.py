@@ -43,7 +43,7 @@ class PackedHistory(History):
     def _signed(self, number, time_ms):
         count = self._draws.randint(2, 5)
         records = [b"%d" % x for x in range(count)]
-        made = signed_pack(self.signers[number], *records, time_ms=time_ms)
+        made = signed_pack(self.signers[number], *records, time_ms=time_ms, version=1 + number % 2)
         header = MsgHeader.decode(made.header)
         self.counts[header] = count
         times = {"received_at": time_ms, "expires_at": 2**50}
