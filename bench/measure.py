@@ -24,6 +24,7 @@ PARTS = {
     "defaults": ("client.defaults",),
     "shapes": ("client.shapes",),
     "release": ("client.release", "client.packs release"),
+    "records": ("client.records",),
     "packs": ("client.packs rates",),
     "payloads": ("client.payloads",),
     "speedups": ("client.packs speedups",),
@@ -59,7 +60,7 @@ PARTS = {
 """Each part's programs, as modules of this package, with their arguments."""
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "footprint", "large-store",
-    "spark-reads", "pipeline", "release", "speedups", "store-size", "whole",
+    "spark-reads", "pipeline", "records", "release", "speedups", "store-size", "whole",
 }  # fmt: skip
 """Parts that are measured only when they are named: each takes about ten minutes or more."""
 TIMEOUT_S = 5_400

@@ -182,11 +182,14 @@ def start_ready(relay: RelayProcess) -> str:
 
 
 @contextmanager
-def our_servers(folder: Path, *, replicated: bool, source: Path | None = None) -> Iterator[Ours]:
+def our_servers(
+    folder: Path, *, replicated: bool, source: Path | None = None, pattern: str = ""
+) -> Iterator[Ours]:
     """Run the three relays that ``luxrelay cluster init`` writes, or the first without peers."""
     command = [sys.executable, "-m", "luxrelay", "cluster", "init", "--out", str(folder)]
     command += ["--port", str(free_port()), *(f"--topic=/bench/1/{each}" for each in TOPICS)]
     command += [] if replicated else ["--relays=2", "--pattern=/bench/**"]
+    command += [f"--pattern={pattern}"] if pattern else []
     relays = [RelayProcess(folder / f"relay-{x}", source) for x in ("123" if replicated else "1")]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=relays[0].variables)
     if not replicated:

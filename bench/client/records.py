@@ -1,0 +1,205 @@
+"""The CPU time of a record in the shapes that applications send, beside the last release.
+
+Each tree runs its own client against its own three relays, with the files of ``cluster init`` and
+no option. A row has the CPU time of the clients and the relays together. It includes the third
+copy, and leaves out a client's start and what the relays use while idle. The trees take turns for
+each shape, since the machine's speed changes within minutes.
+
+Prints one JSON line a result; its ratio is this tree's time over the release's.
+Usage: ``python -m bench.client.records [SHAPE ...] [--rounds 3] [--scale 1]``
+"""
+
+import json
+import math
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from bench.support.last_release import RELEASE, ROOT, unpack_release
+from bench.support.rounds import median_round
+from bench.support.systems import WAIT_S, Figure, Ours, our_servers, parse_options, servers_cpu_s
+
+PROGRAM = Path(__file__).with_name("records_client.py")
+STEP_S = 0.5
+SETTLE_STEPS = 10
+
+
+class Shape(NamedTuple):
+    """What `PROGRAM` sends, and who then takes it."""
+
+    records: int
+    """Of each sender."""
+    options: str = ""
+    size_bytes: int = 0
+    """0 for lines of JSON of about 130 bytes."""
+    is_random: bool = False
+    topics: int = 1
+    per_s: float = math.inf
+    senders: int = 1
+    taker: str = ""
+    release_part: int = 1
+    """The release sends this many times fewer records, or it would take minutes."""
+
+
+SHAPES = {
+    "plain": Shape(400_000, taker="read"),
+    "key-file": Shape(400_000, "key-file"),
+    "async": Shape(400_000, "async"),
+    "id": Shape(400_000, "id", taker="read", release_part=100),
+    "key-and-id": Shape(400_000, "key-and-id", taker="read", release_part=100),
+    "attributes": Shape(200_000, "attributes", taker="read"),
+    "1kB": Shape(50_000, size_bytes=1000),
+    "10kB": Shape(5000, size_bytes=10_000, taker="read"),
+    "100kB": Shape(500, size_bytes=100_000, taker="read"),
+    "random": Shape(200_000, size_bytes=130, is_random=True, taker="read"),
+    "random-10kB": Shape(5000, size_bytes=10_000, is_random=True, taker="read"),
+    "steady-500": Shape(2500, per_s=500),
+    "steady-5000": Shape(25_000, per_s=5000),
+    "steady-20000": Shape(100_000, per_s=20_000),
+    "8-senders": Shape(1250, per_s=250, senders=8),
+    "group": Shape(30_000, taker="work"),
+    "100-topics": Shape(100_000, topics=100),
+    "2000-topics": Shape(100_000, topics=2000, release_part=10),
+}
+AIMS = {"plain": 0.4}
+OTHER_AIM = 0.5
+
+
+class Tree:
+    """A package's relays, and clients of the same package."""
+
+    def __init__(self, source: Path, relays: Ours, folder: Path, *, is_release: bool) -> None:
+        self._relays = relays
+        self._folder = folder
+        self._is_release = is_release
+        self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
+        self._idle_cores = min(self._cores() for _ in range(SETTLE_STEPS))
+
+    def _cores(self) -> float:
+        before = servers_cpu_s(self._relays.pids)
+        time.sleep(STEP_S)
+        return (servers_cpu_s(self._relays.pids) - before) / STEP_S
+
+    def figures(self, name: str, topic: str, scale: float) -> Iterator[tuple[str, Figure]]:
+        """Yield the rows of a shape."""
+        shape = SHAPES[name]
+        part = shape.release_part if self._is_release else 1
+        job = shape._asdict() | {
+            "records": math.ceil(scale * shape.records / part),
+            "relays": self._relays.addresses,
+            "token": self._relays.token,
+            "topic": topic,
+            "has_keys": not self._is_release,
+        }
+        sent = self._run(job | {"role": "send"}, shape.senders)
+        if shape.taker != "work":
+            yield name, sent
+        if shape.taker:
+            yield f"{name}, {shape.taker}", self._run(job | {"role": shape.taker}, 1)
+
+    def _run(self, job: dict[str, Any], count: int) -> Figure:
+        with ExitStack() as stack:
+            clients = [stack.enter_context(self._client()) for _ in range(count)]
+            for client in clients:
+                _tell(client, json.dumps(job))
+            for client in clients:
+                _hear(client)
+            self._settle()
+            began = time.monotonic()
+            relays_s = -servers_cpu_s(self._relays.pids)
+            for client in clients:
+                _tell(client, "go")
+            clients_s = sum(float(_hear(client)) for client in clients)
+            took_s = time.monotonic() - began
+            self._settle()
+            relays_s += servers_cpu_s(self._relays.pids)
+            relays_s -= self._idle_cores * (time.monotonic() - began)
+            for client in clients:
+                client.communicate(timeout=WAIT_S)
+        records = count * job["records"]
+        return Figure(records / took_s, 1e6 * clients_s / records, 1e6 * relays_s / records)
+
+    def _client(self) -> subprocess.Popen[str]:
+        return subprocess.Popen(
+            [sys.executable, "-P", str(PROGRAM)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=self._folder,
+            env=self._variables,
+        )
+
+    def _settle(self) -> None:
+        """Wait until the relays are about idle."""
+        for _ in range(SETTLE_STEPS):
+            if self._cores() < self._idle_cores + 0.1:
+                return
+
+
+def _tell(client: subprocess.Popen[str], line: str) -> None:
+    print(line, file=client.stdin, flush=True)
+
+
+def _hear(client: subprocess.Popen[str]) -> str:
+    assert client.stdout is not None
+    return client.stdout.readline() or sys.exit("a client has failed")
+
+
+def total_us(figure: Figure) -> float:
+    """Return the CPU time of a record in all processes."""
+    return figure.client_us + figure.servers_us
+
+
+def described(figure: Figure) -> str:
+    """Return the parts of a figure."""
+    parts = f"clients {figure.client_us:,.1f}, relays {figure.servers_us:,.1f}"
+    return f"{parts}; {figure.rate:,.0f} records/s"
+
+
+def result(name: str, rounds: list[tuple[Figure, Figure]]) -> dict[str, Any]:
+    """Return the row of the round whose ratio is the median."""
+    ours, theirs = median_round(rounds, total_us)
+    return {
+        "part": "records",
+        "name": name,
+        "value": total_us(ours),
+        "unit": "µs of all processes' CPU",
+        "against": f"{RELEASE}: {total_us(theirs):,.1f} ({described(theirs)})",
+        "ratio": total_us(ours) / total_us(theirs),
+        "aim": AIMS.get(name, OTHER_AIM),
+        "cpu_us": described(ours),
+    }
+
+
+def main() -> None:
+    """Measure and print."""
+    options = parse_options("the CPU time of a record, beside the last release", SHAPES)
+    with ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        trees = []
+        for number, source in enumerate((ROOT / "src", unpack_release(home))):
+            folder = home / str(number)
+            servers = our_servers(folder, replicated=True, source=source, pattern="/records/**")
+            trees.append(Tree(source, stack.enter_context(servers), folder, is_release=number > 0))
+        for name in options.shapes:
+            rounds: dict[str, list[tuple[Figure, Figure]]] = defaultdict(list)
+            for number in range(options.rounds):
+                order = -1 if number % 2 else 1
+                topic = f"/records/{name}/{number}"
+                found = [dict(tree.figures(name, topic, options.scale)) for tree in trees[::order]]
+                ours, theirs = found[::order]
+                for row, figure in ours.items():
+                    rounds[row].append((figure, theirs[row]))
+            for row, pairs in rounds.items():
+                print(json.dumps(result(row, pairs)), flush=True)
+
+
+if __name__ == "__main__":
+    main()

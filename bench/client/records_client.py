@@ -1,0 +1,155 @@
+"""One client of `records`. It runs on the last release too, so it uses only public names.
+
+It reads its job as a line of JSON, prints a line once it is connected, waits for a line, works, and
+prints its CPU time in seconds.
+"""
+
+import asyncio
+import json
+import math
+import random
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count, cycle, islice
+from types import SimpleNamespace
+
+from luxrelay import AsyncClient, Client
+
+DISTINCT_BYTES = 4_000_000
+"""More than a compressor looks back."""
+
+
+def payloads(job: SimpleNamespace) -> list[bytes]:
+    """Return the payloads that are sent in turn."""
+    draw = random.Random(1)
+    if job.is_random:
+        data = draw.randbytes(DISTINCT_BYTES)
+    else:
+        lines = [order(number, draw) for number in range(DISTINCT_BYTES // 130)]
+        if not job.size_bytes:
+            return lines
+        data = b"\n".join(lines)
+    size = job.size_bytes
+    return [data[at : at + size] for at in range(0, len(data) - size, size)]
+
+
+def order(number: int, draw: random.Random) -> bytes:
+    """Return a line of JSON of about 130 bytes."""
+    fields = {
+        "order": number,
+        "customer": f"c{draw.randrange(10**5)}",
+        "status": draw.choice(["new", "paid", "shipped"]),
+        "cents": draw.randrange(10**5),
+        "trace": draw.randbytes(16).hex(),
+        "at": 1_800_000_000_000 + number,
+    }
+    return json.dumps(fields).encode()
+
+
+def calls(job: SimpleNamespace) -> tuple[list[str], Iterator[tuple[int, str, bytes]]]:
+    """Return the topics, and the number, topic and payload of each record."""
+    topics = [f"{job.topic}/{number}" for number in range(job.topics)]
+    return topics, zip(range(job.records), cycle(topics), cycle(payloads(job)), strict=False)
+
+
+@contextmanager
+def measured() -> Iterator[None]:
+    """Run a block when the benchmark says so, and report its CPU time."""
+    print("ready", flush=True)
+    sys.stdin.readline()
+    began = time.process_time()
+    yield
+    print(time.process_time() - began, flush=True)
+
+
+def send(job: SimpleNamespace) -> None:
+    """Send the records, each with one call."""
+    if job.options == "async":
+        asyncio.run(send_async(job))
+        return
+    topics, records = calls(job)
+    key = "sender.pem" if job.options == "key-file" else None
+    with Client(job.relays, job.token, key=key) as client:
+        for topic in topics:
+            client.send(topic, b"first")
+        client.flush()
+        with measured():
+            send_all(client, job, records if math.isinf(job.per_s) else paced(records, job.per_s))
+            client.flush()
+
+
+def send_all(
+    client: Client, job: SimpleNamespace, records: Iterator[tuple[int, str, bytes]]
+) -> None:
+    """Run the loop that an application would have for the shape."""
+    if job.options == "key-and-id" and job.has_keys:
+        for number, topic, payload in records:
+            client.send(topic, payload, key=f"c{number % 9973}", id=f"order-{number}")
+    elif job.options in {"id", "key-and-id"}:
+        for number, topic, payload in records:
+            client.send(topic, payload, id=f"order-{number}")
+    elif job.options == "attributes":
+        for number, topic, payload in records:
+            client.send(topic, payload, attributes={"type": "order", "trace": f"{number:032x}"})
+    else:
+        for _, topic, payload in records:
+            client.send(topic, payload)
+
+
+def paced[Item](items: Iterator[Item], per_s: float) -> Iterator[Item]:
+    """Yield items at a rate, with pauses of at least a millisecond."""
+    began = time.monotonic()
+    for number, item in enumerate(items):
+        if (early_s := began + number / per_s - time.monotonic()) > 0:
+            time.sleep(max(early_s, 0.001))
+        yield item
+
+
+async def send_async(job: SimpleNamespace) -> None:
+    """Send from `AsyncClient`."""
+    topics, records = calls(job)
+    async with AsyncClient(job.relays, job.token) as client:
+        await client.publish(topics[0], b"first")
+        with measured():
+            for _, topic, payload in records:
+                await client.send(topic, payload)
+            await client.flush()
+
+
+def read(job: SimpleNamespace) -> None:
+    """Read and compare the records, and look at the fields that they were sent with."""
+    topics, records = calls(job)
+    has_keys = job.options == "key-and-id" and job.has_keys
+    has_ids = job.options in {"id", "key-and-id"}
+    has_attributes = job.options == "attributes"
+    with Client(job.relays, job.token) as client, measured():
+        messages = islice(client.subscribe(topics[0]), 1, None)
+        for (_, _, payload), message in zip(records, messages, strict=False):
+            if (
+                message.payload != payload
+                or (has_keys and not message.key)
+                or (has_ids and not message.id)
+                or (has_attributes and not message.attributes)
+            ):
+                sys.exit("a record is missing, changed or out of order")
+
+
+def work(job: SimpleNamespace) -> None:
+    """Run the records as the jobs of a group."""
+    numbers = count()
+    stop = threading.Event()
+
+    def handle(_job: object) -> None:
+        if next(numbers) == job.records:
+            stop.set()
+
+    with Client(job.relays, job.token) as client, measured():
+        client.work(f"{job.topic}/0", handle, group="workers", stop=stop)
+
+
+if __name__ == "__main__":
+    given = SimpleNamespace(**json.loads(sys.stdin.readline()))
+    {"send": send, "read": read, "work": work}[given.role](given)
