@@ -48,6 +48,7 @@ from luxrelay.client.core.senders import addresses
 from luxrelay.client.core.topics import name_or_id, namespace_of
 from luxrelay.client.io.credentials import TokenCallback
 from luxrelay.client.io.failover import ask_first_firm
+from luxrelay.client.io.flags import has_just_turned
 from luxrelay.client.io.references import alias
 from luxrelay.client.io.tasks import running_task
 from luxrelay.client.part import ClientPart, OpensOnUse
@@ -255,7 +256,8 @@ class AsyncClient(OpensOnUse):
                 this payload is not queued.
             ClientArgumentError: the payload is too large, or the client is not open.
         """
-        await self._core.runtime.share()
+        if not has_just_turned():  # looking for a cancellation takes longer than all the rest
+            await self._core.runtime.share()
         self._require_open()
         blob = self._wrapper.queued(
             as_bytes(payload), ciphertext, attributes, id, delay_s, key, deleted

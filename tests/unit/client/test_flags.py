@@ -6,7 +6,7 @@ import math
 import anyio
 import pytest
 
-from luxrelay.client.io.flags import new_flag, share_loop
+from luxrelay.client.io.flags import has_just_turned, new_flag, share_loop
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
@@ -44,12 +44,14 @@ def test_a_cancelled_wait_leaves_the_others_waiting():
     assert (type(first), second) == (asyncio.CancelledError, True)
 
 
+@pytest.mark.parametrize("skips", [False, True])
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_a_task_that_never_waits_can_be_cancelled(backend):
+def test_a_task_that_never_waits_can_be_cancelled(backend, skips):
     async def main():
         with anyio.move_on_after(0.01) as scope:
             for _ in range(10**7):
-                await share_loop()
+                if not (skips and has_just_turned()):
+                    await share_loop()
         return scope.cancelled_caught
 
     assert anyio.run(main, backend=backend)

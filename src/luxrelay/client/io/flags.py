@@ -120,6 +120,14 @@ def new_flag() -> Flag:
     return AsyncioFlag() if (trio := running_trio()) is None else _TrioFlag(trio)
 
 
+def has_just_turned() -> bool:
+    """Return whether a call may skip `share_loop`; a cancellation then waits for a later call."""
+    if running_trio() is not None or (waits := _Waits.last) is None:
+        return False
+    loop = asyncio.get_running_loop()
+    return waits.loop() is loop and loop.time() - waits.turned_at < _SLICE_S
+
+
 async def share_loop() -> None:
     """Implement `ports.Runtime.share`; trio's users expect a checkpoint in every call."""
     if (trio := running_trio()) is not None:
