@@ -27,6 +27,7 @@ from bench.support.rounds import median_round
 from bench.support.systems import WAIT_S, Figure, Ours, our_servers, parse_options, servers_cpu_s
 
 PROGRAM = Path(__file__).with_name("records_client.py")
+IDLE_S = 8.0
 STEP_S = 0.5
 SETTLE_STEPS = 10
 
@@ -80,12 +81,13 @@ class Tree:
         self._folder = folder
         self._is_release = is_release
         self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
-        self._idle_cores = min(self._cores() for _ in range(SETTLE_STEPS))
+        time.sleep(IDLE_S)  # the work of the start
+        self._idle_cores = self._cores(IDLE_S)
 
-    def _cores(self) -> float:
+    def _cores(self, span_s: float) -> float:
         before = servers_cpu_s(self._relays.pids)
-        time.sleep(STEP_S)
-        return (servers_cpu_s(self._relays.pids) - before) / STEP_S
+        time.sleep(span_s)
+        return (servers_cpu_s(self._relays.pids) - before) / span_s
 
     def figures(self, name: str, topic: str, scale: float) -> Iterator[tuple[str, Figure]]:
         """Yield the rows of a shape."""
@@ -139,7 +141,7 @@ class Tree:
     def _settle(self) -> None:
         """Wait until the relays are about idle."""
         for _ in range(SETTLE_STEPS):
-            if self._cores() < self._idle_cores + 0.1:
+            if self._cores(STEP_S) < self._idle_cores + 0.1:
                 return
 
 
