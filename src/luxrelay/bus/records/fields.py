@@ -32,6 +32,7 @@ BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
 """Makes an envelope of a cell of format 1."""
 RECORD_KIND: Final = "R"
 DELETION_KIND: Final = "D"
+_RECORD_BYTE: Final = RECORD_KIND.encode()
 _SHORT_BYTES: Final = ID_BYTES_MAX
 _FEW_PARTS: Final = ATTRIBUTES_MAX
 """A cell within both of these breaks no limit, so nothing else has to be measured."""
@@ -101,6 +102,16 @@ def decode_fields(cell: bytes) -> Fields:
         return Fields({})
     envelope = found[0]
     return Fields(envelope.attributes, None, envelope.key, envelope.deleted)
+
+
+def id_and_key(cell: bytes) -> list[str] | None:
+    """Return the two, either perhaps empty, of a cell that says no more; None if it may."""
+    if len(cell) > _SHORT_BYTES or not cell.startswith(_RECORD_BYTE) or cell.count(0) != 1:
+        return None
+    try:
+        return cell[1:].decode().split("\0")
+    except UnicodeDecodeError:
+        return None
 
 
 def _decode_text(cell: bytes) -> Fields | None:

@@ -85,13 +85,19 @@ class PackHead(NamedTuple):
         """Return the records of its blob, which has no KZG proofs; None if they are malformed."""
         if self.body is not None:
             return decode_body(blob[self.payload_at + BODY_AT :], self.body, self.records)
-        ends_at = self.payload_at + ENDS_AT
-        ends = struct.unpack_from(f">{self.records * self.width}I", blob, ends_at)
-        data = blob[ends_at + END_BYTES * len(ends) :]
-        if ends[-1] != len(data) or list(ends) != sorted(ends):
+        if (ends := _ends(self, blob)) is None:
             return None
+        data = blob[len(blob) - ends[-1] :]
         values = [data[start:end] for start, end in pairwise((0, *ends))]
         return values[: self.records], values[self.records :] or None
+
+
+def _ends(head: PackHead, blob: bytes) -> tuple[int, ...] | None:
+    """Return the ends of a pack of format 1, if they are well-formed."""
+    ends_at = head.payload_at + ENDS_AT
+    ends = struct.unpack_from(f">{head.records * head.width}I", blob, ends_at)
+    is_whole = ends_at + END_BYTES * len(ends) + ends[-1] == len(blob)
+    return ends if is_whole and list(ends) == sorted(ends) else None
 
 
 def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
@@ -138,8 +144,9 @@ def is_pack(blob: bytes) -> bool:
 
 
 def record_count(blob: bytes) -> int:
-    """Return `stated_count` of a whole blob without KZG proofs."""
-    return stated_count(blob, len(blob))
+    """Return the records of a blob without KZG proofs; in format 2, those that it states."""
+    head = pack_head(blob)
+    return 1 if head is None or (head.body is None and not _ends(head, blob)) else head.records
 
 
 def stated_count(start: bytes, size: int) -> int:

@@ -1,8 +1,8 @@
 """`TopicMessage`, which the application gets, and `MessageSource`, which makes it.
 
 A signed message gives one `TopicMessage`, or as a pack one for each record. A loop over records
-must cost about a microsecond for each, so a record's header, and all that its cell says, are made
-when they are first read.
+must cost about a microsecond for each, so a record's header and attributes are made when they are
+first read.
 """
 
 from collections.abc import Awaitable, Generator, Mapping, Sequence
@@ -16,7 +16,7 @@ from luxrelay.bus.header import header_with_id
 from luxrelay.bus.model.history import cursor_of
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
-from luxrelay.bus.records.fields import Fields, Row, decode_fields
+from luxrelay.bus.records.fields import Fields, Row, decode_fields, id_and_key
 from luxrelay.bus.records.pack import record_id, rows_of
 from luxrelay.client.core.proof_file import ProofParts
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
@@ -264,14 +264,19 @@ class MessageSource:
         made.packed = self.is_pack
         made.index = index
         made._source = self._without_rows or self  # noqa: SLF001
-        if cell:
-            made._cell = cell  # noqa: SLF001
-        else:
+        if not cell:
             own = self._plain or _NO_ENVELOPE
             made.attributes = own.attributes or {}
             made.id = own.id
             made.key = own.key
             made.deleted = own.deleted
+        elif usual := id_and_key(cell):  # cheaper now than the way through `__getattr__`
+            made.attributes = {}
+            made.id = usual[0] or None
+            made.key = usual[1] or None
+            made.deleted = False
+        else:
+            made._cell = cell  # noqa: SLF001
         if not self.is_pack:
             made.header = self.header
         made.__class__ = kind

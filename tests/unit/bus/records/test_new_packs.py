@@ -30,6 +30,7 @@ from luxrelay.bus.records.pack import (
 )
 from luxrelay.bus.records.packer import Packer
 from luxrelay.bus.records.record import records_of
+from luxrelay.client.core.message import MessageSource
 from luxrelay.errors import BusArgumentError, ProofError
 
 KEY = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
@@ -147,6 +148,21 @@ def test_the_size_of_a_compressed_pack_is_rounded_and_bounds_its_expansion():
     assert rows_of(blob) == [(bytes(500_000), b"")]
 
 
+def test_a_pack_that_states_too_large_an_expansion_is_not_expanded():
+    without_padding = new_pack(([bytes(500_000) + b"end"], None), compress=True)[:1000]
+    assert (rows_of(without_padding), expanded_size(without_padding)) == (None, 1000)
+
+
+def test_no_damaged_pack_stops_a_reader():
+    rng = random.Random(1)
+    for compress in (False, True):
+        blob = new_pack((events(30), [b"Rid\0key\0a\0b"] * 30), compress=compress)
+        for _ in range(500):
+            damaged = bytearray(blob)
+            damaged[rng.randrange(rng.choice((60, len(blob))))] = rng.randrange(256)
+            assert 1 <= len(records_of(bytes(damaged))) <= record_count(bytes(damaged))
+
+
 def test_a_frame_that_does_not_expand_is_one_plain_record():
     blob = new_pack((events(100), None), compress=True).replace(b"\x28\xb5\x2f\xfd", bytes(4))
     assert (record_count(blob), rows_of(blob), len(records_of(blob))) == (100, None, 1)
@@ -205,7 +221,10 @@ def test_a_cell_takes_just_what_an_envelope_takes(attributes, job_id, key, delet
         with pytest.raises(BusArgumentError):
             encode_fields(*fields)
     else:
-        assert decode_fields(encode_fields(*fields)) == fields
+        cell = encode_fields(*fields)
+        assert decode_fields(cell) == fields
+        (read,) = MessageSource(None, new_pack(([b""], [cell])), "", "").messages()
+        assert (read.attributes, read.id, read.key, read.deleted) == fields
         assert unwrap(head)[0] == fields.envelope()
 
 
