@@ -14,6 +14,9 @@ handled before anything is opened, and a second one ends the process at once.
 Source: docs/development/architecture.md; LP-6490.
 """
 
+# Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
+from __future__ import annotations
+
 import logging
 import os
 import random
