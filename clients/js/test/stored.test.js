@@ -36,7 +36,9 @@ async function relayOn(t, release, folder) {
   return { gateway, client, store, expected };
 }
 
-for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"]) {
+const WITH_FLEET = ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2", "4631d4eb"];
+
+for (const release of ["e2253339", ...WITH_FLEET]) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {
     const { gateway, client, store } = await relayOn(t, release, "applications");
 
@@ -49,7 +51,7 @@ for (const release of ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3
   });
 }
 
-for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"]) {
+for (const release of WITH_FLEET) {
   test(`positions of ${release} go on after most of their lanes have expired`, async (t) => {
     const { client, store, expected } = await relayOn(t, release, "fleet");
 
@@ -61,3 +63,16 @@ for (const release of ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9
     await client.close();
   });
 }
+
+test("a position of 4631d4eb goes on inside a partly erased pack", async (t) => {
+  const { client, store, expected } = await relayOn(t, "4631d4eb", "records");
+  const unread = [...expected.ids.keys()].filter((each) => each >= expected.read && !expected.erased.includes(each));
+
+  const subscriber = await client.subscribe("/logs/1/app", { store });
+  const texts = await take(subscriber, unread.length).finally(() => client.close());
+
+  assert.deepEqual(
+    texts,
+    unread.map((each) => `line ${each}`),
+  );
+});

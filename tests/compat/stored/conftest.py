@@ -16,8 +16,9 @@ import pytest
 from luxrelay.cli.main import main
 from luxrelay.node.folder import read_runtime
 
+from .recorded import RELEASES
+
 HERE = Path(__file__).parent
-RELEASES = sorted(path.name.partition(".")[0] for path in (HERE / "fixtures").glob("*.tar.xz"))
 shifted_clocks = runpy.run_path(str(HERE / "clock" / "sitecustomize.py"))["shifted_clocks"]
 
 

@@ -5,13 +5,11 @@ import pytest
 from luxrelay.client import Client, connect
 from luxrelay.errors import ClientRefusedError, PublishError
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize(
-        "stored",
-        ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
-        indirect=True,
-    ),
+    stored_since("e2253339"),
 ]
 JOBS, CLUB, ROOM = "/jobs/1/work", "/club/1/talk", "/chat/1/room"
 

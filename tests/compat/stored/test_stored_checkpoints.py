@@ -8,6 +8,8 @@ from planned_stream import PlannedStream, last_offset
 from luxrelay.client import Client
 from luxrelay.sync import RelaySyncClient
 
+from .recorded import stored_since
+
 pytestmark = pytest.mark.slow
 JOBS, ROOM, LASTING = "/jobs/1/work", "/chat/1/room", "/fleet/1/lasting"
 
@@ -53,11 +55,7 @@ def test_the_archives_offset_goes_on_and_shrinks(stored, eventually, monkeypatch
         assert ([text for _, text in read(stream, relay)], stream.position.lost) == (["back"], 0)
 
 
-@pytest.mark.parametrize(
-    "stored",
-    ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
-    indirect=True,
-)
+@stored_since("f31dd203")
 def test_the_offsets_of_a_topic_and_a_pattern_go_on_and_shrink(stored, eventually, monkeypatch):
     """An offset without dates names fifteen lanes of the first day, which go at once."""
     monkeypatch.chdir("fleet")

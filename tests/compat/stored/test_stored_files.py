@@ -14,6 +14,8 @@ from luxrelay.keyfile import read_key_file
 from luxrelay.spark.source.segment_files import read_segment
 from luxrelay.testing.wire import Wire
 
+from .recorded import releases_since, stored_since
+
 TOPIC = "/chat/1/room"
 
 
@@ -38,7 +40,7 @@ def test_a_store_is_whole_and_takes_more(stored, cli, folder):
     """After an orderly stop, and after SIGKILL."""
     assert len(stored.messages) == 14
     held = stored.messages
-    if folder == "killed" and stored.release in {"72fc6e31", "625272d3", "e0d429f9", "68c428c2"}:
+    if folder == "killed" and stored.release in releases_since("72fc6e31"):
         # The relay was killed before it had saved the topic's name.
         held = [{k: v for k, v in line.items() if k != "topic"} for line in held]
     assert exported(cli, folder) == held
@@ -84,20 +86,7 @@ def test_segments_are_read_beside_new_ones(stored, cli, kind):
         ] == [(each["header"], each["blob"], each["receivedAt"]) for each in stored.messages]
 
 
-@pytest.mark.parametrize(
-    "stored",
-    [
-        "ba98f2a9",
-        "e2253339",
-        "f31dd203",
-        "5c3ce7e3",
-        "72fc6e31",
-        "625272d3",
-        "e0d429f9",
-        "68c428c2",
-    ],
-    indirect=True,
-)
+@stored_since("ba98f2a9")
 def test_a_proof_holds(stored, cli):
     """And today's proof of the same message is the same file."""
     verified = json.loads(cli("verify", "proof.json", "--json"))

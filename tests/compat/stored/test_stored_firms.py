@@ -10,9 +10,11 @@ from ports import held_port
 
 from luxrelay.client import Client
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["625272d3", "e0d429f9", "68c428c2"], indirect=True),
+    stored_since("625272d3"),
 ]
 ROOM = "/chat/1/room"
 
@@ -60,8 +62,9 @@ def test_a_relay_dials_the_peer_that_it_remembers(stored, eventually):
         path = Path("firms", name)
         path.write_text(path.read_text().replace(old, address))
     for path in Path("firms/seed/relay.toml"), Path("firms/joiner/relay.toml"):
-        # The upgrade step for a relay of the open network without `bootstrap`.
-        path.write_text(path.read_text().replace("[gossip]\n", "[gossip]\nopen = true\n"))
+        # 0.8.0's upgrade step for a relay of the open network without `bootstrap`.
+        if "open = true" not in (text := path.read_text()):
+            path.write_text(text.replace("[gossip]\n", "[gossip]\nopen = true\n"))
 
     def meshes():
         with urlopen(f"http://{joiner.http}/status", timeout=60) as answer:

@@ -10,13 +10,11 @@ from luxrelay.client import Client, Displaced, Group, Live, RelayClient, connect
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.folder import DataFolder
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize(
-        "stored",
-        ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
-        indirect=True,
-    ),
+    stored_since("f31dd203"),
 ]
 JOBS, CLUB, ROOM, NOTES = "/jobs/1/work", "/club/1/talk", "/chat/1/room", "/visits/1/notes"
 

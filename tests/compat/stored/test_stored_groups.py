@@ -7,6 +7,8 @@ import pytest
 from luxrelay.client import Client
 from luxrelay.node.core.groups.storage.file import GroupFile, read_group
 
+from .recorded import stored_since
+
 pytestmark = pytest.mark.slow
 JOBS, NOTES = "/jobs/1/work", "/visits/1/notes"
 
@@ -41,11 +43,7 @@ def jobs(*numbers):
     return [f"job {number}" for number in numbers]
 
 
-@pytest.mark.parametrize(
-    "stored",
-    ["e2253339", "f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"],
-    indirect=True,
-)
+@stored_since("e2253339")
 @pytest.mark.parametrize("in_time", [True, False], ids=["finished", "expired"])
 def test_groups_go_on_and_drop_their_lanes(stored, eventually, monkeypatch, in_time):
     """If the upgrade comes too late for the waiting jobs, each counts as expired first."""

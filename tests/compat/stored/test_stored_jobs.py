@@ -7,11 +7,11 @@ import pytest
 from luxrelay.client import Client
 from luxrelay.errors import ClientRefusedError, PublishError
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize(
-        "stored", ["5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2"], indirect=True
-    ),
+    stored_since("5c3ce7e3"),
 ]
 JOBS, ROOM = "/jobs/1/work", "/chat/1/room"
 

@@ -7,11 +7,11 @@ import pytest
 
 from luxrelay.client import Client
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize(
-        "stored", ["72fc6e31", "625272d3", "e0d429f9", "68c428c2"], indirect=True
-    ),
+    stored_since("72fc6e31"),
 ]
 LOG, JOBS, ROOM = "/logs/1/app", "/jobs/1/work", "/chat/1/room"
 

@@ -9,9 +9,11 @@ from planned_stream import PlannedStream, last_offset
 from luxrelay.archive import stream_status
 from luxrelay.client import Client
 
+from .recorded import stored_since
+
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("stored", ["e0d429f9", "68c428c2"], indirect=True),
+    stored_since("e0d429f9"),
 ]
 ROOM, ORDERS = "/chat/1/room", "/freight/north/orders"
 

@@ -21,6 +21,8 @@ from luxrelay.client.state.position_log import parse_log
 from luxrelay.keyfile import read_key_file
 from luxrelay.sync import RelaySyncClient
 
+from .recorded import stored_since
+
 pytestmark = pytest.mark.slow
 TOPIC = "/chat/1/room"
 
@@ -123,20 +125,7 @@ def test_sub_goes_on_from_a_place_file(stored, relay, cli):
     assert json.loads(Path("place.json").read_text().splitlines()[0])["namespace"]
 
 
-@pytest.mark.parametrize(
-    "stored",
-    [
-        "ba98f2a9",
-        "e2253339",
-        "f31dd203",
-        "5c3ce7e3",
-        "72fc6e31",
-        "625272d3",
-        "e0d429f9",
-        "68c428c2",
-    ],
-    indirect=True,
-)
+@stored_since("ba98f2a9")
 def test_subscriber_and_publisher_go_on(stored, relay):
     """The relay lacks the publisher's sequence 4, which must not be signed a second time."""
     connection, read = connect(relay.gateway), list(stored.expected["read"]["position.json"])

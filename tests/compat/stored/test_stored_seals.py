@@ -12,7 +12,9 @@ import pytest
 from luxrelay.client import Client
 from luxrelay.node.store import RelayStore
 
-pytestmark = pytest.mark.parametrize("stored", ["68c428c2"], indirect=True)
+from .recorded import stored_since
+
+pytestmark = stored_since("68c428c2")
 ROOM, JOBS = "/chat/1/room", "/jobs/1/work"
 
 

@@ -26,8 +26,8 @@ policy_file = "club.policy"
 """
 KILLED_SUBSCRIBER = f"""
 import os, sys
-from luxrelay import Subscriber, connect
-with Subscriber("{JOBS}", relay=connect(sys.argv[1]), position="killed.position") as subscriber:
+from luxrelay import Client
+with Client(sys.argv[1]).subscribe("{JOBS}", position="killed.position") as subscriber:
     for _ in range(4):
         subscriber.receive(60)
     os._exit(0)
@@ -36,11 +36,11 @@ KILLED_PUBLISHER = f"""
 import os, signal, sys, time
 from base64 import b64encode
 from pathlib import Path
-from luxrelay import Publisher, connect
-with Publisher("{ROOM}", "pending.pem", relay=connect(sys.argv[1]), state="pending.json") as sender:
-    sender.publish("stored")
+from luxrelay import Client
+with Client(sys.argv[1], key="pending.pem", state={{"{ROOM}": "pending.json"}}) as sender:
+    sender.publish("{ROOM}", "stored")
     os.kill(int(sys.argv[2]), signal.SIGSTOP)
-    sender.send("pending")
+    sender.send("{ROOM}", "pending")
     while b64encode(b"pending") not in Path("pending.json").read_bytes():
         time.sleep(0.05)
     os._exit(0)
@@ -66,17 +66,16 @@ def write_policies(gateway=None):
         path.unlink()
 
 
-def write_groups(connection):
+def write_groups(gateway):
     """Of six jobs, one group has finished two, and an ordered one three."""
-    with client.Publisher(JOBS, relay=connection) as submitter:
+    with client.Client(gateway) as submitter:
         for number in range(1, 7):
-            submitter.publish(f"job {number}")
+            submitter.publish(JOBS, f"job {number}")
     ordered = client.Group("ordered", ordered=True, max_attempts=7)
     for group, count in (("packers", 2), (ordered, 3)):
-        with client.Subscriber(JOBS, group=group, relay=connection) as member:
+        with client.Client(gateway) as worker, worker.subscribe(JOBS, group=group) as member:
             for _ in range(count):
-                member.receive(60)
-                member.ack()
+                member.receive(60).ack(wait=True)
 
 
 def run(*line, timeout_s=300):
@@ -98,7 +97,7 @@ def write_applications(config):
     os.environ |= {"LUXRELAY_TOKEN": tokens["app"], "XDG_STATE_HOME": str(Path("state").absolute())}
     with relay(signal.SIGKILL) as at:
         write_policies(at["gateway"])
-        write_groups(client.connect(at["gateway"]))
+        write_groups(at["gateway"])
         run(sys.executable, "-c", KILLED_SUBSCRIBER, at["gateway"])
         run("node", Path(__file__).with_name("write_js_store.mjs"), at["gateway"])
         run(sys.executable, "-c", KILLED_PUBLISHER, at["gateway"], at["pid"])
@@ -106,10 +105,10 @@ def write_applications(config):
     shutil.copytree("data", "kept")
     with (
         relay(signal.SIGTERM) as at,
-        client.Publisher(ROOM, "remembered.pem", relay=client.connect(at["gateway"])) as sender,
+        client.Client(at["gateway"], key="remembered.pem") as sender,
     ):
         for _ in range(3):
-            sender.publish("the relay will lose this")
+            sender.publish(ROOM, "the relay will lose this")
     shutil.rmtree("data")
     Path("kept").rename("data")
     return {"tokens": tokens}

@@ -28,6 +28,7 @@ def wait_for(condition):
 
 def write_open_network(config):
     """Return the peer ids of the seed and the joiner, and the seed's address."""
+    config = config.replace("[gossip]\n", "[gossip]\nopen = true\n")
     with ExitStack() as running:
         with chdir("seed"):
             Path("relay.toml").write_text(config)

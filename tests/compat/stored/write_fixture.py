@@ -4,10 +4,11 @@
 
 Needs the history of the repository, Node, Java and the Delta jars. The script takes the commit's
 source out of git and starts itself again with that source on PYTHONPATH, so it may use only what
-every release offers, or ask first. ``expected.json`` says what the release itself read back.
+that release offers. ``expected.json`` says what the release itself read back.
+Then add the commit to ``recorded.py``.
 
-The writers use the interfaces of the releases up to 0.7.0. To record a later one, port their uses
-of `Publisher`, `Subscriber`, the command `subscribe` and the source's option `topics`.
+The writers use the interfaces of 0.8.0. Those of earlier releases are in the history, beside the
+commit that added their fixture.
 """
 
 import io
@@ -35,6 +36,7 @@ from write_fleet import write_fleet
 from write_jobs import write_jobs
 from write_logs import write_logs
 from write_periods import write_periods
+from write_records import write_records
 from write_seals import write_seals
 
 from luxrelay import channel, client
@@ -57,6 +59,17 @@ LANES = {
     "ml-dsa-87": [1],
     "hybrid": [1],
 }
+PARTS = {
+    "applications": write_applications,
+    "fleet": write_fleet,
+    "jobs": write_jobs,
+    "logs": write_logs,
+    "firms": write_firms,
+    "periods": write_periods,
+    "seals": write_seals,
+    "records": write_records,
+}
+"""The writer of each subfolder."""
 BANNED = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
 CONFIG = f"""\
 [node]
@@ -132,17 +145,17 @@ def post(address, token, path, body):
 def write_positions(gateway, token):
     """Return the slots that each reader has had."""
     printed = command(
-        *("subscribe", "--gateway", gateway, "--topic", TOPIC),
-        *("--place", "place.json", "--count", 4, "--json"),
+        "sub", TOPIC, "--gateway", gateway, "--position", "place.json", "--count", 4, "--json"
     )
     headers = [row["header"] for row in map(json.loads, printed.splitlines()) if "header" in row]
     read = {"place.json": [[each["namespaceId"], each["seq"]] for each in headers]}
-    if hasattr(client, "Subscriber"):
-        connection = client.connect(gateway, token=token)
-        with client.Subscriber(TOPIC, relay=connection, position="position.json") as subscriber:
-            headers = [subscriber.receive(60).header for _ in range(4)]
-            subscriber.ack()
-        read["position.json"] = [["0x" + each.namespace_id.hex(), each.seq] for each in headers]
+    with (
+        client.Client(gateway, token) as reader,
+        reader.subscribe(TOPIC, position="position.json") as subscriber,
+    ):
+        headers = [subscriber.receive(60).header for _ in range(4)]
+        subscriber.ack()
+    read["position.json"] = [["0x" + each.namespace_id.hex(), each.seq] for each in headers]
     return read
 
 
@@ -173,9 +186,8 @@ def write_archive(address, headers):
         cursor = json.loads(command(*query, *flags, "--limit", 3))["nextCursor"]
         rest = json.loads(command(*query, *flags, "--cursor", cursor, "--proof"))["messages"]
         pages.append({"flags": flags, "cursor": cursor, "rest": rest})
-    if " prove " in command("archive", "--help"):
-        proof = command("archive", "prove", "--out", "archive", headers[0].content_id.hex())
-        Path("proof.json").write_text(proof)
+    proof = command("archive", "prove", "--out", "archive", headers[0].content_id.hex())
+    Path("proof.json").write_text(proof)
     return pages
 
 
@@ -188,12 +200,9 @@ def write_senders(gateway, token):
         *("--wait-s", 5),
         status=1,
     )
-    if hasattr(client, "Publisher"):
-        connection = client.connect(gateway, token=token)
-        with client.Publisher(
-            TOPIC, "keys/secp256k1.pem", relay=connection, state="publisher.json"
-        ) as publisher:
-            publisher.publish(b"the relay will lose this")
+    state = {TOPIC: "publisher.json"}
+    with client.Client(gateway, token, key="keys/secp256k1.pem", state=state) as publisher:
+        publisher.publish(TOPIC, b"the relay will lose this")
 
 
 async def write_channel():
@@ -218,8 +227,8 @@ async def write_channel():
         return [await alice.send(message) for message in (b"lost", b"long" * 60_000)]
 
 
-def write_all():
-    """Fill the working directory."""
+def write_top():
+    """Write what lies outside the subfolders; return what the tests need to know of it."""
     Path("relay.toml").write_text(CONFIG)
     expected = {"writtenMs": WRITTEN_MS, "keys": write_keys(), "tokens": write_tokens()}
     app, admin = (expected["tokens"][name] for name in ("app", "admin"))
@@ -230,9 +239,8 @@ def write_all():
     with relay(signal.SIGTERM) as at:
         ban = {"peerId": BANNED, "seconds": 86_400, "reason": "a fixture"}
         post(at["admin"], admin, "/admin/v1/bans", ban)
-        if hasattr(client, "Subscriber"):  # the release that also follows at run time
-            post(at["admin"], admin, "/admin/v1/namespaces", {"contentTopic": "/chat/1/other"})
-            expected["followed"] = "/chat/1/other"
+        post(at["admin"], admin, "/admin/v1/namespaces", {"contentTopic": "/chat/1/other"})
+        expected["followed"] = "/chat/1/other"
         expected |= {"peerId": at["peer_id"], "banned": BANNED}
         expected["read"] = write_positions(at["gateway"], app)
         expected["pages"] = write_archive(at["sync"], headers)
@@ -246,20 +254,16 @@ def write_all():
     shutil.rmtree("data")
     Path("kept").rename("data")
     expected["unacknowledged"] = anyio.run(write_channel)
-    parts = (
-        ("applications", write_applications, Path(os.environ["FIXTURE_JS"]).exists()),
-        ("fleet", write_fleet, hasattr(client, "Client")),
-        ("jobs", write_jobs, hasattr(client, "Missed")),  # which came with envelopes
-        ("logs", write_logs, hasattr(client, "Withheld")),  # with packs and erasure
-        ("firms", write_firms, hasattr(client, "LogHandler")),  # with rosters
-        ("periods", write_periods, hasattr(client, "Resolution")),  # with limits and spools
-        ("seals", write_seals, " prove " in command("--help")),
-    )
-    for name, write, is_offered in parts:
-        if is_offered:
-            Path(name).mkdir()
-            with chdir(name):
-                expected[name] = write(CONFIG)
+    return expected
+
+
+def write_all():
+    """Fill the working directory."""
+    expected = write_top()
+    for name, write in PARTS.items():
+        Path(name).mkdir()
+        with chdir(name):
+            expected[name] = write(CONFIG)
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 
@@ -297,9 +301,9 @@ def main(commit):
         with tarfile.open(fileobj=io.BytesIO(source)) as packed:
             packed.extractall(work, filter="data")
         (work / "out").mkdir()
-        if (package := work / "clients" / "js").exists():
-            for step in ("ci --ignore-scripts --loglevel=error", "run --silent build"):
-                subprocess.run(["npm", *step.split()], cwd=package, check=True)  # noqa: S607
+        package = work / "clients" / "js"
+        for step in ("ci --ignore-scripts --loglevel=error", "run --silent build"):
+            subprocess.run(["npm", *step.split()], cwd=package, check=True)  # noqa: S607
         variables = {
             "PYTHONPATH": os.pathsep.join(map(str, (work / "src", HERE / "clock"))),
             "FIXTURE_JS": str(package / "dist"),

@@ -47,8 +47,8 @@ def stream(name, **options):
 
 with ArchiveSession() as session:
     for step in (
-        lambda: stream("pattern", topicPattern="{FLEET}", rows="messages"),
-        lambda: stream("topic", topics="{JOBS}"),
+        lambda: stream("pattern", subscribePattern="{FLEET}", rows="messages"),
+        lambda: stream("topic", subscribe="{JOBS}"),
         lambda: ingest(session, relays=relays, out="archive", pattern="{FLEET}", handoff=True),
     ):
         for left in reversed(range(5)):
@@ -62,10 +62,11 @@ with ArchiveSession() as session:
 KILLED_PUBLISHER = f"""
 import os, signal, sys, time
 from pathlib import Path
-from luxrelay import Publisher, connect
-with Publisher("{ROOM}", "recorded.pem", relay=connect(sys.argv[1]), replicas=2) as sender:
+from luxrelay import Client
+with Client(sys.argv[1], key="recorded.pem", replicas=2) as sender:
+    sender._call(sender._inner._lanes.open, ["{ROOM}"])  # asks for its head, and publishes nothing
     os.kill(int(sys.argv[2]), signal.SIGSTOP)
-    sender.send("recorded")
+    sender.send("{ROOM}", "recorded")
     while not any(x.is_file() and x.stat().st_size for x in Path("state").glob("*/outbox/**/*")):
         time.sleep(0.05)
     time.sleep(1)

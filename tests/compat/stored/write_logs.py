@@ -24,7 +24,7 @@ def write_packs(gateway, token, peer_id):
             for number in range(first, first + RECORDS):
                 shipper.send(LOG, f"line {number}", attributes={"offset": str(number)})
             shipper.flush()
-        Path("reader.proof").write_bytes(shipper.history(LOG, 1).messages[0].proof())
+        Path("reader.proof").write_bytes(shipper.history(LOG, 1).messages[0].proof(whole_pack=True))
     with client.Client(gateway, token, key="shipper.pem", trusted_relays=[peer_id]) as shipper:
         Path("publisher.proof").write_bytes(shipper.publish(LOG, "plain").proof("plain"))
 

@@ -268,7 +268,7 @@ def test_a_stream_fills_a_table_of_nine_columns(spark, folder, relay, source):
     assert (table.num_columns, table.num_rows) == (9, 15 if source == "luxrelay" else 14)
 
 
-@pytest.mark.parametrize("folder", ["e0d429f9", "68c428c2"], indirect=True)
+@pytest.mark.parametrize("folder", ["e0d429f9", "68c428c2", "4631d4eb"], indirect=True)
 def test_the_audit_has_the_closed_days_and_their_losses(spark, folder):
     """The archive has no gap, and fails only for the loss that its relay has reported."""
     saved = json.loads((folder / "expected.json").read_text())["periods"]["single"]["days"]
