@@ -6,6 +6,7 @@ const connectMs = Infinity, waitMs = Infinity;
 
 /** Resolves to the user's client, and to a function that gives the name of a sender. */
 export function logIn() {
+  addEventListener("hashchange", () => location.reload()); // as when the user corrects the token
   const settings = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   return settings.session ? withSession(settings) : withToken(settings);
 }
