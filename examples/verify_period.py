@@ -56,6 +56,7 @@ LINES = {
     "excerpt": {"header": (str,), "excerpt": (str,)},
     "header": {"header": (str,), "blob": (str, type(None))},
     "erased": {"erased": (str,), "first": (int,), "last": (int,)},
+    "order": {"order": (str,)},
     "end": {"end": (bool,)},
 }
 
@@ -68,6 +69,7 @@ class Run(NamedTuple):
     seqs: range
     times: range
     digest: bytes
+    sender: bytes
 
 
 class Message(NamedTuple):
@@ -118,12 +120,22 @@ class Seal:
         return time in self.period and not doubted
 
 
+class Order(NamedTuple):
+    """An erasure order that counts."""
+
+    scope: str
+    target: bytes
+    until: int
+    slot: bytes
+
+
 class Day(NamedTuple):
     """What a file has of one UTC day."""
 
     seals: list[Seal]
     messages: list[Message]
     erased: list[tuple[bytes, range]]
+    orders: list[dict[str, Any]]
 
 
 def require(holds: Any, claim: str) -> Any:
@@ -163,14 +175,18 @@ def signers_of(text: str, signatures: str) -> Iterator[str]:
 
 def read_run(line: str, period: range, day: range) -> Run:
     """Return the run of a line."""
-    kind, lane, _, *numbers, digest = require(re.fullmatch(RUN, line), "a seal's lines").groups()
+    kind, lane, sender, *numbers, digest = require(
+        re.fullmatch(RUN, line), "a seal's lines"
+    ).groups()
     first, last, oldest, newest = map(int, numbers)
     times = range(oldest, newest + 1)
     require(0 < first <= last < min(2**64, first + (4096 if kind == "run" else 1)), "sequences")
     require(times and overlap(times, day) == times and (first < last or oldest == newest), "times")
     require(kind == "rival" or overlap(times, period), "a run is of its period")
     seqs = range(first, last + 1)
-    return Run(kind == "rival", bytes.fromhex(lane), seqs, times, bytes.fromhex(digest))
+    return Run(
+        kind == "rival", bytes.fromhex(lane), seqs, times, *map(bytes.fromhex, (digest, sender))
+    )
 
 
 def read_part(note: str, topic: bytes, day: range) -> Seal:
@@ -258,7 +274,7 @@ def read_file(path: str, name: str, topic: bytes) -> tuple[range, dict[int, Day]
         erased = [(from_hex(x["erased"]), range(x["first"], x["last"] + 1)) for x in take("erased")]
         require([x[:4] for x in messages] == sorted({x[:4] for x in messages}), "their order")
         require(all(len(x) == 20 and 0 < y.start < y.stop <= 2**64 for x, y in erased), "erasures")
-        days[start] = Day(seals, messages, erased)
+        days[start] = Day(seals, messages, erased, [json.loads(x["order"]) for x in take("order")])
     require(lines == [{"end": True}], "the last line")
     return period, days
 
@@ -326,7 +342,43 @@ def rebuild(
     return found
 
 
-def check_run(seal: Seal, found: Rebuilt, erased: list[tuple[bytes, range]]) -> Iterator[str]:
+def counting_orders(lines: list[dict[str, Any]], keys: set[bytes], network: str) -> Iterator[Order]:
+    """Yield the orders of the named keys, whose signatures must be valid."""
+    for line in lines:
+        key, target, slot = (from_hex(line.get(x, "")) for x in ("key", "target", "slot"))
+        order = Order(line["scope"], target, line["untilMs"], slot)
+        if key in keys and line["network"].partition("/")[0] == network:
+            fields = [b"luxrelay/erasure/1", order.scope.encode(), target, order.until.to_bytes(8)]
+            fields += [line["network"].encode(), key, *filter(None, [slot])]
+            signed = sha3(*(len(x).to_bytes(2) + x for x in fields))
+            check_signature(key, signed, from_hex(line["signature"]))
+            yield order
+
+
+def is_ordered(found: Rebuilt, topic: bytes, orders: list[Order]) -> bool:
+    """Return whether orders cover all of a run, or have the content ids that rebuild it."""
+    run, own, _ = found
+    wide = {("topic", topic), ("lane", run.lane), ("sender", run.sender)}
+    if not own and any(x[:2] in wide and x.until >= run.times[-1] for x in orders):
+        return True
+    ids = {x.seq: x.id for x in own}
+    for seq in set(run.seqs) - set(ids):
+        named = [x for x in orders if x.scope == "message" and x.slot == slot_of(run.lane, seq)]
+        named.sort(
+            key=lambda x: (sha3(bytes(32), x.target) != run.digest, x.until not in run.times)
+        )
+        ids[seq] = named[0].target if named else b""
+    return reduce(sha3, (ids[seq] for seq in run.seqs), bytes(32)) == run.digest
+
+
+def slot_of(lane: bytes, seq: int) -> bytes:
+    """Return a message id."""
+    return sha3(lane, seq.to_bytes(8))
+
+
+def check_run(
+    seal: Seal, found: Rebuilt, erased: list[tuple[bytes, range]], *, is_explained: bool
+) -> Iterator[str]:
     """Rule 2."""
     run, own, contestants = found
     missing = set(run.seqs) - {x.seq for x in own + contestants}
@@ -337,7 +389,7 @@ def check_run(seal: Seal, found: Rebuilt, erased: list[tuple[bytes, range]]) -> 
     require(missing or contestants or found.holds(), "a run's digest")
     is_certain = any(seal.covers(x.time, *DOUBTS) for x in contestants)
     require(not (is_certain and found.holds()), "a rival is listed")
-    if missing or contestants:
+    if contestants or (missing and not is_explained):
         yield "partial"
 
 
@@ -353,9 +405,9 @@ def check_signature(key: bytes, signed: bytes, signature: bytes) -> None:
     public.verify(utils.encode_dss_signature(r, s), signed, ec.ECDSA(utils.Prehashed(SHA256())))
 
 
-def signed_records(message: Message) -> tuple[bytes, bytes]:
-    """Return the hash that the sender of an excerpt has signed, and the signature."""
-    data, branches, shown = BytesIO(message.excerpt or b""), b"", 0
+def signed_records(message: Message) -> tuple[bytes, bytes, set[int]]:
+    """Return the hash that the sender of an excerpt has signed, its signature, and the omitted."""
+    data, branches, shown = BytesIO(message.excerpt or b""), b"", set[int]()
     marker, count, signature = struct.unpack(">15sH64s", data.read(81))
     for first in range(0, count, 64):
         size, (bits,), leaves = min(64, count - first), struct.unpack(">Q", data.read(8)), b""
@@ -369,10 +421,13 @@ def signed_records(message: Message) -> tuple[bytes, bytes]:
             else:
                 leaves += data.read(32)
         branches += sha256(leaves).digest() if bits else data.read(32)
-        shown += bits.bit_count()
-    require(marker == EXCERPT and shown < count <= 4096 and not data.read(), "an excerpt's form")
+        shown.update(first + at for at in range(size) if bits >> at & 1)
+    omitted = set(range(count)) - shown
+    require(
+        marker == EXCERPT and omitted and count <= 4096 and not data.read(), "an excerpt's form"
+    )
     fields = message.header[2:38], message.header[70:74], count.to_bytes(2)
-    return sha3(b"luxrelay/records/1", *fields, sha256(branches).digest()), signature
+    return sha3(b"luxrelay/records/1", *fields, sha256(branches).digest()), signature, omitted
 
 
 def records_in(body: bytes, count: int, size_max: int) -> list[bytes]:
@@ -393,7 +448,7 @@ def records_in(body: bytes, count: int, size_max: int) -> list[bytes]:
     ]
 
 
-def signed_new_records(message: Message) -> tuple[bytes, bytes]:
+def signed_new_records(message: Message) -> tuple[bytes, bytes, set[int]]:
     """Return what `signed_records` does, for an excerpt of format 2."""
     data = BytesIO(message.excerpt or b"")
     count, delay, signature, runs = struct.unpack(">15xH8s64sH", data.read(91))
@@ -427,10 +482,12 @@ def signed_new_records(message: Message) -> tuple[bytes, bytes]:
     records = records_in(data.read(), len(shown), 16 * int.from_bytes(message.header[70:74]))
     leaves = map(bytes.__add__, own, records, strict=True)
     fields = message.header[2:38], message.header[70:74], count.to_bytes(2), delay
-    return sha3(b"luxrelay/records/2", *fields, root(shape)), signature
+    return sha3(b"luxrelay/records/2", *fields, root(shape)), signature, set(range(count)) - shown
 
 
-def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> Iterator[str]:
+def check_message(
+    message: Message, topic: bytes, period: range, seal: Seal, orders: list[Order]
+) -> Iterator[str]:
     """Rule 3; ``seal`` is any that counts."""
     header, blob = message.header, message.blob
     version, flags, commitment, size = struct.unpack_from(">BB36x32sI", header)
@@ -457,8 +514,14 @@ def check_message(message: Message, topic: bytes, period: range, seal: Seal) -> 
         is_new = message.excerpt.startswith(NEW_EXCERPT)
         most = 16 * size + 262_144 if is_new else size + 139_264
         require(len(message.excerpt) <= most, "an excerpt's length")
-        check_signature(key, *(signed_new_records if is_new else signed_records)(message))
-    if blob is not None:
+        signed, signature, omitted = (signed_new_records if is_new else signed_records)(message)
+        check_signature(key, signed, signature)
+        ids = {
+            (int.from_bytes(message.id[:2]) ^ (x + 1)).to_bytes(2) + message.id[2:] for x in omitted
+        }
+        if ids - {x.target for x in orders if x.scope == "message"}:
+            yield "partial"
+    elif blob is not None:
         require(message.time in period, "no payload outside the period")
         require(len(blob) == size and (not size or sha3(blob) == commitment), "a payload")
     elif message.time in period:
@@ -487,7 +550,13 @@ def check_listed(
 
 
 def check_day(
-    day: Day, kept: list[list[Seal]], topic: bytes, period: range, signers: list[set[str]]
+    day: Day,
+    kept: list[list[Seal]],
+    topic: bytes,
+    period: range,
+    signers: list[set[str]],
+    *,
+    erasers: set[bytes],
 ) -> Iterator[str]:
     """Apply the rules; ``kept`` has the seals of each kept file."""
     earlier = [x for file in kept for x in file]
@@ -495,17 +564,19 @@ def check_day(
     counted = earlier + [x for x in exported if any(x.signers & keys for keys in signers)]
     yield from check_times(period, counted, earlier if kept else None, signers)
     require(len({x.is_bound for x in counted}) == 1, "one kind of signatures")
+    orders = list(counting_orders(day.orders, erasers, counted[0].network))
     for seal in earlier + exported:
         rivals = rivals_of(seal, period, earlier + exported)
         for found in rebuild(seal, period, day.messages, rivals):
             if seal in counted:
-                yield from check_run(seal, found, day.erased)
+                is_explained = bool(orders) and is_ordered(found, topic, orders)
+                yield from check_run(seal, found, day.erased, is_explained=is_explained)
     witnesses = [(file, file) for file in kept]
     for keys in signers:
         witnesses += (([x for x in file if x.signers & keys], file) for file in kept)
         witnesses.append(([x for x in exported if x.signers & keys], earlier + exported))
     for message in day.messages:
-        yield from check_message(message, topic, period, counted[0])
+        yield from check_message(message, topic, period, counted[0], orders)
         if message.time in period:
             for witness, others in witnesses:
                 yield from check_listed(message, witness, others, counted)
@@ -525,11 +596,12 @@ def main(asked: argparse.Namespace) -> int:
     ]
     require(all(kept), "each kept file has a seal of the period")
     found: set[str] = set()
+    erasers = set(map(from_hex, asked.erased_by))
     networks = {x.network for file in kept for x in file}
     for start, day in days.items():
         part = overlap(period, range(start, start + DAY))
         earlier = [[x for x in file if overlap(x.period, part)] for file in kept]
-        found.update(check_day(day, earlier, topic, part, signers))
+        found.update(check_day(day, earlier, topic, part, signers, erasers=erasers))
         required = (x for x in day.seals if any(x.signers & keys for keys in signers))
         networks.update(x.network for x in required if overlap(x.period, part))
     require(len(networks) == 1 and asked.network in {None, *networks}, "the network")
@@ -555,6 +627,7 @@ if __name__ == "__main__":
     parser.add_argument("until", type=time_ms)
     parser.add_argument("signer", nargs="+")
     parser.add_argument("--seals", action="append", default=[], help="a kept file; repeatable")
+    parser.add_argument("--erased-by", action="append", default=[], help="a key; repeatable")
     parser.add_argument("--network", help="its name")
     formats = struct.error, zstd.ZstdError
     signatures = BadSignatureError, InvalidSignature

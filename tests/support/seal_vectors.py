@@ -22,6 +22,7 @@ from sealed_exports import (
     day,
     export,
     hour,
+    key,
     message,
     packed,
     peer,
@@ -32,9 +33,11 @@ from sealed_exports import (
 
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus.crypto.bound import sign_header_bound
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.header import TFHESidecarRef
 from luxrelay.bus.namespace import topic_namespace
-from luxrelay.bus.seals.lines import ErasedRange, erased_line
+from luxrelay.bus.records.pack import record_id
+from luxrelay.bus.seals.lines import ErasedRange, erased_line, order_line
 from luxrelay.bus.seals.seal import SealDoubt, SealPeriod
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -63,6 +66,7 @@ def case(
     signers: Sequence[Sequence[SigningKey]] = ((SHIPPER,),),
     kept: Iterable[bytes] = (),
     network: str = "",
+    erased_by: Sequence[SigningKey] = (),
 ) -> Case:
     file = body if isinstance(body, bytes) else export(body, period)
     given = {"topic": TOPIC, "sinceMs": period.since_ms, "untilMs": period.until_ms}
@@ -70,6 +74,8 @@ def case(
     given |= {"export": file.decode(), "kept": [each.decode() for each in kept]}
     if network:
         given["network"] = network
+    if erased_by:
+        given["erasedBy"] = [each.public_field.hex() for each in erased_by]
     return {"name": name, "given": given, "expect": {"exitCode": code}}
 
 
@@ -359,6 +365,62 @@ def _excerpts() -> Iterator[Case]:
     yield case("an excerpt with three branches", 6, body)
 
 
+def _orders() -> Iterator[Case]:
+    eraser, other = key(7), key(8)
+
+    def order(scope: str, target: bytes, until_ms: int, by=eraser, **more: Any) -> bytes:
+        fields = {"network": "freight/0"} | more
+        return order_line(Order(OrderScope(scope), target, until_ms, **fields).signed(by))
+
+    def naming(one: Message, **more: Any) -> bytes:
+        header = one.header
+        return order("message", header.content_id, header.timestamp, slot=header.message_id, **more)
+
+    def without(*gone: Message, rest: Sequence[Message] = ALL) -> list[bytes]:
+        places = (ErasedRange(x.header.namespace_id, x.header.seq, x.header.seq) for x in gone)
+        return [*day([OURS], (x for x in rest if x not in gone)), *map(erased_line, places)]
+
+    def ordered(name: str, code: int, body: list[bytes]) -> Case:
+        return case(name, code, body, erased_by=[eraser])
+
+    for gone in [A1], [A2], [A3], [A1, A3], [B1]:
+        which = " and ".join(f"{'AB'[x is B1]}{x.header.seq}" for x in gone)
+        yield ordered(f"orders name {which}", 0, [*without(*gone), *map(naming, gone)])
+    yield case("no erase key is named", 6, [*without(A2), naming(A2)])
+    yield ordered("an order of another key", 6, [*without(A2), naming(A2, by=other)])
+    yield ordered("an order of another network", 6, [*without(A2), naming(A2, network="other/0")])
+    yield ordered("one of two absences has an order", 6, [*without(A1, A2), naming(A2)])
+    yield ordered("an order without an erased line", 1, [*without(A2)[:-1], naming(A2)])
+    forged = naming(A2).replace(b"%d" % A2.header.timestamp, b"%d" % hour(11))
+    yield ordered("a forged order", 1, [*without(A2), forged])
+    yield ordered("a line that is no order", 1, [*without(A2), b'{"order":"{}"}\n'])
+    twin = message(ALICE, 2, hour(10), b"another")
+    yield ordered("an order for another content of the slot", 6, [*without(A2), naming(twin)])
+    changed = [A1, message(ALICE, 3, hour(11), b"changed"), B1]
+    yield ordered("an order beside a changed message", 6, [*without(A2, rest=changed), naming(A2)])
+
+    alice, until_ms = A1.header.sender_address, A3.header.timestamp
+    for scope, target in ("sender", alice), ("lane", A1.header.namespace_id), ("topic", TOPIC_ID):
+        body = [*without(A1, A2, A3), order(scope, target, until_ms)]
+        yield ordered(f"an order for a {scope}", 0, body)
+    body = [*without(A1, A2, A3), order("sender", alice, until_ms - 1)]
+    yield ordered("an order that ends before the run", 6, body)
+    body = [*without(A1), order("sender", alice, until_ms)]
+    yield ordered("a sender's order that has left messages", 6, body)
+    yield ordered(
+        "an order for another sender", 6, [*without(B1), order("sender", alice, until_ms)]
+    )
+
+    whole = packed(ALICE, 4, hour(12), 3)
+    body = day([seal(SHIPPER, *RUNS, run(whole))], [*ALL, whole.without(0, 2)])
+    pack_id = whole.header.content_id
+    first, second, last = (
+        order("message", record_id(pack_id, x), hour(13), slot=pack_id * bool(x)) for x in range(3)
+    )
+    yield ordered("orders name the erased records", 0, [*body, first, last])
+    yield ordered("a record is dropped beside an erased one", 6, [*body, first, second])
+
+
 def _kept() -> Iterator[Case]:
     before, since = export(day([OURS])), export(day([WITH_LATE]))
     longer, fewer = day([WITH_LATE], [*ALL, LATE]), day([seal(SHIPPER, RUNS[0])], ALL[:3])
@@ -442,7 +504,7 @@ def _forms() -> Iterator[Case]:
 def files() -> dict[Path, bytes]:
     """Each generated file with its bytes."""
     groups = _coverage, _doubts, _runs, _parts, _messages, _retries, _erasure, _excerpts
-    groups += _kept, _forms
+    groups += _orders, _kept, _forms
     cases = "".join(json.dumps(each) + "\n" for group in groups for each in group())
     rival = run(message(ALICE, 2, hour(9.25), b"charge 2, again"), is_rival=True)
     doubts = (SealDoubt("open", hour(20), hour(24), "a relay is away"),)

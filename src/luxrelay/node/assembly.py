@@ -90,7 +90,7 @@ from luxrelay.node.parts.catch_up import (
     policy_streams_of,
 )
 from luxrelay.node.parts.consortium import consortium_of
-from luxrelay.node.parts.erasure import erasure_of
+from luxrelay.node.parts.erasure import erasure_of, order_lookup_of
 from luxrelay.node.parts.foundation import BaseParts, base_of
 from luxrelay.node.parts.gossip import driver_of, gossip_ingest_of
 from luxrelay.node.parts.ingest import (
@@ -320,6 +320,7 @@ def assemble(
         ),
         losses=base.losses,
         seals=seals,
+        erasure_orders=order_lookup_of(base, eraser).find,
         seal_streams=seal_streams,
         consortium=consortium_of(base, links),
         feed=feed,

@@ -183,7 +183,8 @@ def an_erased_record_leaves_the_rest_of_its_pack(scene):
     gone = next(each for each in lines if json.loads(each)["index"])
     assert scene.first.erase("--message", json.loads(gone)["contentId"]).returncode == 0
     done = scene.prove()
-    assert (done.returncode, "erased     1 packed record" in done.stderr) == (6, True), done.stderr
+    assert (done.returncode, "erased     1 packed record" in done.stderr) == (0, True), done.stderr
+    assert scene.verify(done.stdout, *done.stderr.split()[-2:]).returncode == 0
     assert scene.verify(done.stdout, "--records", after).returncode == 6
     assert not after.exists()
     assert scene.verify(done.stdout, "--records", after, "--allow-erased").returncode == 6
@@ -194,7 +195,8 @@ def an_erased_message_has_its_own_exit_code(scene):
     assert scene.first.erase("--message", scene.last.content_id.hex()).returncode == 0
     done = scene.prove()
     assert b"damaged in transit".hex() not in done.stdout
-    assert (done.returncode, scene.verify(done.stdout).returncode) == (6, 6), done.stderr
+    assert (done.returncode, scene.verify(done.stdout).returncode) == (0, 6), done.stderr
+    assert scene.verify(done.stdout, *done.stderr.split()[-2:]).returncode == 0
 
 
 def an_absent_partner_is_named(scene):

@@ -62,6 +62,7 @@ def test_a_vector(case, tmp_path):
     options = [f"--seals={each}" for each in kept]
     if "network" in given:
         options.append(f"--network={given['network']}")
+    options += (f"--erased-by={each}" for each in given.get("erasedBy", ()))
 
     assert main(["verify", str(file), *flags(period, signers), *options]) == code
     assert example(file, given["topic"], period, [*signers, *options]) == code

@@ -348,6 +348,7 @@ ERASURES: Final = Table(
         Column("target", ColumnKind.BINARY, "its id or address", required=True),
         Column("until_ms", ColumnKind.LONG, "latest timestamp that it covers, ms", required=True),
         Column("slot", ColumnKind.BINARY, "message id of a target that is a content id; or null"),
+        Column("signed", ColumnKind.STRING, "the signed order, for exports; null without one"),
     ),
     key=("scope", "target", "until_ms"),
 )

@@ -12,11 +12,13 @@ from luxrelay.archive.seals.kept import KeptSeal, exported
 from luxrelay.archive.seals.schedule import TopicDay
 from luxrelay.archive.seals.stream import ORDER, in_order, rows_of_day
 from luxrelay.archive.seals.table import SealTable, date_of, seals_of, summaries
-from luxrelay.archive.tables.delta import is_in, reading, scan_of
+from luxrelay.archive.tables.delta import is_in, reading, scan_of, signed_erasure_orders
 from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.seals.lines import Content
+from luxrelay.bus.seals.orders import OrderIndex
 from luxrelay.bus.seals.seal import SealedRun, SealPeriod, members_among, read_seal
 from luxrelay.bus.seals.unaccounted import UnsureErasures
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -46,6 +48,7 @@ class ArchivedTopic:
         with reading(folder, MESSAGES):
             self._messages = scan_of(folder, MESSAGES)
         self._deletions = DeletedSequences(folder)
+        self._orders = OrderIndex(topic, signed_erasure_orders(folder))
         self._lanes: set[bytes] = set()
         self._days = range(period.day, SealPeriod(period.until_ms - 1, 0).day + 1)
         rows = summaries(folder, is_in(SEALS, "topic", [topic])).sort_by("asked_at").to_pylist()
@@ -146,6 +149,14 @@ class ArchivedTopic:
     def unsure(self, run: SealedRun) -> UnsureErasures:
         """Return which of them it may have deleted."""
         return self._deletions.unsure(self._topic, run)
+
+    def orders_of_run(self, run: SealedRun, seqs: SeqRanges) -> list[Order]:
+        """Return the orders that `archive erase` was given for some sequences of a run."""
+        return self._orders.of_run(run, seqs)
+
+    def orders_of_pack(self, pack_id: bytes) -> list[Order]:
+        """Return those for records of a pack."""
+        return list(self._orders.of_records(pack_id).values())
 
 
 def _awaited(seals: Iterable[KeptSeal]) -> set[str]:

@@ -236,6 +236,11 @@ def erasure_orders(folder: ArchiveFolder) -> list[Order]:
     ]
 
 
+def signed_erasure_orders(folder: ArchiveFolder) -> list[Order]:
+    """Return those that it has with their signatures."""
+    return [Order.decode(x["signed"].encode()) for x in all_rows(folder, ERASURES) if x["signed"]]
+
+
 def lasting_orders(folder: ArchiveFolder) -> list[Order]:
     """Return an order for each sender and namespace that is erased for ever."""
     senders = (Order(OrderScope.SENDER, each, MAX_U64) for each in erased_senders(folder))

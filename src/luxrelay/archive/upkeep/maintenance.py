@@ -547,7 +547,9 @@ class _Erasure:
         rows = (
             {"scope": x.scope.value, "target": x.target, "until_ms": x.until_ms}
             | {"slot": None if x.pack_id else x.slot or None}
-            for x in self._orders
+            | {"signed": x.encode().decode() if x.signature else None}
+            # Of two orders with one key the later is kept, so the signed ones come last.
+            for x in sorted(self._orders, key=lambda each: bool(each.signature))
         )
         change_rows(run, ERASURES, known, [*known, *rows])
         messages = read_table(run.spark, run.folder, MESSAGES)

@@ -5,12 +5,16 @@ from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
 from luxrelay.bus import seq_ranges
+from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.header import MsgHeader
+from luxrelay.bus.namespace import topic_namespace
+from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.retry import is_marked_retry
 from luxrelay.bus.seals import lines
 from luxrelay.bus.seals.day_seals import meeting
 from luxrelay.bus.seals.erased import DatedErasure, DatedErasures
 from luxrelay.bus.seals.lines import Content, ErasedRange, signed_part
+from luxrelay.bus.seals.orders import OrderIndex
 from luxrelay.bus.seals.seal import SealedRun, SealPeriod, read_seal
 from luxrelay.bus.seals.tally import Mismatch, RunTally, share_rivals
 from luxrelay.bus.seals.unaccounted import (
@@ -41,6 +45,12 @@ class TopicRecords(Protocol):
     def unsure(self, run: SealedRun) -> UnsureErasures:
         """Return what incomplete records add to `erased`."""
 
+    def orders_of_run(self, run: SealedRun, seqs: SeqRanges) -> Iterable[Order]:
+        """Return signed orders, among them those that cover some sequences of a run."""
+
+    def orders_of_pack(self, pack_id: bytes) -> Iterable[Order]:
+        """Return signed orders, among them those that name records of a pack."""
+
 
 def export_lines(
     topic: str,
@@ -66,23 +76,29 @@ def export_lines(
     for day in period.days():
         yield lines.day_line(day)
         if messages:
-            writer = _DayWriter(day, records, unaccounted or Unaccounted())
+            writer = _DayWriter(topic_namespace(topic), day, records, unaccounted or Unaccounted())
             yield from writer.seals()
             yield from writer.messages(payloads=payloads)
             yield from writer.erased()
+            yield from writer.orders()
         else:
             yield from map(lines.seal_line, records.seals(day))
     yield lines.end_line()
 
 
 class _DayWriter:
-    """Yields the three kinds of lines of one day; call each method once, in their order."""
+    """Yields the four kinds of lines of one day; call each method once, in their order."""
 
-    def __init__(self, day: SealPeriod, records: TopicRecords, unaccounted: Unaccounted) -> None:
+    def __init__(
+        self, topic: bytes, day: SealPeriod, records: TopicRecords, unaccounted: Unaccounted
+    ) -> None:
         self._day, self._records, self._unaccounted = day, records, unaccounted
         self._tallies: list[RunTally] = []
         self._twice = SignedTwice()
         self._is_bound = False
+        self._known = OrderIndex(topic)
+        self._needed: dict[Order, None] = {}
+        """Only these are exported, for others may name people who have no part in the day."""
 
     def seals(self) -> Iterator[bytes]:
         tallies, signers = self._tallies, list[list[str]]()
@@ -107,6 +123,8 @@ class _DayWriter:
             elif not header.blob_len:
                 yield self._line(header, b"")
             elif is_listed or blob is not None:  # no relay seals a header without its payload
+                if payloads and isinstance(blob, Excerpt):
+                    self._find_orders_of_pack(header.content_id, blob.omitted)
                 yield self._line(header, blob if payloads else None)
 
     def _line(self, header: MsgHeader, blob: Content) -> bytes:
@@ -127,6 +145,8 @@ class _DayWriter:
             run = each.run
             self._note_copies(each)
             known, unsure = self._account_for(each)
+            if known:
+                self._find_orders_of_run(run, known)
             found += (DatedErasure(run.lane, *x, run.oldest_ms, run.newest_ms) for x in known)
             lost[run.lane] += unsure
         # A line has no time, so it would also excuse the loss of another message with its sequence.
@@ -139,6 +159,19 @@ class _DayWriter:
             erased = seq_ranges.union(declared[lane])
             for first, last in seq_ranges.minus(erased, seq_ranges.union(lost[lane])):
                 yield lines.erased_line(ErasedRange(lane, first, last))
+
+    def orders(self) -> Iterator[bytes]:
+        return map(lines.order_line, self._needed)
+
+    def _find_orders_of_pack(self, pack_id: bytes, omitted: Iterable[int]) -> None:
+        self._known.add(self._records.orders_of_pack(pack_id))
+        named = self._known.of_records(pack_id)
+        self._needed |= dict.fromkeys(named[each] for each in omitted if each in named)
+
+    def _find_orders_of_run(self, run: SealedRun, seqs: SeqRanges) -> None:
+        if self._known.of_whole(run) is None:
+            self._known.add(self._records.orders_of_run(run, seqs))
+        self._needed |= dict.fromkeys(self._known.of_run(run, seqs))
 
     def _note_copies(self, mismatch: Mismatch) -> None:
         """Record a run that may have taken a rival of which its signer does not know."""

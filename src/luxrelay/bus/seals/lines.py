@@ -11,6 +11,7 @@ from luxrelay.base.os.formats import check_version
 from luxrelay.base.parsing.text import clean, parse_json
 from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
+from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.header import MsgHeader, TFHESidecarRef
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_note
@@ -29,6 +30,7 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "excerpt": {"header": str, "excerpt": str},
     "header": {"header": str, "blob": str | None},
     "erased": {"erased": str, "first": int, "last": int},
+    "order": {"order": str},
     "end": {"end": bool},
 }
 """For each kind of line, its members with their types."""
@@ -94,6 +96,11 @@ def erased_line(erased: ErasedRange) -> bytes:
     return _line(erased=to_hex(erased.lane), first=erased.first, last=erased.last)
 
 
+def order_line(order: Order) -> bytes:
+    """Return the line of a signed erasure order."""
+    return _line(order=order.encode().decode())
+
+
 def end_line() -> bytes:
     """Return the last line."""
     return _line(end=True)
@@ -116,7 +123,7 @@ def _line(**members: object) -> bytes:
 
 
 class ExportReader:
-    """Reads an export in its order: for each of its `days`, `seals`, `messages` and `erased`.
+    """Reads each of an export's `days` in order: `seals`, `messages`, `erased` and `orders`.
 
     All raise `ProofError` for a line that is malformed or out of place.
 
@@ -145,7 +152,7 @@ class ExportReader:
                 raise self.error(f"the day {day_text(each)} should begin here")
             self._advance()
             yield each
-            for kinds in ("seal",), _MESSAGE_KINDS, ("erased",):
+            for kinds in ("seal",), _MESSAGE_KINDS, ("erased",), ("order",):
                 while self._kind in kinds:
                     self._advance()
         if self._kind != "end" or not self._members["end"]:
@@ -198,6 +205,15 @@ class ExportReader:
             if not 0 < members["first"] <= members["last"] <= c.MAX_U64:
                 raise self.error("these are no sequences")
             yield ErasedRange(lane, members["first"], members["last"])
+
+    def orders(self) -> Iterator[Order]:
+        """Yield the day's erasure orders; their signatures are not verified."""
+        for members in self._each("order"):
+            try:
+                order = Order.decode(members["order"].encode())
+            except ValueError as error:
+                raise self.error("this is no erasure order") from error
+            yield order
 
     def error(self, what: str, hint: str | None = None) -> ProofError:
         """Return an error at the present line."""

@@ -14,19 +14,22 @@ the export is at best `partial`. A message of a time of which the seal is certai
 
 If the run's own message was erased, the other takes its place and the digest differs. So a mismatch
 also names the sequences that may have a *stand-in*, which the export can declare as erased.
+
+Erasure orders follow the messages, and have the content ids of the absent ones. A run with a gap
+can therefore keep the ids that come behind it, and is then rebuilt with those of the orders.
 """
 
 import re
 from bisect import bisect_right, insort
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import chain, permutations
 from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
 from luxrelay.bus import seq_ranges
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.seals.seal import EMPTY_DIGEST, Seal, SealDoubt, SealedRun, SealPeriod, chained
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -54,6 +57,20 @@ class Mismatch(NamedTuple):
     never had."""
     has_skipped: bool = False
     """Whether a message of its sequences and times has found its place taken."""
+    before_gap: bytes = EMPTY_DIGEST
+    """The digest of the messages before the first missing one."""
+    after_gap: bytes = b""
+    """The content ids of the others, as far as they were kept."""
+
+    def is_rebuilt_with(self, absent: Mapping[int, bytes]) -> bool:
+        """Return whether the run has its digest with these content ids for what is missing."""
+        digest, at = self.before_gap, 0
+        for seq in range(self.missing[0][0], self.run.last + 1):
+            if (content_id := absent.get(seq)) is None:
+                content_id = self.after_gap[at : at + HASH_BYTES]
+                at += HASH_BYTES
+            digest = chained(digest, content_id)
+        return digest == self.run.digest
 
 
 @dataclass(slots=True)
@@ -67,6 +84,8 @@ class _Progress:
     is_contested: bool = False
     has_certain_contestant: bool = False
     has_skipped: bool = False
+    before_gap: bytes | None = None
+    after_gap: bytearray = field(default_factory=bytearray)
 
     def take(self, header: MsgHeader, *, is_certain: bool) -> bool:
         """Add a message of its lane, sequences and times if it can be the next."""
@@ -77,11 +96,19 @@ class _Progress:
         if self.taken.bit_length() > place:
             self.has_skipped = True
             return False
+        if self.before_gap is None and self.taken.bit_length() < place:
+            self.before_gap = self.digest
         self.taken |= 1 << place
         self.digest = chained(self.digest, header.content_id)
         if is_certain:
             self.certain |= 1 << place
         return True
+
+    def keep(self, content_id: bytes) -> bool:
+        """Keep the id of the message that it has just taken, if that is behind a gap."""
+        if self.before_gap is not None:
+            self.after_gap += content_id
+        return self.before_gap is not None
 
     def contest(self, seq: int, *, is_certain: bool) -> bool:
         """Accept a message that no run has taken, if the signer may lack those in its way."""
@@ -103,7 +130,8 @@ class _Progress:
         is_refuted = self.has_certain_contestant and self.has_digest()
         stand_ins = () if missing or self.is_contested else self._unset(self.certain)
         is_contested = self.is_contested and not is_refuted
-        return Mismatch(self.run, missing, is_contested, stand_ins, self.has_skipped)
+        ids = self.before_gap or self.digest, bytes(self.after_gap)
+        return Mismatch(self.run, missing, is_contested, stand_ins, self.has_skipped, *ids)
 
     def _unset(self, bits: int) -> list[tuple[int, int]]:
         first, last = self.run.first, self.run.last
@@ -138,6 +166,8 @@ class RunTally:
         self.doubts: set[SealDoubt] = set()
         """Those of all parts, also outside the period."""
         self._failed: list[_Progress] = []
+        self.kept_ids = 0
+        """How many content ids its runs have kept."""
         self.reach = period
         """The period with the times of those runs, some of which begin or end outside it."""
 
@@ -172,7 +202,7 @@ class RunTally:
         unknown = (x for x in self.doubts if x.kind == "unknown")
         return {x for x in unknown if self._period.meets(x.since_ms, x.until_ms - 1)}
 
-    def take(self, header: MsgHeader, *, is_retry: bool = False) -> bool:
+    def take(self, header: MsgHeader, *, is_retry: bool = False, keeps_id: bool = False) -> bool:
         """Count the next message; return whether a run has a place for it."""
         if self._certain is None:
             self._waiting.sort(reverse=True)
@@ -193,6 +223,7 @@ class RunTally:
             if not is_over and seq <= each.run.last:
                 if each.take(header, is_certain=is_certain):
                     is_listed, is_over = True, each.has_digest()
+                    self.kept_ids += keeps_id and each.keep(header.content_id)
                 else:
                     passed.append(each)
             if is_over:

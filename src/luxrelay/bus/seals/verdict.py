@@ -62,11 +62,18 @@ class ExportVerdict:
     erased: int = 0
     """Messages that a seal lists, and that the export declares as erased."""
     uncompared: int = 0
-    """The other messages of their runs, which only their senders' signatures vouch for."""
+    """The other messages of their runs, unless orders rebuild those; only their senders'
+    signatures vouch for them."""
     erased_records: int = 0
     """Those that the excerpts of packs omit."""
     excerpted: int = 0
     """The other records of those packs, which likewise only their senders vouch for."""
+    unordered: int = 0
+    """The erased messages and records that no order of a named key explains."""
+    erased_by: set[bytes] = field(default_factory=set)
+    """The keys whose orders in the export count."""
+    other_erase_keys: set[bytes] = field(default_factory=set)
+    """Those of the other orders; `SHOWN_MAX` at most."""
     contested: int = 0
     """The sequences of the runs that cannot be compared, because a sender has signed one twice."""
     without_payload: int = 0
@@ -93,7 +100,7 @@ class ExportVerdict:
     @property
     def is_vouched_for(self) -> bool:
         """Whether nothing but omitted payloads rests on the word of the export's owner."""
-        return not (self.erased or self.erased_records or self._has_other_reservations)
+        return not (self.unordered or self._has_other_reservations)
 
     @property
     def is_whole_but_for_erasures(self) -> bool:

@@ -2,8 +2,8 @@
 
 The promise: if the state is ``verified`` and one required signer is honest, the export has every
 message of the topic and the period that this signer had stored when it signed, and the signer then
-expected no more. Topic, period and signers come from the caller, and never from the file. For each
-day:
+expected no more. The exception is what a key that the reader names has erased (`OrderIndex`).
+Topic, period, signers and keys come from the caller, and never from the file. For each day:
 
 1. The seals of each required signer close the period, and so do the kept seals (`DaySeals`).
 2. Every run of every seal that counts is rebuilt from the export.
@@ -14,16 +14,19 @@ day:
 
 Requiring a further signer only adds witnesses and runs, so it never takes a fault away.
 
-Memory grows with the runs of one day, and not with the messages or the days.
+Memory grows with the runs and the erasures of one day, and not with the messages or the days.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import compress, islice
+from itertools import compress, groupby, islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from luxrelay.base.parsing.text import clean
 from luxrelay.bus import seq_ranges
 from luxrelay.bus.crypto.signatures import verify_headers
+from luxrelay.bus.erasure.erase_keys import is_genuine
+from luxrelay.bus.erasure.orders import ORDERS_MAX
 from luxrelay.bus.header import MsgHeader, NamespaceId, check_blob
 from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.bus.records.excerpt import Excerpt
@@ -31,13 +34,17 @@ from luxrelay.bus.records.pack import record_count
 from luxrelay.bus.records.retry import is_marked_retry
 from luxrelay.bus.seals.day_seals import DaySeals, WholeSeal, meeting
 from luxrelay.bus.seals.lines import Content, ExportReader, signed_part, time_text
+from luxrelay.bus.seals.orders import OrderIndex
 from luxrelay.bus.seals.seal import DAY_MS, SealPeriod
-from luxrelay.bus.seals.verdict import ExportFault, ExportVerdict
+from luxrelay.bus.seals.tally import Mismatch
+from luxrelay.bus.seals.verdict import SHOWN_MAX, ExportFault, ExportVerdict
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import BusArgumentError, ProofError
 
 ERASED_MAX: Final = 1024 * 1024
 """Erased ranges of a day."""
+KEPT_IDS_MAX: Final = 8 * 1024 * 1024
+"""Content ids that a day's runs keep behind their gaps; further runs are not rebuilt by orders."""
 _OTHER_SUBJECT: Final = "ask for an export of exactly the topic and the period that you check"
 _BATCH: Final = 256
 """Headers whose signatures are verified together."""
@@ -54,6 +61,8 @@ class ExportQuestion(NamedTuple):
     """Each entry is required, and any of its peer ids may sign for it."""
     network: str = ""
     """Its name; if empty, the seals only have to agree."""
+    erase_keys: Collection[bytes] | None = ()
+    """The key fields whose erasure orders count; None for any, if the export is one's own."""
 
 
 def verify_export(
@@ -143,6 +152,7 @@ class _Excused(NamedTuple):
     erased: int
     uncompared: int
     contested: int
+    unordered: int
 
 
 class _Day:
@@ -156,6 +166,11 @@ class _Day:
         self._seals = seals
         self._verdict = verdict
         self._witnesses = list(_witnesses(seals.counted, question.signers))
+        self._erase_keys = question.erase_keys
+        self._takes_orders = question.erase_keys is None or bool(question.erase_keys)
+        self._orders = OrderIndex(self._topic)
+        self._omitted: list[tuple[bytes, int]] = []
+        """The erased records that an order may name, as the pack's id and an index."""
 
     def check_messages(self, export: ExportReader, read: MessageReader | None) -> None:
         """Rules 3 and 4."""
@@ -179,7 +194,8 @@ class _Day:
             if not is_bound and signed_part(header) is not header:
                 self._verdict.unsigned += 1
             is_retry = is_marked_retry(blob)
-            listed = [each.tally.take(header, is_retry=is_retry) for each in seals]
+            keeps = self._takes_orders and sum(x.tally.kept_ids for x in seals) < KEPT_IDS_MAX
+            listed = [x.tally.take(header, is_retry=is_retry, keeps_id=keeps) for x in seals]
             if self._period.meets(header.timestamp, header.timestamp):
                 self._check_payload(header, blob, read)
                 if not all(listed):
@@ -209,6 +225,10 @@ class _Day:
         self._verdict.records += shown
         self._verdict.excerpted += shown
         self._verdict.erased_records += excerpt.count - shown
+        if self._takes_orders and len(self._omitted) < ORDERS_MAX:
+            self._omitted += ((header.content_id, index) for index in excerpt.omitted)
+        else:
+            self._verdict.unordered += excerpt.count - shown
         if shown == excerpt.count:
             self._invalid(header, "its excerpt omits no record, so the pack must be there whole")
         elif read is not None:
@@ -249,16 +269,50 @@ class _Day:
                 raise export.error(f"a day has more than {ERASED_MAX:,} erased ranges")
             declared.setdefault(name, []).append((first, last))
         declared = {name: seq_ranges.union(ranges) for name, ranges in declared.items()}
+        self._read_orders(export)
+        self._check_omitted()
         counts = [self._check_seal(each, declared) for each in self._seals.counted]
         # Signers mostly list the same messages, which must not count once for each.
         self._verdict.erased += max((x.erased for x in counts), default=0)
         self._verdict.uncompared += max((x.uncompared for x in counts), default=0)
         self._verdict.contested += max((x.contested for x in counts), default=0)
+        self._verdict.unordered += max((x.unordered for x in counts), default=0)
+
+    def _read_orders(self, export: ExportReader) -> None:
+        verdict, keys = self._verdict, self._erase_keys
+        for count, order in enumerate(export.orders()):
+            if count >= ORDERS_MAX:
+                raise export.error(f"a day has more than {ORDERS_MAX:,} erasure orders")
+            if order.network.partition("/")[0] != verdict.network:
+                continue
+            if keys is None or order.key in keys:
+                if not is_genuine(order):
+                    raise export.error("this erasure order's signature is invalid")
+                self._orders.add([order])
+                verdict.erased_by.add(order.key)
+            elif len(verdict.other_erase_keys) < SHOWN_MAX:
+                verdict.other_erase_keys.add(order.key)
+
+    def _check_omitted(self) -> None:
+        for pack_id, records in groupby(self._omitted, itemgetter(0)):
+            named = self._orders.of_records(pack_id)
+            self._verdict.unordered += sum(index not in named for _, index in records)
+
+    def _is_ordered(self, mismatch: Mismatch) -> bool:
+        """Return whether orders explain all that a run lacks, and leave nothing uncompared."""
+        run, missing = mismatch.run, mismatch.missing
+        if missing == [(run.first, run.last)] and self._orders.of_whole(run):
+            return True
+        named = self._orders.of_messages(run, missing)
+        if mismatch.is_contested or len(named) < _count(missing):
+            return False
+        return mismatch.is_rebuilt_with({seq: order.target for seq, order in named.items()})
 
     def _check_seal(self, seal: WholeSeal, declared: Mapping[bytes, SeqRanges]) -> _Excused:
-        erased = uncompared = contested = 0
+        erased = uncompared = contested = unordered = 0
         cause = "in the kept seal" * seal.is_kept
-        for run, missing, is_contested, stand_ins, _ in seal.tally.mismatches():
+        for mismatch in seal.tally.mismatches():
+            run, missing, is_contested, stand_ins = mismatch[:4]
             gone, size = declared.get(run.lane, []), run.last - run.first + 1
             lacking = _without(missing, gone)
             for first, last in lacking:
@@ -266,16 +320,19 @@ class _Day:
                 self._verdict.add_fault(fault, first, last)
             if excused := _count(missing) - _count(lacking):
                 erased += excused
-                uncompared += size - _count(missing)
+                if not self._is_ordered(mismatch):
+                    unordered += excused
+                    uncompared += size - _count(missing)
             elif replaced := _count(stand_ins) - _count(_without(stand_ins, gone)):
                 erased += replaced
+                unordered += replaced
                 uncompared += size
             elif is_contested:
                 contested += size
             elif not missing:
                 fault = ExportFault("different", seal.signer, run.sender, run.lane, cause)
                 self._verdict.add_fault(fault, run.first, run.last)
-        return _Excused(erased, uncompared, contested)
+        return _Excused(erased, uncompared, contested, unordered)
 
 
 def _partners(certain: Sequence[WholeSeal], listing: Sequence[WholeSeal]) -> list[WholeSeal]:

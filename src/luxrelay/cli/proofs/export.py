@@ -63,7 +63,8 @@ def write_export(
                 sys.stdout.buffer.write(line)
             yield line
 
-    verdict = verify_export(question, ExportReader(written(), "the export"), runs=has_messages)
+    own = question._replace(erase_keys=None)
+    verdict = verify_export(own, ExportReader(written(), "the export"), runs=has_messages)
     for member, day in unsealed:
         add_time(verdict.unsealed, member, day)
     if not (causes := unaccounted.causes_of(verdict)):
@@ -86,7 +87,8 @@ def report_export(
         print(summary, *causes, *finding_lines(verdict), sep="\n", file=sys.stderr)
         return EXIT_CODES["unknown"]
     lines = verdict_lines(question, verdict, seals_only=arguments.seals_only)
-    command = _command(question._replace(network=verdict.network), seals_only=arguments.seals_only)
+    answered = question._replace(network=verdict.network, erase_keys=verdict.erased_by)
+    command = _command(answered, seals_only=arguments.seals_only)
     advice = _later_start(question, verdict), "An auditor checks it with:", printable(command)
     print(*lines, *filter(None, advice), sep="\n", file=sys.stderr)
     is_chosen = verdict.state == "partial" and arguments.without_payload and verdict.is_vouched_for
@@ -118,4 +120,6 @@ def _command(question: ExportQuestion, *, seals_only: bool) -> str:
         words += "--network", question.network
     for keys in question.signers:
         words += "--stored-by", ",".join(keys)
+    for key in sorted(question.erase_keys or ()):
+        words += "--erased-by", key.hex()
     return "  " + shlex.join(words)

@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.base.times import utc_text
 from luxrelay.bus import MsgHeader, NamespaceId, seq_ranges, topic_namespace
+from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.model.history import CURSOR_BYTES
 from luxrelay.bus.model.resolution import Resolution
 from luxrelay.bus.records.excerpt import Excerpt
@@ -170,6 +171,27 @@ class RelayRecords:
         undated = seq_ranges.within(self._erased_by_head[run.lane], run.first, run.last)
         cause = _INCOMPLETE.format(utc_text(run.oldest_ms)[:10])
         return UnsureErasures(undated, [(run.first, run.last)], cause)
+
+    def orders_of_run(self, run: SealedRun, seqs: SeqRanges) -> list[Order]:
+        """Return the relay's orders for some sequences of a run."""
+        span = {"first": seqs[0][0], "last": seqs[-1][1]}
+        return self._orders(lane=run.lane.hex(), time_ms=run.oldest_ms, **span)
+
+    def orders_of_pack(self, pack_id: bytes) -> list[Order]:
+        """Return the relay's orders for records of a pack."""
+        return self._orders(pack=pack_id.hex())
+
+    def _orders(self, **fields: object) -> list[Order]:
+        def read(response: GatewayResponse) -> list[Order]:
+            return [Order.decode(each.encode()) for each in json.loads(response.body)["orders"]]
+
+        query = urlencode({"topic": self._name, **fields})
+        try:
+            return self._call(Call(target=f"/v1/erasure-orders?{query}", read=read))
+        except ClientRefusedError as error:
+            if error.status != 404:
+                raise
+            return []  # a relay of 0.8.0 does not have the route
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}

@@ -57,6 +57,14 @@ def register(commands: SubParsers) -> None:
         help="an earlier export, whose seals this one must satisfy too; repeatable. Together they "
         "must close the whole period",
     )
+    parser.add_argument(
+        "--erased-by",
+        action="append",
+        default=[],
+        metavar="HEX",
+        help="a key of node.erase_keys whose signed orders explain absent messages and records; "
+        "repeatable",
+    )
     parser.add_argument("--network", metavar="NAME", help="the network that the seals must be of")
     parser.add_argument(
         "--seals-only",
@@ -79,7 +87,8 @@ def register(commands: SubParsers) -> None:
 
 def _verify(arguments: argparse.Namespace) -> int:
     named = arguments.topic, arguments.since, arguments.until, arguments.network, arguments.records
-    if arguments.seals or arguments.seals_only or any(each is not None for each in named):
+    lists = arguments.seals, arguments.erased_by
+    if any(lists) or arguments.seals_only or any(each is not None for each in named):
         return verify_period(arguments)
     root = None if arguments.root is None else hex_bytes(arguments.root, 32, "--root")
     sender = None if arguments.sender is None else hex_bytes(arguments.sender, None, "--sender")

@@ -15,14 +15,16 @@ from luxrelay.base.os.system import open_file
 from luxrelay.base.parsing.textfile import chunks_of, read_lines
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import utc_text
+from luxrelay.bus.keys import VerifyKey
 from luxrelay.bus.proofs.storage_receipt import peer_key
 from luxrelay.bus.seals.lines import LINE_BYTES_MAX, ExportReader
 from luxrelay.bus.seals.seal import TIME_MAX_MS, SealPeriod
 from luxrelay.bus.seals.verdict import ExportFault, ExportVerdict, SealSummary
 from luxrelay.bus.seals.verifier import ExportQuestion, verify_export
+from luxrelay.cli.common.arguments import hex_bytes
 from luxrelay.cli.common.output import print_json, printable
 from luxrelay.cli.proofs.verified_records import verified_records
-from luxrelay.errors import BusArgumentError, InputError
+from luxrelay.errors import BusArgumentError, InputError, KeyFormatError
 
 EXIT_CODES: Final = {"verified": 0, "failed": 1, "open": 3, "lost": 4, "unknown": 5, "partial": 6}
 _SUMMARIES: Final = {
@@ -66,7 +68,8 @@ def verify_period(arguments: argparse.Namespace) -> int:
     if arguments.seals_only and (arguments.seals or arguments.records):
         raise BusArgumentError("--seals-only checks one file, and no messages")
     signers = _signers(arguments.stored_by)
-    question = ExportQuestion(arguments.topic, period, signers, arguments.network or "")
+    keys = {_erase_key(each) for each in arguments.erased_by}
+    question = ExportQuestion(arguments.topic, period, signers, arguments.network or "", keys)
     verdict = _verdict(arguments, question)
     if arguments.json:
         print_json(_json(question, verdict))
@@ -99,6 +102,14 @@ def _signers(given: Sequence[str]) -> list[list[str]]:
     except ValueError as error:
         raise BusArgumentError(f"expected {error}", where="--stored-by") from error
     return signers
+
+
+def _erase_key(text: str) -> bytes:
+    try:
+        return VerifyKey(hex_bytes(text, None, "--erased-by")).field
+    except KeyFormatError as error:
+        hint = "give an entry of the firm's node.erase_keys"
+        raise BusArgumentError(error.what, where="--erased-by", hint=hint) from error
 
 
 def open_export(path: Path, files: ExitStack) -> ExportReader:
@@ -136,6 +147,8 @@ def verdict_lines(
     """Yield a verdict for people, with the findings before the evidence."""
     if seals_only and verdict.state == "verified":
         yield "sealed: the seals bind the whole period; no message was checked"
+    elif verdict.state == "verified" and (verdict.erased or verdict.erased_records):
+        yield f"verified: {_SUMMARIES['verified']}, but for what was erased by order"
     else:
         yield f"{verdict.state}: {_SUMMARIES[verdict.state]}"
     network = f" in the network {verdict.network}" * bool(verdict.network)
@@ -175,8 +188,8 @@ def _findings(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
         yield kind, f"{_times(since_ms, until_ms)}, says {signer}: {cause}"
 
 
-def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
-    """Yield what not every signer vouches for."""
+def _erasures(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
+    """Yield what was erased, and on whose orders."""
     for count, unit, rest in (
         (verdict.erased, "message", verdict.uncompared),
         (verdict.erased_records, "packed record", verdict.excerpted),
@@ -184,6 +197,17 @@ def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
         if count:
             others = f"; {rest:,} beside them can no longer be compared with the seals"
             yield "erased", f"{count:,} {unit}{'s' * (count > 1)}" + others * bool(rest)
+    for key in sorted(verdict.erased_by):
+        yield "ordered", f"by {key.hex()}"
+    if verdict.unordered and (verdict.erased_by or verdict.other_erase_keys):
+        yield "unordered", f"{verdict.unordered:,} of them, which no order of a named key explains"
+        for key in sorted(verdict.other_erase_keys):
+            yield "ignored", f"the orders of {key.hex()}, which --erased-by does not name"
+
+
+def _on_trust(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
+    """Yield what not every signer vouches for."""
+    yield from _erasures(verdict)
     if verdict.contested:
         cause = "their sender has signed a sequence twice, and a signer may have lost one"
         yield "contested", f"{_messages(verdict.contested)} cannot be compared: {cause}"
@@ -279,6 +303,9 @@ def _json(question: ExportQuestion, verdict: ExportVerdict) -> dict[str, Any]:
         "uncompared": verdict.uncompared,
         "erasedRecords": verdict.erased_records,
         "uncomparedRecords": verdict.excerpted,
+        "unordered": verdict.unordered,
+        "erasedBy": sorted(map(to_hex, verdict.erased_by)),
+        "ignoredEraseKeys": sorted(map(to_hex, verdict.other_erase_keys)),
         "contested": verdict.contested,
         "withoutPayload": verdict.without_payload,
         "unsigned": verdict.unsigned,

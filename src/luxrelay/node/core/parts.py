@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from luxrelay.base.limits.metering import SharedMeter
 from luxrelay.bus import NamespaceId, SigningKey
+from luxrelay.bus.seals.orders import OrderQuery
 from luxrelay.gossip import PeerId
 from luxrelay.node.core.access.revocations import Revocations
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
@@ -109,6 +110,8 @@ class RelayParts:
     group_peers: GroupPeers | None = None
     resolved: ResolvedTime | None = None
     seals: SealService | None = None
+    erasure_orders: Callable[[OrderQuery], list[bytes]] = lambda _: []
+    """Returns the lines of signed orders; blocks."""
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
     load: PublishLoad = field(default_factory=PublishLoad)

@@ -26,6 +26,7 @@ from luxrelay.bus.policies.retirement import Retirement
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.proofs.storage_receipt import MESSAGES_MAX
 from luxrelay.bus.seals.collect import SealAnswer, SealRequest
+from luxrelay.bus.seals.orders import OrderQuery
 from luxrelay.bus.seq_ranges import begins_too_early
 from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import BusArgumentError, GatewayError, SyncArgumentError
@@ -399,6 +400,11 @@ class Queries:
         if (seals := self._parts.seals) is None:
             raise _absent("this relay signs no seals", request.topic)
         return await self._work.run(partial(seals.answer, request, await seals.fetched(request)))
+
+    async def erasure_orders(self, query: OrderQuery) -> list[bytes]:
+        """Return the signed orders that explain what a topic lacks."""
+        self.authorize_topic(query.topic)
+        return await self._work.run(partial(self._parts.erasure_orders, query))
 
     async def pattern_heads[Encoded](
         self,

@@ -7,6 +7,7 @@ from luxrelay.bus.erasure.orders import Order
 from luxrelay.node.cluster.erasure.bare_packs import BarePacks
 from luxrelay.node.cluster.erasure.book import OrderAuthority, OrderBook
 from luxrelay.node.cluster.erasure.eraser import Eraser
+from luxrelay.node.cluster.erasure.lookup import OrderLookup
 from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.cluster.erasure.spare_orders import SpareOrders
 from luxrelay.node.cluster.erasure.streams import ErasureStreams
@@ -51,3 +52,8 @@ def erasure_of(
         refilled=lambda: refill.done,
         rng=base.rng,
     )
+
+
+def order_lookup_of(base: BaseParts, eraser: Eraser) -> OrderLookup:
+    """Return what finds the orders for exports."""
+    return OrderLookup(eraser.book, base.store._seals)  # noqa: SLF001  no user needs it

@@ -31,6 +31,7 @@ from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.pack import pack
 from luxrelay.bus.seals import seal as seals
 from luxrelay.bus.seals.collect import SealAnswer
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncRemoteError
@@ -364,6 +365,19 @@ def test_every_erasure_makes_an_export_partial(world, kind):
 
     assert not erase_seals(world.run)
     assert (world.prove(0, 1), world.prove(0.5, 1), world.audit().state) == (6, 0, "partial")
+
+
+def test_an_export_carries_the_signed_order_that_the_archive_was_given(world):
+    erased = world.publish(ANN, 0.1)
+    world.publish(ANN, 0.2)
+    world.ingest(1.1)
+    fields = {"target": erased.content_id, "until_ms": erased.timestamp, "slot": erased.message_id}
+    order = Order(OrderScope.MESSAGE, network=f"{NETWORK}/0", **fields).signed(BOB)
+    world.add(ERASURES, scope="message", signed=order.encode().decode(), **fields)
+    world.delete(erased)
+
+    assert world.prove(0, 1) == 0
+    assert f"--erased-by {BOB.public_field.hex()}" in world.said
 
 
 @pytest.mark.parametrize("name", ["content_id", "message_id"])

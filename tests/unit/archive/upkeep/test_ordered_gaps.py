@@ -52,7 +52,7 @@ def test_an_order_that_can_cover_a_job_explains_dead_letters(tmp_path, archive_o
 def explained(tmp_path, archive_of, order, name):
     third = WireMessage(header_of(LANE, 3, b"hello", T0).encode(), b"hello")
     path = archive_of(tmp_path / "archive", [replace(third, received_at=T0)], parents={LANE: TOPIC})
-    folder, row = open_folder(path), dict(zip(ERASURES.names, (*order, None), strict=True))
+    folder, row = open_folder(path), dict(zip(ERASURES.names, (*order, None, None), strict=True))
     rows = pa.Table.from_pylist([row], schema=ERASURES.arrow())
     write_deltalake(str(folder.table(ERASURES)), rows, mode="append")
 

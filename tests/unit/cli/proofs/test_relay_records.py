@@ -8,26 +8,32 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 import trio
 from tests.unit.node.core.seals import world
-from tests.unit.node.core.seals.world import MIDNIGHT_MS, SHARED, Holdings, sent
+from tests.unit.node.core.seals.world import MIDNIGHT_MS, PRIVATE, SHARED, Holdings, key_of, sent
 
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.model.resolution import Resolution
+from luxrelay.bus.seals.orders import OrderQuery
 from luxrelay.bus.seals.seal import DAY_MS, SealPeriod
 from luxrelay.cli.main import main
 from luxrelay.cli.proofs import prove as _prove
 from luxrelay.cli.proofs.relay_records import RelayRecords
-from luxrelay.node.api.http.period_routes import _seal
+from luxrelay.node.api.http.period_routes import _orders, _seal
+from luxrelay.node.cluster.erasure.book import OrderAuthority, OrderBook
+from luxrelay.node.cluster.erasure.lookup import OrderLookup
+from luxrelay.node.cluster.erasure.order_file import OrderFile
 
 DAY = SealPeriod(MIDNIGHT_MS, MIDNIGHT_MS + DAY_MS)
 SMALL = {"max_storage_bytes": 1_280_000, "namespace_quota_bytes": 1_280_000}
+ERASER = key_of(77)
 END = '{"end":true}\n'
 
 
 class Client:
     """Gives the calls of an export to the first relay, with the HTTP route for seals."""
 
-    def __init__(self, relays, has_expired):
+    def __init__(self, relays, has_expired, book):
+        self._lookup = OrderLookup(book, relays[0].store._seals)
         self._relays, self.heads = {each.id: each for each in relays}, 0
         self._own, self._has_expired = relays[0], has_expired
 
@@ -37,6 +43,8 @@ class Client:
     def call(self, call):
         if call.target.startswith("/v1/resolved"):
             return Resolution(state="complete", expired=self._has_expired)
+        if call.target.startswith("/v1/erasure-orders"):
+            return self._orders(call)
         if not call.target.startswith("/v1/seals"):
             self.heads += 1
             return self._own.store.head(bytes.fromhex(call.target[-40:]))
@@ -45,6 +53,16 @@ class Client:
         relay, request = SimpleNamespace(queries=lambda _: self), SimpleNamespace(values=values)
         request.caller = None
         return call.read(trio.run(_seal, relay, request))
+
+    def _orders(self, call):
+        asked = dict(parse_qsl(urlsplit(call.target).query))
+        numbers = {name: int(asked[name]) for name in ("first", "last", "time_ms")}
+        values = asked | numbers | {"lane": bytes.fromhex(asked["lane"]), "pack": b""}
+        request = SimpleNamespace(values=values, caller=None)
+        return call.read(trio.run(_orders, SimpleNamespace(queries=lambda _: self), request))
+
+    async def erasure_orders(self, query):
+        return self._lookup.find(query)
 
     async def seal(self, request):
         signer = self._relays.get(request.signer, self._own)
@@ -66,10 +84,16 @@ def new_relay(tmp_path, clock):
 
 
 @pytest.fixture
-def prove(clock, monkeypatch, capfd):
+def book(tmp_path, clock):
+    authority = OrderAuthority([ERASER.public_field], "model/0")
+    return OrderBook(OrderFile(tmp_path / "erasures.jsonl"), authority, lambda: clock.now_ms)
+
+
+@pytest.fixture
+def prove(clock, monkeypatch, capfd, book):
     def run(held, *relays, has_expired=False):
         clock.now_ms = max(clock.now_ms, DAY.until_ms + 60_000)
-        client = Client(relays, has_expired)
+        client = Client(relays, has_expired, book)
         chosen = SimpleNamespace(client=lambda: nullcontext(client))
         monkeypatch.setattr(_prove, "chosen_relays", lambda _: chosen)
         monkeypatch.setattr(RelayRecords, "messages", Holdings({}, held).messages)
@@ -85,6 +109,51 @@ def erase_every_other(relay, sender, count):
     messages = [sent(sender, seq + 1, relay.clock_ms()) for seq in range(2 * count)]
     relay.offer(messages), relay.erase(*(x.header.content_id for x in messages[::2]))
     return messages[1::2]
+
+
+def obey(relay, book, *orders):
+    signed = [each._replace(network="model/0").signed(ERASER) for each in orders]
+    assert not book.merge([each.encode() for each in signed])
+    relay.store.eraser.enforce(signed)
+    relay.store.eraser.sweep(signed)
+
+
+def order_for(message):
+    header = message.header
+    return Order(OrderScope.MESSAGE, header.content_id, header.timestamp, slot=header.message_id)
+
+
+def test_an_export_has_the_orders_that_explain_it_and_no_other(new_relay, clock, book, prove):
+    relay, now_ms = new_relay(), clock.now_ms
+    ours, theirs = ([sent(x, seq, now_ms) for seq in (1, 2, 3)] for x in (1, 2))
+    private = sent(3, 1, now_ms, topic=PRIVATE)
+    relay.offer([*ours, *theirs, private])
+    senders = (x.header.sender_address for x in (theirs[0], private))
+    obey(relay, book, order_for(ours[1]), *(Order(OrderScope.SENDER, x, now_ms) for x in senders))
+    clock.now_ms += 1
+    relay.offer([later := sent(2, 4, clock.now_ms)])
+
+    found = prove([*ours[::2], later], relay)
+
+    assert (found.code, found.export.count('{"order":')) == (0, 2), found.said
+    assert found.said.endswith(f"--erased-by {ERASER.public_field.hex()}\n")
+    assert "erased     4 messages\n" in found.said
+
+
+def test_a_reader_gets_no_order_of_another_topic(new_relay, clock, book):
+    relay = new_relay()
+    relay.offer([private := sent(3, 1, clock.now_ms, topic=PRIVATE)])
+    obey(
+        relay, book, order_for(private), Order(OrderScope.SENDER, private.header.sender_address, 1)
+    )
+    lookup, place = (
+        OrderLookup(book, relay.store._seals),
+        (private.header.namespace_id, DAY.day, 1, 1),
+    )
+
+    found = [lookup.find(OrderQuery(topic_namespace(x), b"", *place)) for x in (PRIVATE, SHARED)]
+
+    assert list(map(len, found)) == [2, 0]
 
 
 def assert_refused(found, cause):

@@ -6,13 +6,20 @@ from typing import Final
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import topic_namespace
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.seals.collect import SealRequest
-from luxrelay.bus.seals.seal import CURSOR_BYTES_MAX, SealPeriod
+from luxrelay.bus.seals.orders import OrderQuery
+from luxrelay.bus.seals.seal import (
+    CURSOR_BYTES_MAX,
+    DAY_MS,
+    RUN_MESSAGES_MAX,
+    TIME_MAX_MS,
+    SealPeriod,
+)
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, is_name
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.exchange import HttpRequest, Response, Route
-from luxrelay.node.api.http.parameters import FLAG, Param, cursor_of, text_of, whole
+from luxrelay.node.api.http.parameters import FLAG, Param, cursor_of, hex_of, text_of, whole
 from luxrelay.node.api.http.routes import read
 from luxrelay.node.core.relay import Relay
 
@@ -21,7 +28,7 @@ _TIME_MS: Final = whole(0, MAX_U64)
 
 def period_routes(relay: Relay) -> list[Route]:
     """Return them for the public listener."""
-    return [_resolved_route(relay), _seal_route(relay)]
+    return [_resolved_route(relay), _seal_route(relay), _orders_route(relay)]
 
 
 def _resolved_route(relay: Relay) -> Route:
@@ -120,4 +127,42 @@ async def _seal(relay: Relay, request: HttpRequest) -> Response:
         "erased": erased,
         "lacksErased": found.lacks_erased,
     }
+    return Response(body=json.dumps(answer, separators=(",", ":")).encode() + b"\n")
+
+
+def _orders_route(relay: Relay) -> Route:
+    seq = whole(1, MAX_U64)
+    return read(
+        "/v1/erasure-orders",
+        partial(_orders, relay),
+        "The signed orders that have erased records of a pack, or messages of a lane",
+        "ErasureOrders",
+        Param(name="topic", kind=text_of(1, NAME_BYTES_MAX), required=True, sentence="Its name."),
+        Param(name="pack", kind=hex_of(HASH_BYTES), default=b"", sentence="A pack's content id."),
+        Param(name="lane", kind=hex_of(NAMESPACE_BYTES), default=b"", sentence="Without a pack."),
+        Param(name="first", kind=seq, default=1, sentence="The lane's first sequence."),
+        Param(name="last", kind=seq, default=1, sentence=f"Of {RUN_MESSAGES_MAX:,} at most."),
+        Param(
+            name="time_ms",
+            kind=whole(0, TIME_MAX_MS),
+            default=0,
+            sentence="Any time on the UTC day of these messages.",
+        ),
+        sentence="`luxrelay prove` puts them into an export.",
+        by_topic=True,
+    )
+
+
+async def _orders(relay: Relay, request: HttpRequest) -> Response:
+    values = request.values
+    if not is_name(values["topic"]):
+        raise GatewayError(f"a name has {NAME_BYTES_MAX} bytes at most", where="query topic")
+    if not 0 <= values["last"] - values["first"] < RUN_MESSAGES_MAX:
+        raise GatewayError(f"expected 1 to {RUN_MESSAGES_MAX:,} sequences", where="query last")
+    if bool(values["pack"]) == bool(values["lane"]):
+        raise GatewayError("give either pack or lane", where="query")
+    place = values["lane"], values["time_ms"] // DAY_MS, values["first"], values["last"]
+    query = OrderQuery(topic_namespace(values["topic"]), values["pack"], *place)
+    lines = await relay.queries(request.caller).erasure_orders(query)
+    answer = {"orders": [each.decode() for each in lines]}
     return Response(body=json.dumps(answer, separators=(",", ":")).encode() + b"\n")

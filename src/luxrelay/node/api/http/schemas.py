@@ -224,6 +224,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             ),
         }
     ),
+    "ErasureOrders": _object({"orders": list_of(_TEXT)}),
     "SealPart": _object(
         {
             "note": _TEXT,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from luxrelay.bus.seals.seal import DAY_MS, SealPeriod
+from luxrelay.bus.seals.seal import DAY_MS, SealedRun, SealPeriod
 from luxrelay.errors import StoreError
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import CallBarrier
@@ -75,6 +75,11 @@ class SealRecords:
                 page.is_overflown = any((x, query.topic) in ledger.runs.overflown for x in days)
                 page.lacks_erased = ledger.runs.lacks_erasures(query.topic, query.period.day)
             return page
+
+    def of_lane(self, topic: bytes, day: int, lane: bytes) -> list[SealedRun]:
+        """Return the runs and the rivals of a topic's lane on a day."""
+        with self._gate.passage():
+            return list(self._parts()[0].runs.of_lane(topic, day, lane))
 
     def covers(self, topic: bytes, lane: bytes, seq: int, timestamp: int, content: bytes) -> bool:
         """Return whether seals lose nothing if a message that is not stored never arrives."""

@@ -21,7 +21,7 @@ from luxrelay.bus.records.envelope import RETRY_MARKERS
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.bus.seals.erased import DatedErasure
 from luxrelay.bus.seals.seal import DAY_MS, EMPTY_DIGEST, RUN_MESSAGES_MAX, SealPeriod, chained
-from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.bus.seq_ranges import SeqRanges, inside
 from luxrelay.node.store import layout
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.quotas import QuotaAccounts
@@ -105,6 +105,8 @@ class SealedWrite:
                 and newest_ms <= timestamp
                 and (is_same_second or self._may_span(series, tail, timestamp))
                 and (lane != topic or sender == header.sender_address)
+                # An order for a sender or a topic explains only the runs that it covers whole.
+                and not (state.erased and inside(state.erased, last))
             ):
                 if not is_same_second and timestamp - newest_ms > self._ttl_ms(series):
                     pause = RunPause(last, newest_ms, digest, timestamp, EMPTY_DIGEST)

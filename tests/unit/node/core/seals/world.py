@@ -253,6 +253,9 @@ class Holdings:
     def unsure(self, _run):
         return UnsureErasures()
 
+    def orders_of_run(self, _run, _seqs):
+        return ()
+
 
 @dataclass
 class Archived(Holdings):
