@@ -65,7 +65,7 @@ class SubscriberConfig:
     """Options and limits of a subscriber."""
 
     queue_max: int = 512
-    """Most events read ahead of the application; the rest wait in the relay's store."""
+    """Records and events read ahead at which reading pauses; the rest wait at the relay."""
     save_every: int = 1
     """Messages between writes to the position file; up to this many may repeat after a crash."""
     refill_s: float = 5.0

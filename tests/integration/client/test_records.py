@@ -11,6 +11,7 @@ from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from urllib.request import urlopen
 
 import anyio
 import pytest
@@ -68,6 +69,22 @@ def test_records_have_their_own_ids_and_proofs(relay, topic):
     assert MessageProof.decode(proof).record.payload == payloads[1]
     assert payloads[0] not in proof
     assert payloads[0] in MessageProof.decode(messages[1].proof(whole_pack=True)).blob
+
+
+def test_the_metrics_count_records(relay, topic, module_node):
+    names = 'records_stored_total{door="publish"}', "store_records", "gateway_messages_told_total"
+
+    def figures():
+        address = read_runtime(module_node.folder / "data").http
+        with urlopen(f"http://{address}/metrics", timeout=PATIENCE_S) as answer:
+            values = dict(x.rsplit(" ", 1) for x in answer.read().decode().splitlines())
+        return [float(values[f"luxrelay_{each}"]) for each in names]
+
+    before, payloads = figures(), fill(relay, topic, 1, 300, 200)
+    with Client(relay) as client, client.subscribe(topic) as subscriber:
+        assert read(subscriber, 501) == payloads
+
+    assert [x - y for x, y in zip(figures(), before, strict=True)] == [501] * 3
 
 
 def refuse(*_):

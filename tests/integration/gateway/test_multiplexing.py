@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from packed import signed_pack
 from wsproto.events import BytesMessage, CloseConnection, Message, Ping
 
 from luxrelay.bus import SigningKey, topic_namespace
@@ -209,6 +210,22 @@ def test_credit_is_overdrawn_by_one_page_at_most(stand_with, dial):
         assert len(client.of(1)) <= count + 8
         count = len(client.of(1))
         client.send(type="credit", stream=1, bytes=client.owed.pop(1))
+
+
+def test_credit_and_pages_count_the_records_of_packs(stand, dial):
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    stand.publish([signed_pack(signer, *[b""] * 4000) for _ in range(20)])
+    client = dial(stand)
+
+    client.send(type="open", stream=1, subscribe={"topics": [TOPIC]})
+
+    client.payloads(1, 1)
+    for _ in range(3):
+        client.ask("lanes", lanes=[])
+    assert len(client.of(1)) <= 4
+    while len(client.of(1)) < 20:
+        client.send(type="credit", stream=1, bytes=client.owed.pop(1))
+        client.payloads(1, len(client.of(1)) + 1)
 
 
 def test_more_than_the_socket_takes_arrives_whole_while_streams_are_closed(stand, dial):

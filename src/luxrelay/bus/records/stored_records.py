@@ -1,13 +1,13 @@
 """The records of a stored message, which has its blob, an excerpt, or neither."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.envelope import MARKER, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import pack_head, rows_of
+from luxrelay.bus.records.pack import EXCERPT_MARKERS, RECORDS_MAX, pack_head, rows_of, stated_count
 from luxrelay.errors import ProofError
 
 
@@ -51,6 +51,24 @@ def pack_indexes(message: Stored) -> Sequence[int]:
     blob = message.blob[: message.header.blob_len]
     head = pack_head(blob)
     return () if head is None or head.columns(blob) is None else range(head.records)
+
+
+def stated_records(header: MsgHeader, blob: bytes | None, excerpt: bytes = b"") -> int:
+    """Return how many records a message says it has, an excerpt's omitted ones too.
+
+    It neither expands nor verifies anything, so it suits rates, metrics and limits.
+    """
+    if blob:
+        return stated_count(blob, header.blob_len) if blob.startswith(MARKER) else 1
+    at = len(EXCERPT_MARKERS[0])
+    return min(int.from_bytes(excerpt[at : at + 2]), RECORDS_MAX) or 1
+
+
+def records_of_all(messages: Iterable[Stored]) -> int:
+    """Return the sum of `stated_records`, without decoding the headers of plain messages."""
+    return sum(
+        [stated_records(x.header, x.blob, x.excerpt) if may_be_pack(x) else 1 for x in messages]
+    )
 
 
 def has_prefix(message: Stored, prefix: bytes) -> bool:

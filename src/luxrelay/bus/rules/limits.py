@@ -6,6 +6,11 @@ sender. It does not know messages or verdicts, and is not thread-safe.
 three seconds. Both are checked before either is charged, so a message that fails on bytes costs no
 message token. A message larger than a bucket never fits.
 
+*Records*: the namespace's and the sender's buckets can count a pack's records. A pack may leave a
+debt there, which its sender and further packs wait out. It needs all its tokens of the sender, or a
+full bucket, and one of the namespace, where others' messages would otherwise starve it. Those go on
+meanwhile, with the tokens that have accrued since the pack, and so prolong the debt.
+
 *Order*: ``admit_peer`` before anything is parsed; ``peek``, which charges nothing, before the
 signature check; ``charge`` after it, so that no client can spend another sender's tokens by
 claiming its key.
@@ -168,15 +173,18 @@ IMPACT_INVALID: Final = -0.1
 class _Buckets:
     """One key's bucket of messages and its bucket of bytes; they start full."""
 
-    __slots__ = ("_burst_factor", "_rate", "_scale", "bytes", "messages")
+    __slots__ = ("_burst_factor", "_rate", "_scale", "bytes", "debtor", "floor", "messages")
 
     def __init__(self, rate: Rate, scale: float, burst_factor: float, now: float) -> None:
         self._rate, self._scale, self._burst_factor = rate, scale, burst_factor
         messages, size = rate.sizes(burst_factor, scale)
         self.messages = TokenBucket(rate.messages_per_s * scale, messages, messages, now)
         self.bytes = TokenBucket(rate.bytes_per_s * scale, size, size, now)
+        self.debtor = b""
+        self.floor = 0.0
+        """The debt of messages that the last pack of `debtor` has left, as a level."""
 
-    def holds(self, rate: Rate, scale: float, count: int, size: int, now: float) -> bool:
+    def holds(self, rate: Rate, scale: float, count: float, size: int, now: float) -> bool:
         """Refill at the key's present rate; return whether ``count`` messages of ``size`` fit."""
         if rate is not self._rate or scale != self._scale:  # another policy or reputation
             self._rate, self._scale = rate, scale
@@ -223,13 +231,31 @@ class _Table:
         self._overflow: dict[int, _Buckets] = {}
 
     def holds(
-        self, key: bytes, rate: Rate, scale: float, size: int, now: float, *, count: int = 1
+        self, key: bytes, rate: Rate, scale: float, size: int, now: float, *, count: float = 1
     ) -> bool:
         row = self._rows.get(key) or self._shared(key)
         if row is None:
             sizes = rate.sizes(self._config.burst_factor, scale)
             return sizes[0] >= count and sizes[1] >= size
         return row.holds(rate, scale, count, size, now)
+
+    def burst(self, rate: Rate, scale: float) -> float:
+        """Return the size of a key's bucket of messages."""
+        return rate.sizes(self._config.burst_factor, scale)[0]
+
+    def note_pack(self, key: bytes, sender: bytes) -> None:
+        """Remember whose pack was just taken."""
+        if (row := self._rows.get(key)) is not None:
+            row.debtor = sender
+            row.floor = min(0.0, row.messages.level)
+
+    def floor(self, key: bytes, sender: bytes, now: float) -> float:
+        """Return the level down to which a sender's single messages may take tokens."""
+        if (row := self._rows.get(key)) is None or not row.floor or sender == row.debtor:
+            return 0.0
+        level = row.messages.refill(now)
+        row.floor = min(0.0, max(row.floor, level - row.messages.burst))
+        return row.floor
 
     def holds_all(self, demands: dict[bytes, _Demand], now: float) -> bool:
         """Whether each demand fits its key's own bucket, existing or new."""
@@ -257,13 +283,13 @@ class _Table:
             row.take(demand.count, demand.size)
 
     def lack(
-        self, key: bytes, rate: Rate, scale: float, size: int, now: float
+        self, key: bytes, rate: Rate, scale: float, size: int, now: float, *, count: float = 1
     ) -> tuple[float, float, str, float]:
         """Return rate, burst, unit and wait of the bucket (messages or bytes) that waits longer."""
         row = self._rows.get(key) or self._shared(key)
         row = row or _Buckets(rate, scale, self._config.burst_factor, now)
         row.holds(rate, scale, 1, size, now)
-        of_messages, of_bytes = row.messages.wait_s(now, 1), row.bytes.wait_s(now, size)
+        of_messages, of_bytes = row.messages.wait_s(now, count), row.bytes.wait_s(now, size)
         if of_bytes > of_messages:
             return row.bytes.rate, row.bytes.burst, "bytes", of_bytes
         return row.messages.rate, row.messages.burst, "messages", of_messages
@@ -318,6 +344,9 @@ class _Table:
         return len(self._rows)
 
 
+_LayerOfLane = tuple[_Table, bytes, Rate]
+
+
 class _LaneBuckets:
     """The buckets against which one sender's messages to one namespace are measured.
 
@@ -330,31 +359,59 @@ class _LaneBuckets:
         self,
         limiter: RateLimiter,
         sender: bytes,
-        layers: list[tuple[_Table, bytes, Rate]],
+        layers: list[_LayerOfLane],
         scaled: _Table | None,
     ) -> None:
         self.limiter, self.sender, self._layers = limiter, sender, layers
         self._scaled = scaled
         """The layer whose rate follows the sender's reputation, if it applies."""
 
-    def refusing(self, size: int, now: float, count: int = 1, *, take: bool) -> Layer | None:
-        """Return the first layer without room for the messages; else ``take`` them from all."""
-        scaled = self._scaled
+    def refusing(
+        self, size: int, now: float, count: int = 1, *, take: bool, records: int = 0
+    ) -> Layer | None:
+        """Return the first layer without room for the messages; else ``take`` them from all.
+
+        ``records`` are those in the messages, if they count.
+        """
+        scaled, records = self._scaled, records or count
         own = 1.0 if scaled is None else self.limiter.reputation.scale(self.sender, now)
         for table, key, rate in self._layers:
-            if not table.holds(key, rate, own if table is scaled else 1.0, size, now, count=count):
+            scale = own if table is scaled else 1.0
+            needed = self._needed((table, key, rate), scale, count, records, now)
+            if not table.holds(key, rate, scale, size, now, count=needed):
                 return table.layer
         for table, key, rate in self._layers if take else ():
-            table.take(key, rate, own if table is scaled else 1.0, size, now, count=count)
+            cost = count if table.layer is Layer.GLOBAL else records
+            table.take(key, rate, own if table is scaled else 1.0, size, now, count=cost)
+            if records > count and table.layer is Layer.NAMESPACE:
+                table.note_pack(key, self.sender)
         return None
 
-    def shortfall(self, size: int, now: float, refused: Layer | None) -> Shortfall | None:
+    def _needed(
+        self, layer: _LayerOfLane, scale: float, count: int, records: int, now: float
+    ) -> float:
+        """Return the level that a layer's bucket of messages must have."""
+        table, key, rate = layer
+        if table.layer is Layer.GLOBAL:  # it protects the relay, whose cost is by signed message
+            return count
+        if records == count:
+            return count + table.floor(key, self.sender, now)
+        if count > 1:  # only a single pack may leave a debt
+            return records
+        return (
+            1 if table.layer is Layer.NAMESPACE else max(1, min(records, table.burst(rate, scale)))
+        )
+
+    def shortfall(
+        self, size: int, now: float, refused: Layer | None, records: int = 1
+    ) -> Shortfall | None:
         """See `RateLimiter.shortfall`."""
-        scale = self.limiter.reputation.scale(self.sender, now)
-        found = [
-            Shortfall(x.layer, *x.lack(key, rate, scale if x is self._scaled else 1.0, size, now))
-            for x, key, rate in self._layers
-        ]
+        own, found = self.limiter.reputation.scale(self.sender, now), []
+        for table, key, rate in self._layers:
+            scale = own if table is self._scaled else 1.0
+            count = self._needed((table, key, rate), scale, 1, records, now)
+            lack = table.lack(key, rate, scale, size, now, count=count)
+            found.append(Shortfall(table.layer, *lack))
         worst = max(found, key=lambda each: each.wait_s)
         return worst if worst.wait_s else next((e for e in found if e.layer is refused), None)
 

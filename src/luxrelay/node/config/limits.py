@@ -31,7 +31,7 @@ class RateLimits:
         high=10_000_000,
         reloadable=True,
     )
-    """Rate of live messages from all sources together; 0 for no limit."""
+    """Rate of live messages from all sources together, in which a pack is one; 0 for no limit."""
     namespace_messages_per_s: int = setting(
         500,
         key="limits.namespace_messages_per_s",

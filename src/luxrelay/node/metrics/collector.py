@@ -20,6 +20,7 @@ from luxrelay.node.api.service import GatewayStats
 from luxrelay.node.certificates.in_use import CertificateStats
 from luxrelay.node.cluster.replicas.replicas import ReplicaCounters
 from luxrelay.node.cluster.replicas.storage_signer import SignerCounters
+from luxrelay.node.core.commit.batch import Origin
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.provider.checks import ProviderChecks
@@ -207,7 +208,14 @@ def _process(sources: Sources) -> Families:
 
 
 def _messages(sources: Sources) -> Families:
-    verdicts = sources.verdicts.snapshot()
+    verdicts, records = sources.verdicts.snapshot(), sources.verdicts.records()
+    yield counter_family(
+        "luxrelay_records_stored",
+        "Records stored, by source (the label door): publish for this relay's clients, and gossip "
+        "or sync for the copies of peers.",
+        {each.value: records[each.value] for each in Origin},
+        "door",
+    )
     yield counter_family(
         "luxrelay_verdicts",
         "Messages validated, by source (the label door: gossip, claims, publish, sync), verdict "

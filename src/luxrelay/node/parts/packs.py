@@ -72,7 +72,7 @@ def _first(choices: Iterable[bool | None]) -> bool | None:
 
 
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:
-    """Return whether the operator or the owner has set a rate that would count a pack as one."""
+    """Return whether the operator or the owner has set a rate; a pack could exceed it for long."""
     layers = {Layer.SENDER: limits.sender, Layer.NAMESPACE: limits.namespace}
     # Trusted sources skip a rate that is not set, which only limits untrusted senders.
     chosen = (rate for layer, rate in layers.items() if layer not in limits.trusted_skip)

@@ -810,6 +810,8 @@ class RelayStore(StoreReading):
             wal_bytes=wal_bytes,
             disk_bytes=disk_bytes,
             messages=self._ledger.messages,
+            records=self._ledger.messages
+            + sum(sum(x.further_records.copy().values()) for x in tuple(self._ledger.slices.live)),
             namespaces=len(self._ledger.states),
             size_bytes=self._ledger.size_bytes,
             max_storage_bytes=self.config.max_storage_bytes,

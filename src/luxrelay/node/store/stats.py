@@ -106,6 +106,7 @@ class StoreStats:
         "relay_store_messages",
         "Signed messages stored, including expired ones that await deletion; a pack is one.",
     )
+    records: int = gauge("luxrelay_store_records", "Records in the stored messages.")
     namespaces: int = gauge("luxrelay_store_namespaces", "Listed namespaces, empty ones too.")
     size_bytes: int = gauge(
         "relay_store_size_bytes", "Logical bytes of stored messages, including their index rows."

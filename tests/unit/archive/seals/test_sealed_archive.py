@@ -25,13 +25,13 @@ from luxrelay.archive.tables.delta import all_rows, version_of
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.tables.missing_reasons import PassedRow
 from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_namespace
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.proofs.storage_receipt import peer_text
 from luxrelay.bus.records.envelope import RETRY_MARKERS
 from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.pack import pack
 from luxrelay.bus.seals import seal as seals
 from luxrelay.bus.seals.collect import SealAnswer
-from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.seals.seal import EMPTY_DIGEST, Seal, SealDoubt, chained
 from luxrelay.cli.main import main
 from luxrelay.errors import SyncRemoteError
@@ -372,7 +372,7 @@ def test_an_export_carries_the_signed_order_that_the_archive_was_given(world):
     world.publish(ANN, 0.2)
     world.ingest(1.1)
     fields = {"target": erased.content_id, "until_ms": erased.timestamp, "slot": erased.message_id}
-    order = Order(OrderScope.MESSAGE, network=f"{NETWORK}/0", **fields).signed(BOB)
+    order = Order(OrderScope.MESSAGE, network="devnet/0", **fields).signed(BOB)
     world.add(ERASURES, scope="message", signed=order.encode().decode(), **fields)
     world.delete(erased)
 

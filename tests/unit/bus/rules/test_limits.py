@@ -256,3 +256,42 @@ def test_bytes_that_were_not_sent_come_back() -> None:
     assert limiter.admit_peer(b"p", 0, 0.0)
     assert limiter.admit_peer(b"p", 0, 0.0)
     assert not limiter.admit_peer(b"p", 0, 0.0)
+
+
+def send_pack(limiter: RateLimiter, sender: bytes, records: int, now: float) -> bool:
+    """Return whether a client's message with so many records passes."""
+    buckets = limiter._buckets(NS, sender, None, trusted=False)
+    return buckets.refusing(100, now, take=True, records=records) is None
+
+
+def test_a_pack_above_the_burst_passes_and_its_sender_then_waits() -> None:
+    limiter = RateLimiter(LimitConfig(sender=Rate(10), everything=Rate(1)))
+    assert send_pack(limiter, ALICE, 130, 0.0)
+
+    buckets = limiter._buckets(NS, ALICE, None, trusted=False)
+    assert buckets.shortfall(100, 0.0, None).wait_s == pytest.approx(10.1)
+    assert buckets.shortfall(100, 0.0, None, 130).wait_s == pytest.approx(13)
+    assert [send_pack(limiter, ALICE, 20, now) for now in (11.9, 12.0)] == [False, True]
+
+
+def test_the_debt_of_a_pack_holds_up_no_single_message_of_another_sender() -> None:
+    limiter = RateLimiter(LimitConfig(sender=Rate(UNLIMITED), namespace=Rate(100)))
+    assert send_pack(limiter, ALICE, 4000, 0.0)
+
+    assert (passed(limiter, 20, 0.105), passed(limiter, 20, 0.105, BOB)) == (0, 10)
+    assert not send_pack(limiter, BOB, 2, 1.0)
+    assert passed(limiter, 1000, 20.0, BOB) == 300
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_mix_of_packs_and_keys_passes_the_rate_of_a_namespace(seed: int) -> None:
+    limiter, rng = (
+        RateLimiter(LimitConfig(sender=Rate(100), namespace=Rate(100))),
+        random.Random(seed),
+    )
+    stored = 0
+    for step in range(5000):
+        records = rng.choice([1, 1, 1, 50, 1000])
+        stored += records * send_pack(limiter, rng.randbytes(1), records, step / 10)
+
+    assert 100 * 500 * 0.9 < stored <= 100 * 500 + 300 + 1000

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from luxrelay.bus.records.pack import expanded_size
+from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.client.core.reader.actions import Passed
 from luxrelay.client.core.subscriptions.feed import Queued
 from luxrelay.client.values import Message
@@ -19,8 +20,16 @@ def _size_bytes(event: Queued) -> int:
     return expanded_size(message.blob or message.excerpt) if isinstance(message, Message) else 0
 
 
+def _weight(event: Queued) -> int:
+    """Return what an event counts towards ``queue_max``."""
+    message = event.message if isinstance(event, Passed) else event
+    if isinstance(message, Message):
+        return stated_records(message.header, message.blob, message.excerpt)
+    return 1
+
+
 class SubscriberQueue(deque[Queued]):
-    """Read it as a deque; only its own methods keep the count of bytes.
+    """Read it as a deque; only its own methods keep the counts of records and bytes.
 
     It includes what is handed over to threads, until that is taken back.
     """
@@ -30,6 +39,7 @@ class SubscriberQueue(deque[Queued]):
         self._config = config
         self._notify = notify
         self._bytes = 0
+        self._records = 0
         self.drains = 0
         """Counts the times that the application has made room."""
 
@@ -37,18 +47,20 @@ class SubscriberQueue(deque[Queued]):
     def is_full(self) -> bool:
         """Whether it has reached one of its limits."""
         config = self._config
-        is_over = len(self) >= config.queue_max or self._bytes >= config.queue_bytes_max
+        is_over = self._records >= config.queue_max or self._bytes >= config.queue_bytes_max
         return is_over and bool(self)
 
     def put(self, event: Queued) -> None:
         """Add an event without waiting, so that the queue has the order of the decisions."""
         self._bytes += _size_bytes(event)
+        self._records += _weight(event)
         self.append(event)
         self._notify()
 
     def put_at(self, index: int, event: Queued) -> None:
         """Add an event ahead of others."""
         self._bytes += _size_bytes(event)
+        self._records += _weight(event)
         self.insert(index, event)
 
     def first_half(self) -> Iterable[Queued]:
@@ -57,7 +69,9 @@ class SubscriberQueue(deque[Queued]):
 
     def drop_first(self) -> None:
         """Remove the first event."""
-        self._bytes -= _size_bytes(self.popleft())
-        if len(self) <= self._config.queue_max // 2:  # the reader refills in batches
+        event = self.popleft()
+        self._bytes -= _size_bytes(event)
+        self._records -= _weight(event)
+        if self._records <= self._config.queue_max // 2:  # the reader refills in batches
             self.drains += not self.is_full
             self._notify()

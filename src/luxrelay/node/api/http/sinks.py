@@ -14,7 +14,7 @@ from luxrelay.bus.records.announcement import (
     has_new_pack,
     unannounced,
 )
-from luxrelay.bus.records.stored_records import pack_indexes, rows_by_index
+from luxrelay.bus.records.stored_records import pack_indexes, records_of_all, rows_by_index
 from luxrelay.node.api.http.event_ids import JournalCursor, Move
 from luxrelay.node.api.http.event_json import (
     json_text,
@@ -68,7 +68,7 @@ class _HttpSink(Sink):
 
     def _count_direct(self, batch: LiveBatch) -> None:
         counters = self._counters
-        counters.messages += batch.messages
+        counters.messages += batch.records
         counters.at_once += batch.messages
         counters.from_memory += batch.from_memory
 
@@ -90,7 +90,7 @@ class _HttpSink(Sink):
                 return self._frame(_named(notice_json(event), self.topic_of(event.parent_id)))
         if not isinstance(event, MessageEvent):
             return self._frame(json_text(notice_json(event)))
-        self._counters.messages += 1
+        self._counters.messages += records_of_all([event.message])
         self._counters.late += event.late
         message, flags = event.message, (event.parent, event.late, event.completes, event.contested)
         # Whatever may change between two reads of one turn is part of the key.
@@ -156,6 +156,8 @@ class WebSocketSink(_HttpSink):
         self._socket = socket
         self._topic = b""
         """The last one that was named to a subscriber by pattern."""
+        self.on_records: Callable[[int, int], None] | None = None
+        """Gets the records and the bytes of each write, before it."""
         self.direct = self
 
     def _frame(self, data: str | bytes) -> bytes:
@@ -185,7 +187,7 @@ class WebSocketSink(_HttpSink):
         """Send the events in one write; raises `GatewayError` for a pack that it may not get."""
         if self._is_refused(events):
             raise unannounced()
-        frames, sent = [], 0
+        frames, sent, before = [], 0, self._counters.messages
         topic_of = self.topic_of if self._binary else None
         for event in events:
             if (
@@ -196,13 +198,15 @@ class WebSocketSink(_HttpSink):
                 self._topic = event.parent
                 frames.append(framed(_named({"type": "topic"}, topic_of(event.parent))))
             if isinstance(event, ChunkEvent):
-                self._counters.messages += len(event.chunk.messages)
+                self._counters.messages += event.chunk.records
                 sent += len(event.chunk.messages)
                 frames.append(self._encode_chunk(event, cache))
             else:
                 sent += 1
                 frames.append(self._encode(event, cache))
         del cache  # a stalled subscriber would keep all that the others were sent
+        if self.on_records is not None:
+            self.on_records(self._counters.messages - before, sum(map(len, frames)))
         self._charge(sent, frames)
         await self._socket.send_framed(frames, last=last)
 
@@ -226,6 +230,8 @@ class WebSocketSink(_HttpSink):
             frames = b"".join([self._encode_chunk(event, {}) for event in batch.events])
             batch.encoded[self._binary] = frames
         self._count_direct(batch)
+        if self.on_records is not None:
+            self.on_records(batch.records, len(frames))
         return self._socket.offer(frames)
 
     async def flush(self) -> None:
@@ -354,7 +360,7 @@ class EventStreamSink(_HttpSink):
         with self._account.measured():
             rows = rows_by_index(message.header, message.blob, message.excerpt)
             rows = {x: row for x, row in rows.items() if x >= first and row[0].startswith(prefix)}
-        self._counters.messages += 1
+        self._counters.messages += len(rows)
         self._counters.late += event.late
         topic = None if self.topic_of is None else self.topic_of(event.parent)
         for data, following in record_events(event, rows, topic):

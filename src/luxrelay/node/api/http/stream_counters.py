@@ -12,18 +12,20 @@ class StreamCounters:
     open: int = gauge("luxrelay_gateway_websockets", "Open WebSockets and event streams.")
     streams: int = gauge("luxrelay_gateway_streams", "Open streams of multiplexed WebSockets.")
     subscriptions: int = counter("luxrelay_gateway_subscriptions", "Subscriptions started.")
-    messages: int = counter("luxrelay_gateway_messages_told", "Messages delivered to subscribers.")
+    messages: int = counter(
+        "luxrelay_gateway_messages_told", "Records delivered to subscribers and workers."
+    )
     from_memory: int = counter(
         "luxrelay_gateway_messages_from_memory",
-        "Messages read for subscribers from memory instead of disk.",
+        "Signed messages read for subscribers from memory instead of disk.",
     )
     at_once: int = counter(
         "luxrelay_gateway_messages_at_once",
-        "Messages written to subscribers directly, without waking their task.",
+        "Signed messages written to subscribers directly, without waking their task.",
     )
     gaps: int = counter("luxrelay_gateway_gaps_told", "Gaps reported to subscribers.")
     late: int = counter(
-        "luxrelay_gateway_messages_late", "Messages delivered to subscribers out of order."
+        "luxrelay_gateway_messages_late", "Signed messages delivered to subscribers out of order."
     )
     slow: int = counter(
         "luxrelay_gateway_subscribers_slow", "Streams closed because the client stopped reading."
@@ -36,5 +38,5 @@ class StreamCounters:
         "Streams without a token that were evicted for a new one.",
     )
     published: int = counter(
-        "luxrelay_gateway_messages_published", "Messages published over WebSockets."
+        "luxrelay_gateway_messages_published", "Signed messages published over WebSockets."
     )

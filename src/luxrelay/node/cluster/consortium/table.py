@@ -59,7 +59,7 @@ class ConsortiumMetrics:
         "luxrelay_member_linked", "1 while a member's relay has a link to this one.", labels=_LABELS
     )
     lag_messages: dict[tuple[str, str], float] = gauge(
-        "luxrelay_member_lag_messages", "Messages that wait for a member's relay.", labels=_LABELS
+        "luxrelay_member_lag_messages", "Records that wait for a member's relay.", labels=_LABELS
     )
     lag_s: dict[tuple[str, str], float] = gauge(
         "luxrelay_member_lag_seconds", "Age of the oldest of those messages.", labels=_LABELS

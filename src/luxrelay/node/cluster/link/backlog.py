@@ -117,7 +117,7 @@ class PeerBacklog:
         return self.is_partner and not self.takes_new_packs and is_new_pack(blob, excerpt)
 
     def lag(self, now_ms: int) -> tuple[int, int | None] | None:
-        """Return how many messages the peer is owed, and the timestamp of the oldest.
+        """Return how many records the peer is owed, and the timestamp of the oldest.
 
         None while a comparison has yet to find that out.
         """
@@ -217,6 +217,10 @@ class PeerBacklog:
         frames = pushes_of(batch, pushed, terms, now, in_pieces=in_pieces) if has_room else []
         first = [x for each in frames for x in each.entries] or list(_entries(batch, pushed))
         later = list(_entries(batch, offered))
+        if self.is_partner and (
+            sizes := {x: n for x in pushed + offered if (n := batch.records(x)) > 1}
+        ):
+            self.owed.note_packs(dict(zip(_entries(batch, sizes), sizes.values(), strict=True)))
         self._owe(batch, first + later, at_ms)
         with self._lock:
             if not self.attached:

@@ -198,6 +198,8 @@ class Ingest:
         if whole.reserved:
             self._settle([(batch.headers[x], commit.verdicts[x].accepted) for x in whole.reserved])
         commit.completed = self._blobs.record(batch, whole.verdicts, commit.verdicts)
+        stored = commit.stored
+        self.counts.add_records(origin.value, sum(map(stored.records, range(len(stored)))))
         self.commits.notify(commit)
         return commit
 

@@ -5,6 +5,9 @@ verified, and charged after that, so that nobody spends another sender's tokens 
 For the same reason only verified messages change a reputation. History that a relay serves is not
 limited here, but by the bandwidth of the sync port.
 
+A client's pack counts as its records. A gossiped one counts once, as LP-6422 says: its records were
+charged where it was published.
+
 A token that is not limited to topics and a peer that the configuration names are *trusted*: the
 operator chose them, so the default rates, which are meant for anybody else, do not apply to them.
 
@@ -110,27 +113,27 @@ class NodeRates:
         """Return a lane's buckets, valid until `limiter` changes; ``rate`` is its policy's."""
         return self.limiter._buckets(parent, sender, rate, trusted=trusted)  # noqa: SLF001
 
-    def judge(self, buckets: _LaneBuckets, size: int, *, charge: bool) -> Verdict:
+    def judge(self, buckets: _LaneBuckets, size: int, records: int, *, charge: bool) -> Verdict:
         """Return whether one message fits, or else which rate refuses it and when to retry."""
         with self._lock:
             now = self._clock()
-            if (layer := buckets.refusing(size, now, take=charge)) is None:
+            if (layer := buckets.refusing(size, now, take=charge, records=records)) is None:
                 return ACCEPTED
             self._refused[layer.value] += 1
-            short = buckets.shortfall(size, now, layer)
+            short = buckets.shortfall(size, now, layer, records)
         assert short is not None
         return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)", short.retry_after_ms)
 
-    def fits(self, buckets: _LaneBuckets, count: int, size: int) -> bool:
+    def fits(self, buckets: _LaneBuckets, count: int, size: int, records: int) -> bool:
         """Return True when so many messages of ``size`` bytes in all fit; nothing is taken."""
         with self._lock:
-            return buckets.refusing(size, self._clock(), count, take=False) is None
+            return buckets.refusing(size, self._clock(), count, take=False, records=records) is None
 
-    def charge_all(self, buckets: _LaneBuckets, count: int, size: int) -> bool:
+    def charge_all(self, buckets: _LaneBuckets, count: int, size: int, records: int) -> bool:
         """Take and `record` proven messages; after False nothing is, and `judge` decides each."""
         with self._lock:
             now = self._clock()
-            if buckets.refusing(size, now, count, take=True) is not None:
+            if buckets.refusing(size, now, count, take=True, records=records) is not None:
                 return False
             self.limiter.reputation.record(buckets.sender, IMPACT_ACCEPTED, now, count)
             return True

@@ -104,6 +104,12 @@ class _LaneSegment:
     """They are above the newest message of their lane: the store need not be asked."""
     buckets: _LaneBuckets | None
     """None if no rates apply."""
+    counts_records: bool
+    """Only where a client publishes; peers' copies were charged there."""
+
+    def records(self, batch: Batch, rows: Sequence[int]) -> int:
+        """Return what some of its rows count towards the rates."""
+        return sum(map(batch.records, rows)) if self.counts_records else len(rows)
 
 
 class KnownMessages(Protocol):
@@ -326,7 +332,10 @@ class Validator:
                 if rates is not None:
                     trusted = batch.trusted or bool(source and rates.trusts(source))
                     buckets = record.buckets(rates, header.sender_pub_key, trusted=trusted)
-                segment, last = _LaneSegment(record, context, rules, new, buckets), alike
+                segment, last = (
+                    _LaneSegment(record, context, rules, new, buckets, origin is Origin.CLIENT),
+                    alike,
+                )
             segments.append(segment)
         return segments
 
@@ -355,7 +364,12 @@ class Validator:
                 if (
                     rates is not None and segment.buckets
                 ):  # counts it for the limit that was reached
-                    rates.judge(segment.buckets, size_of(header), charge=False)
+                    rates.judge(
+                        segment.buckets,
+                        size_of(header),
+                        segment.records(batch, [row]),
+                        charge=False,
+                    )
             elif verdict.accepted and row >= settled:
                 verdict = self._proven(batch, row, segment, rates, reserved, confirm=confirm)
             own_lane = origin is Origin.CLIENT and header.namespace_id != batch.parents[row]
@@ -572,7 +586,9 @@ class Validator:
         if confirm is not None and not admitted:
             verdict, credit_ends_ms = confirm(header, admitting_policy(header, context))
         if verdict.accepted and rates is not None and segment.buckets:
-            verdict = rates.judge(segment.buckets, size_of(header), charge=True)
+            verdict = rates.judge(
+                segment.buckets, size_of(header), segment.records(batch, [row]), charge=True
+            )
         if not verdict.accepted:
             return verdict
         fees = self._fees
@@ -614,12 +630,13 @@ def _look_at_rates(
     """Refuse the rows that are over a rate, and charge nothing; True if every segment fits."""
     all_fit = True
     for segment, (rows, size) in _sums(batch, segments, verdicts).items():
-        if segment.buckets and not rates.fits(segment.buckets, len(rows), size):
+        if segment.buckets and not rates.fits(
+            segment.buckets, len(rows), size, segment.records(batch, rows)
+        ):
             all_fit = False
             for row in rows:
-                verdicts[row] = rates.judge(
-                    segment.buckets, size_of(batch.headers[row]), charge=False
-                )
+                weight = size_of(batch.headers[row]), segment.records(batch, [row])
+                verdicts[row] = rates.judge(segment.buckets, *weight, charge=False)
     return all_fit
 
 
@@ -633,7 +650,9 @@ def _charge_sums(
     if rates is None:
         return len(segments)
     for segment, (rows, size) in _sums(batch, segments, verdicts).items():
-        if segment.buckets and not rates.charge_all(segment.buckets, len(rows), size):
+        if segment.buckets and not rates.charge_all(
+            segment.buckets, len(rows), size, segment.records(batch, rows)
+        ):
             return rows[0]
     return len(segments)
 

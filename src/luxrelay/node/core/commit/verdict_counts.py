@@ -14,6 +14,7 @@ class VerdictCounts:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: Counter[tuple[str, VerdictKind, Code]] = Counter()
+        self._records: Counter[str] = Counter()
         self._reasons: dict[tuple[str, Code], str] = {}
 
     def add_all(self, origin: str, verdicts: Sequence[Verdict]) -> None:
@@ -26,6 +27,16 @@ class VerdictCounts:
                 self._counts[origin, verdict.kind, verdict.code] += 1
                 if verdict.reason:
                     self._reasons[origin, verdict.code] = verdict.reason
+
+    def add_records(self, origin: str, count: int) -> None:
+        """Count records that were stored."""
+        with self._lock:
+            self._records[origin] += count
+
+    def records(self) -> Counter[str]:
+        """Return the stored records by origin."""
+        with self._lock:
+            return self._records.copy()
 
     def reason(self, origin: str, code: Code) -> str:
         """Return the reason that an origin got last with a code; empty for none."""

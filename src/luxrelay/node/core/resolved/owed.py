@@ -93,6 +93,8 @@ class OwedMessages:
         self._lock = threading.Lock()
         self._parts = {by: _Part() for by in AcceptedBy}
         self._found: dict[DatedMessage, AcceptedBy] = {}
+        self._packs: dict[DatedMessage, int] = {}
+        """The records of the owed packs. One that only a comparison has found counts as one."""
         self.position = MarkPosition(MarkCursor(), {})
         """The peer's last answer to a mark; it has no floors if the peer takes no marks."""
         self.divisions: Sequence[str] = ()
@@ -124,6 +126,11 @@ class OwedMessages:
         with self._lock:
             self._parts[by].queued.update(dict.fromkeys(messages, at_ms))
             self._remember_names(messages)
+
+    def note_packs(self, records: Mapping[DatedMessage, int]) -> None:
+        """Take the sizes of packs that are about to be owed."""
+        with self._lock:
+            self._packs.update(records)
 
     def owe_again(self, messages: Sequence[DatedMessage], by: AcceptedBy) -> None:
         """List messages of earlier commits."""
@@ -159,6 +166,8 @@ class OwedMessages:
         with self._lock:
             for each in answered if self._found else ():
                 self._found.pop(each, None)
+            for each in answered if self._packs else ():
+                self._packs.pop(each, None)
             for part in self._parts.values():
                 for each in answered if part.queued else ():
                     part.queued.pop(each, None)
@@ -175,6 +184,7 @@ class OwedMessages:
         dates: dict[AcceptedBy, dict[NamespaceId, list[int]]] = {}
         with self._lock:
             for each in messages:
+                self._packs.pop(each, None)
                 if (by := self._remove(each)) is not None:
                     dates.setdefault(by, {}).setdefault(each.parent, []).append(each.timestamp)
                     if by is AcceptedBy.PARTNER:
@@ -212,6 +222,7 @@ class OwedMessages:
     def leave_to_comparison(self, message: DatedMessage) -> None:
         """Replace a message that the link no longer queues by a comparison of its topic."""
         with self._lock:
+            self._packs.pop(message, None)
             if (by := self._remove(message)) is not None:
                 dates, topic = self._parts[by].to_compare, self._topic(message.parent)
                 fits = topic in dates or len(dates) < COMPARED_TOPICS_MAX
@@ -330,7 +341,7 @@ class OwedMessages:
         return found
 
     def lag(self, now_ms: int) -> tuple[int, int | None]:
-        """Return how many messages are owed, and about the date of the oldest.
+        """Return how many records are owed, and about the date of the oldest.
 
         What the peer gets from another relay counts only once it has waited.
         """
@@ -341,7 +352,8 @@ class OwedMessages:
                 counts = by is AcceptedBy.SELF or waited_ms > BEHIND_MS
                 lists += [part.waiting, part.queued] if counts else [part.waiting]
             first = (each.timestamp for listed in lists for each in islice(listed, _LAG_SAMPLE))
-            return sum(map(len, lists)), min(first, default=None)
+            packed = (n - 1 for x, n in self._packs.items() if any(x in each for each in lists))
+            return sum(map(len, lists)) + sum(packed), min(first, default=None)
 
 
 def _lower(dates: dict[TopicCover, int], topics: TopicCover, time_ms: int) -> None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.records.stored_records import records_of_all
 from luxrelay.node.store import RelayStore, StoredMessage
 
 SHARED_MS: Final = 100
@@ -40,12 +41,14 @@ class LiveChunk:
     """Lane, sequence and content of each."""
     size_bytes: int = field(init=False)
     """The bytes of its headers and blobs."""
+    records: int = field(init=False)
 
     def __post_init__(self) -> None:
         """Precompute the values that every subscriber needs."""
         headers = [each.header for each in self.messages]
         self.slots = [(each.namespace_id, each.seq, each.content_id) for each in headers]
         self.size_bytes = sum([len(x.header_bytes) + len(x.blob or b"") for x in self.messages])
+        self.records = records_of_all(self.messages)
 
 
 class ChunkEvent(NamedTuple):
@@ -68,6 +71,7 @@ class LiveBatch:
         """Not empty if the topic is itself a lane."""
         messages = [message for event in events for message in event.chunk.messages]
         self.messages = len(messages)
+        self.records = sum([event.chunk.records for event in events])
         self.from_memory = self.messages * from_memory
         """How many of the messages were read from the store's memory."""
         self.complete = not any(map(lacks_something, messages))

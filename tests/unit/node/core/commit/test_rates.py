@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from packed import signed_pack
 from tests.support.ingest import plain_validator
 
 from luxrelay.bus import Code, MsgHeader, SigningKey, Verdict, VerdictKind, lane, topic_namespace
@@ -12,6 +13,7 @@ from luxrelay.bus.policies.registry import record_of
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.rules.limits import LimitConfig, Rate
 from luxrelay.bus.rules.validity import PolicyHistory
+from luxrelay.client import LaneSigner
 from luxrelay.node.core.commit.batch import Batch, Origin
 from luxrelay.node.core.commit.rates import LAYERS, NodeRates, policy_rate, rate_of, size_of
 from luxrelay.node.core.commit.validate import StoreKnowledge, Validator, ValidatorConfig
@@ -105,6 +107,21 @@ def test_a_sender_has_its_burst_and_then_its_rate(store: RelayStore, clock: Cloc
     later = check(validator, [message(key, seq) for seq in range(41, 61)])
     validator.close()
     assert sum(v.accepted for v in later) == 10
+
+
+@pytest.mark.parametrize(("origin", "accepted"), [(Origin.CLIENT, 1), (Origin.GOSSIP, 3)])
+def test_records_are_charged_only_where_a_client_publishes(store, clock, origin, accepted):
+    validator = judge_with(store, NodeRates(limited(sender=Rate(10)), clock))
+    signer, batch = LaneSigner(SigningKey.generate(), PARENT), Batch()
+    for _ in range(3):
+        each = signed_pack(signer, *[b"x"] * 100, time_ms=NOW)
+        batch.add_published(each.header, each.blob, PARENT, b"")
+
+    verdicts = validator.check(batch, origin)
+    validator.close()
+
+    assert [x.retry_after_ms for x in verdicts] == [0] * accepted + [10_000] * (3 - accepted)
+    assert sum(each.accepted for each in verdicts) == accepted
 
 
 def test_a_rate_makes_no_hole_in_a_published_lane(store: RelayStore, clock: Clock) -> None:
@@ -233,7 +250,7 @@ def test_a_good_sender_earns_twice_the_rate(store: RelayStore, clock: Clock) -> 
 
 def charge(rates, header, rate=None):
     buckets = rates.buckets(PARENT, header.sender_pub_key, rate, trusted=False)
-    return rates.judge(buckets, size_of(header), charge=True)
+    return rates.judge(buckets, size_of(header), 1, charge=True)
 
 
 def test_zero_is_no_limit_and_a_policy_says_its_own(clock: Clock) -> None:

@@ -44,6 +44,8 @@ class Outflow:
     number: int
     metered: bool
     """Its events cost credit."""
+    surcharge: int = 0
+    """What the next ones cost beyond their bytes."""
     held: deque[memoryview] = field(default_factory=deque)
     """Whole frames."""
     piece_bytes: int = 0
@@ -195,7 +197,8 @@ class Scheduler:
     def _send(self, flow: Outflow, frames: bytes | memoryview) -> None:
         window, now, flow.begun = self.window, trio.current_time(), True
         out: list[bytes | memoryview] = [self._ping()] if window.wants_round_trip(now) else []
-        cost = len(frames) * flow.metered
+        cost = len(frames) * flow.metered + flow.surcharge
+        flow.surcharge = 0
         out.append(framed(f'{{"type":"events","stream":{flow.number},"cost":{cost}}}'))
         part_bytes = min(max(window.size_bytes // 2, LEAST_BYTES), PART_BYTES_MAX)
         divides = self._parts and len(frames) > part_bytes

@@ -217,7 +217,9 @@ class StreamTable:
             sink = WebSocketSink(
                 *parts, binary=request.format == "binary", new_packs=self._new_packs
             )
-            sink.turn, sink.page_bytes = stream.socket.turn, lambda: self._scheduler.page_bytes
+            sink.turn = stream.socket.turn
+            sink.page_bytes = lambda: min(self._scheduler.page_bytes, stream.socket.page_bytes)
+            sink.on_records = stream.socket.count_records
             naming = relay.with_topics(caller, stream.topics)
             await relay.subscribe(naming, request, sink, task_status=stream)
         elif isinstance(request, HeadsRequest):
