@@ -146,7 +146,7 @@ def _check(
 
 
 def _explain(found: SealFindings, signer: str, mismatch: Mismatch, excuses: Excuses) -> None:
-    run, missing, is_contested, stand_ins, _ = mismatch
+    run, missing, is_contested, stand_ins = mismatch[:4]
     gone = (x for _, x in excuses(run)) if stand_ins else ()
     if is_contested or any(seq_ranges.minus(stand_ins, each) != stand_ins for each in gone):
         found.remarks.add(("partial", "a sender has signed a sequence twice"))

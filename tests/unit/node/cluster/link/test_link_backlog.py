@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.proofs.storage_receipt import NONCE_BYTES
+from luxrelay.bus.records.pack import pack
 from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
 from luxrelay.node.cluster.link import backlog, push_queue, wire
@@ -79,6 +80,19 @@ def test_what_the_peer_gets_from_the_same_source_is_offered_later():
     assert waiting.backlog.take_offers(0) == []
     assert waiting.backlog.offers_due == backlog.OFFER_DELAY_S
     assert (waiting.pushed(), waiting.offered()) == ([[3]], [1, 2])
+
+
+def test_the_lag_of_a_partner_counts_records(monkeypatch):
+    monkeypatch.setattr(PeerBacklog, "is_partner", True)
+    waiting = Waiting()
+    waiting.add("/fleet/1", 2, blob=pack([(b"", b"")] * 700))
+    waiting.add("/fleet/1")
+    assert waiting.backlog.lag(NOW) == (1401, NOW)
+
+    first, *_ = waiting.backlog.take_pushes(10**9, 0)
+    waiting.backlog.answered(first.entries[:1], b"", 0)
+
+    assert waiting.backlog.lag(NOW)[0] == 701
 
 
 def test_what_a_break_leaves_unanswered_is_offered_without_a_comparison():
