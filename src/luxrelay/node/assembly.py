@@ -19,6 +19,7 @@ from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.certificates.in_use import Certificates
 from luxrelay.node.cluster.consortium.table import MemberTable
 from luxrelay.node.cluster.erasure.eraser import Eraser
+from luxrelay.node.cluster.erasure.lookup import OrderLookup
 from luxrelay.node.cluster.erasure.streams import ErasureStreams
 from luxrelay.node.cluster.link.backlog import WorkKind
 from luxrelay.node.cluster.link.links import PeerLinks
@@ -146,6 +147,7 @@ class Parts:
     policy_streams: PolicyStreams
     revocations: RevocationParts
     eraser: Eraser
+    erasure_orders: OrderLookup
     erasure_streams: ErasureStreams
     hosted: HostedNamespaces
     names: TopicDirectory
@@ -320,7 +322,7 @@ def assemble(
         ),
         losses=base.losses,
         seals=seals,
-        erasure_orders=order_lookup_of(base, eraser).find,
+        erasure_orders=order_lookup_of(base, eraser),
         seal_streams=seal_streams,
         consortium=consortium_of(base, links),
         feed=feed,

@@ -140,6 +140,7 @@ HTTP_IDS = {
     "namespace": "namespace", "parent": "namespace", "message": "message", "digest": "digest",
     "after": "digest", "commitment": "commitment", "account": "digest", "sender": "sender",
     "token_id": "sender", "peer_id": "sender", "namespaces": "namespace",
+    "lane": "namespace", "pack": "content",
 }  # fmt: skip
 
 

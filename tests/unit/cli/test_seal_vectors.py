@@ -97,4 +97,4 @@ def test_the_example_judges_excerpts_of_format_2_as_the_vectors_do(name):
         with (
             nullcontext() if omits else pytest.raises((SystemExit, BadSignatureError, struct.error))
         ):
-            names["check_signature"](key, *names["signed_new_records"](message))
+            names["check_signature"](key, *names["signed_new_records"](message)[:2])

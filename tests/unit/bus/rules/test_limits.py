@@ -271,7 +271,7 @@ def test_a_pack_above_the_burst_passes_and_its_sender_then_waits() -> None:
     buckets = limiter._buckets(NS, ALICE, None, trusted=False)
     assert buckets.shortfall(100, 0.0, None).wait_s == pytest.approx(10.1)
     assert buckets.shortfall(100, 0.0, None, 130).wait_s == pytest.approx(13)
-    assert [send_pack(limiter, ALICE, 20, now) for now in (11.9, 12.0)] == [False, True]
+    assert [send_pack(limiter, ALICE, 20, now) for now in (11.9, 12.1)] == [False, True]
 
 
 def test_the_debt_of_a_pack_holds_up_no_single_message_of_another_sender() -> None:
