@@ -161,7 +161,7 @@ def expiry(path: Path) -> tuple[float, float, float]:
         first, second, *_ = store._ledger.slices.live
         store.expire(first.end_ms)
         began_s = time.process_time()
-        swept = store.expire(second.end_ms - 1).removed_count
+        swept = store.expire(second.end_ms - 1000).removed_count  # at its end it would go whole
         swept_s = time.process_time()
         del first, second, _  # a slice's files stay for as long as it is referred to
         while store.stats().messages:
