@@ -14,6 +14,7 @@ import grpc
 
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, sha3_commitment
+from luxrelay.bus.records.announcement import GRPC_METADATA
 
 OWN_KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x66" * 32)
 _SERVICE = pb.DESCRIPTOR.services_by_name["RelaySync"]
@@ -95,7 +96,8 @@ class LyingSyncPort(grpc.GenericRpcHandler):
         """Return the relay's own answers."""
         kind = getattr(pb, _SERVICE.methods_by_name[name].output_type.name)
         stream = self._relay.unary_stream(f"/{_SERVICE.full_name}/{name}")
-        return [*map(kind.FromString, stream(request.SerializeToString(), timeout=30))]
+        answers = stream(request.SerializeToString(), timeout=30, metadata=[GRPC_METADATA])
+        return [*map(kind.FromString, answers)]
 
     def last_row(self, lane):
         """Return the relay's newest message of a lane, or None."""

@@ -163,9 +163,13 @@ def test_a_socket_that_has_not_announced_it_is_closed_before_the_pack(relay, is_
 
 def test_a_member_that_has_not_announced_it_costs_the_jobs_no_attempt(relay):
     send(relay, *"abcdefgh")
-    socket = relay.socket()
+    socket = relay.socket(member="old")
     socket.send(type="report", window=8, records=True)
     assert "gateway.format" in str(socket.until("message")[-1])
+    again = BrowserSocket(relay.stand.address, relay.token)
+    again.send(type="join", topic=TOPIC, group="billing", member="old")
+    assert "gateway.format" in str(again.until("joined")[-1])
+    again.close()
     jobs = take(relay.subscriber(group="billing"), 8)
     assert [each.attempt for each in jobs] == [1] * 8
 

@@ -24,6 +24,7 @@ from luxrelay.node.core.groups.letters.retried import RetriedLetters, runs_of
 from luxrelay.node.core.groups.membership import Member, Membership, MemberSink, cannot_read
 from luxrelay.node.core.groups.peers.exchange import GroupOffer
 from luxrelay.node.core.groups.peers.replication import Replication
+from luxrelay.node.core.groups.refused_members import RefusedMembers
 from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.storage.file import (
     DELETED_FILE,
@@ -86,6 +87,7 @@ class Groups:
         self._parts, self._work, self._with_topics = parts, work, with_topics
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
+        self._refused = RefusedMembers()
         self.retried = RetriedLetters(parts)
         self._letters = DeadLetters(parts, self.retried)
         self._replication = Replication(self, parts)
@@ -177,7 +179,10 @@ class Groups:
                 named = access.settings_given(request)
                 sink.previous = {name: getattr(runner.record.settings, name) for name in named}
         # An unfit relay gives up its groups, but may be the only way between two others.
-        with nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS):
+        with (
+            nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS),
+            self._refused.serving(request, new_packs=sink.new_packs),
+        ):
             if coordination is None:
                 await self._serve_here(caller, request, sink, task_status)
                 return
