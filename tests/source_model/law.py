@@ -23,8 +23,8 @@ The exceptions, each for something that the source cannot know:
   and rows that go between their task and the next planning may show as `missed`.
 - `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is a
   basic relay, the loss fails nothing, and may stay `missing`.
-- So it may for an erasure or a deleted payload from before the start that the first batch has not
-  reached, since no relay says when that happened. It fails nothing.
+- So it may for an erasure or a deleted payload from before the start, if a relay was away when the
+  query or topic began, or was added later: no relay says when it happened. It fails nothing.
 - The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
 - A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
   and some relay cannot confirm it.
@@ -189,6 +189,8 @@ class Law:
         if self.job.is_denied:
             raise Violation("silent loss", "it goes on without a topic that its only relay denies")
         self._is_in_batch, self._planned_ms = True, self._world.now_ms
+        has_new_relay = self._saved_job and not {*self.job.relays} <= {*self._saved_job.relays}
+        self._may_miss |= bool(self._gone_before and (self.was_impaired or has_new_relay))
         if self._saved_job and not self.job.strict:
             self._note_other_cluster()
         self._saved_job = self.job
@@ -212,11 +214,6 @@ class Law:
         """Check a micro-batch that was planned with the options ``job``."""
         messages = [*self._messages_of(rows)]
         self._note_late(job, messages)
-        self._may_miss |= any(
-            not any(x.lane is gone.lane and x.header.seq > gone.header.seq for x in messages)
-            for gone in self._gone_before
-        )
-        self._gone_before = []
         for message in messages:
             record = self.records[message]
             record.delivered += 1
@@ -429,7 +426,7 @@ class Law:
     def is_deleted_by_all(self, message, job):
         """Return whether all relays that answer a job still list the lane, without the message."""
         record, answering = self.records[message], [x for x in job.relays if not x.fault]
-        return bool(answering and not record.erased) and all(
+        return bool(answering and not (record.erased and job.passes_erasures)) and all(
             relay in record.had
             and not (relay.is_impaired or relay.store.has(message.content_id) or self._wiped_ms)
             and message.lane.id in relay.lanes_of(message.topic)

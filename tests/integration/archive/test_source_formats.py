@@ -51,12 +51,12 @@ def test_an_offset_without_a_version_gets_one_with_its_next_batch(relay):
     stream = PlannedStream({"relays": relay.address, "subscribe": TOPIC}, {lane_of(TOPIC).hex(): 1})
 
     assert stream.run() == [(2, "hello")]
-    assert (stream.offset["version"], stream.position.unknown) == (1, set())
+    assert (stream.offset["version"], stream.position.unknown) == (2, set())
 
 
 def test_an_offset_of_a_later_version_is_refused(relay):
-    with pytest.raises(ArchiveArgumentError, match=r"version 2.*upgrade LuxRelay"):
-        PlannedStream({"relays": relay.address}, {"version": 2, "new:kind": 1}).run()
+    with pytest.raises(ArchiveArgumentError, match=r"version 3.*upgrade LuxRelay"):
+        PlannedStream({"relays": relay.address}, {"version": 3, "new:kind": 1}).run()
 
 
 @pytest.mark.parametrize("selection", [{}, {"subscribe": TOPIC}], ids=str)

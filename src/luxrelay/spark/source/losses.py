@@ -13,6 +13,7 @@ from luxrelay.spark.source.offsets import Span, beside, described, joined, lane_
 from luxrelay.spark.source.options import SourceOptions
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
+LOSS_HINT: Final = "to go on without them, run once with failOnDataLoss=false"
 _LATE: Final = "going on without %s; what comes before it expires is read late"
 _WARNINGS: Final = {
     RangeVerdict.OWED: _LATE,
@@ -32,7 +33,10 @@ def refuse_loss(options: SourceOptions, step: Step, facts: Facts) -> None:
         SyncUnreachableError: a relay that is away may have the messages.
 
     """
-    if not (options.fail_on_data_loss and (lost := step.spans(RangeVerdict.LOST))):
+    if not options.fail_on_data_loss:
+        return
+    if not (lost := step.spans(RangeVerdict.LOST)):
+        _refuse_erased_records(step, facts)
         return
     cases = [x.case for x in step.entries if x.verdict is RangeVerdict.LOST and x.case]
     silent = sorted({relay for case in cases for relay in case.silent})
@@ -40,7 +44,26 @@ def refuse_loss(options: SourceOptions, step: Step, facts: Facts) -> None:
         raise held_back(lost, silent)
     causes = _causes(lost, facts)
     evicted, erased = (sum(span.size for span in causes[x]) for x in ("evicted", "erased"))
-    raise data_loss(lost, (), facts.names_of(lost), evicted, erased=erased)
+    raise data_loss(options, lost, (), facts.names_of(lost), evicted, erased=erased)
+
+
+def _refuse_erased_records(step: Step, facts: Facts) -> None:
+    if lost := [each for each in step.records if each.lost]:
+        count, first = sum(each.lost for each in lost), lost[0].span
+        raise ArchiveError(
+            f"{count} records were deleted from the relays before they were read, the first from"
+            f" sequence {first.first}; {count} were erased, which passErasures accepts",
+            where=f"namespace {lane_text(first.namespace, facts.names_of([first]))}",
+            hint=LOSS_HINT,
+            code="archive.data_loss",
+        )
+
+
+def loss_hint(options: SourceOptions) -> str:
+    """Return how the user of a read accepts a loss."""
+    if options.deliver == "rows":
+        return LOSS_HINT
+    return "read another relay, or run once with --allow-loss (fail_on_data_loss=False in Python)"
 
 
 def warn_of(step: Step, facts: Facts) -> None:
@@ -53,6 +76,9 @@ def warn_of(step: Step, facts: Facts) -> None:
         # The archive has its table of gaps.
         if entry.verdict is not RangeVerdict.WAIVED or facts.reader is not ReadKind.ARCHIVE:
             found.setdefault(_WARNINGS[entry.verdict], []).append(entry.span)
+    if facts.reader is ReadKind.BATCH:  # it has no status, and may be taken for the whole topic
+        erased = _causes(step.spans(RangeVerdict.BEFORE_START), facts)["erased"]
+        found.setdefault(_WARNINGS[RangeVerdict.ERASED], []).extend(erased)
     for text, spans in found.items():
         if spans:
             _LOG.warning(
@@ -86,6 +112,7 @@ def missed_text(missed: tuple[int, int]) -> str:
 
 
 def data_loss(
+    options: SourceOptions,
     lost: Sequence[Span],
     down: Sequence[str],
     topics: Mapping[bytes, str],
@@ -100,12 +127,14 @@ def data_loss(
     silent = f"; {', '.join(down)} did not answer and may still have them" if down else ""
     early = f"; {evicted} were evicted because a quota or a store was full" if evicted else ""
     if erased:
-        early += f"; {erased} were erased, which passErasures or `archive erase --orders` accepts"
+        remedy = "passErasures" if options.deliver == "rows" else "`archive erase --orders`"
+        early += f"; {erased} were erased, which {remedy} accepts"
     return ArchiveError(
-        f"{messages} messages in {namespaces} namespaces were deleted from the relays before the "
-        f"archive read them, the first are sequences {first.first} to {first.last}{early}{silent}"
+        f"{messages} messages in {namespaces} namespaces were deleted from the relays before they "
+        f"were read, the first are sequences {first.first} to {first.last}{early}{silent}"
         "; each message may be a pack of many records",
         where=f"namespace {lane_text(first.namespace, topics)}",
+        hint=loss_hint(options),
         code="archive.data_loss",
     )
 

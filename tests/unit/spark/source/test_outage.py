@@ -17,7 +17,7 @@ from luxrelay.spark.source.relays import pacing
 from luxrelay.sync.messages import WireMessage
 
 NS = b"n" * 20
-START = {NS.hex(): 0, "version": 1}
+START = {NS.hex(): 0, "version": 2}
 END = {NS.hex(): 5}
 
 

@@ -80,7 +80,7 @@ def test_a_lane_waits_goes_on_and_still_gets_what_comes_late(query, obstacle, ca
     query.put(N, 2, 4)
     rows = query.rows(lateColumn="true")
     assert sorted((row["seq"], row["late"]) for row in rows) == [(2, True), (4, False)]
-    assert query.offset == {M.hex(): 1, N.hex(): 4, "version": 1}
+    assert query.offset == {M.hex(): 1, N.hex(): 4, "version": 2}
 
 
 def test_raw_rows_show_a_missing_payload_once_it_is_due(query):
@@ -138,7 +138,7 @@ def test_what_is_owed_ends_when_it_expires_and_stops_nothing(query, caplog):
     query.relays.forget("a:1", N, 3)
 
     assert query.run() == [(N, 4)]
-    assert query.offset == {N.hex(): 4, "lost": 1, "version": 1}
+    assert query.offset == {N.hex(): 4, "lost": 1, "version": 2}
     assert "no longer waiting" in caplog.text
 
 

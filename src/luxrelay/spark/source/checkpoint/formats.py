@@ -1,4 +1,4 @@
-"""The keys of a stream's offset, its version, and the migration of offsets that have none. Pure.
+"""The keys of a stream's offset, its version, and the migration of older offsets. Pure.
 
 Spark keeps an offset as a JSON object, and a source cannot rewrite it. So `upgraded` converts each
 offset that is read, and the next micro-batch saves the current version.
@@ -12,16 +12,17 @@ from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.offsets import NAMESPACES_MAX, Offsets
 
-VERSION: Final = 1
+VERSION: Final = 2
 
 _ID: Final = "[0-9a-f]{40}"
 _SEQ: Final = "[0-9]{1,19}"
 _KEYS: Final = (
     "version",
     # Where the query began.
-    f"start(:(?s:.+))?|before:{_ID}:{_SEQ}|from",
+    f"start(:(?s:.+))?|(before|cut):{_ID}:{_SEQ}|from",
     # What the query selects.
-    f"scope:{_ID}|pattern:(?s:.+)|since:(?s:.+)|relay:\\S+|rows:raw|unknown:(rows|selection)",
+    f"scope:{_ID}|pattern:(?s:.+)|since:(?s:.+)|relay:\\S+|rows:raw",
+    "unknown:(rows|selection|deletions)",
     # Single lanes.
     f"(at|began|unused|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
     # Ranges and messages that are read out of turn.
@@ -41,13 +42,17 @@ _NAMESPACE: Final = re.compile(_ID)
 def upgraded(offset: Mapping[str, int]) -> Mapping[str, int]:
     """Return a checked offset in the current version.
 
+    Version 1 does not say what was erased before its query began.
+
     An offset without a version does not say which kind of rows its query delivers. Its selection is
     all topics if it names none, unless it lacks ``complete`` too: that format saved no selection.
     Its lanes may have no dates, like those of a server that reports none. In place of a start, its
     first batch has its number of messages, under ``planned``.
     """
-    if "version" in offset:
+    if offset.get("version") == VERSION:
         return offset
+    if "version" in offset:
+        return {**offset, "version": VERSION, "unknown:deletions": 0}
     added = {"version": VERSION, "unknown:rows": 0}
     if not any(key.startswith(("scope:", "pattern:", "complete")) for key in offset):
         added["unknown:selection"] = 0
@@ -72,7 +77,7 @@ def parse_offsets(value: object) -> Offsets:
 
 def lasts_of(offset: Mapping[Any, Any]) -> Offsets:
     """Check an offset, and return its lanes, however many; raises as `parse_offsets`."""
-    if (version := offset.get("version", VERSION)) != VERSION:
+    if (version := offset.get("version", VERSION)) not in range(1, VERSION + 1):
         raise ArchiveArgumentError(
             f"the offsets have version {version!r:.20}, and this LuxRelay knows {VERSION}",
             where="offsets",

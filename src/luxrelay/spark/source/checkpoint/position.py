@@ -23,6 +23,7 @@ other keys are there only when needed:
     unused:<namespace>                  the lane's sender seems to have begun above this sequence
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
     before:<namespace>:<first>          last of an unpassed range that was deleted before the start
+    cut:<namespace>:<seq>               records of an unpassed pack that were erased by then
     passed:<namespace>                  no owed or gone message of the lane is dated later
     relay:<address>                     what only this relay has deleted counts from this date
     since:<topic, pattern or *>         the same for what was added to the selection
@@ -30,6 +31,7 @@ other keys are there only when needed:
     pattern:<text>                      0; a pattern of the options
     rows:raw                            0; the query delivers raw rows
     unknown:rows, unknown:selection     0; a converted offset, which did not say
+    unknown:deletions                   0; ``before`` and ``cut`` may lack some
     left:<namespace>                    0; a lane that was read before, and that no pattern matches
     lanes                               0; all namespaces are known to be lanes, except:
     plain:<namespace>                   0
@@ -129,6 +131,8 @@ class Position:
     Such a claim moves no lane; what the lane has not passed when it is dropped counts as lost."""
     before: tuple[Span, ...] = ()
     """What was deleted above a lane's last sequence when its query, topic or relay was added."""
+    cut: Mapping[tuple[bytes, int], int] = field(default_factory=dict)
+    """By lane and sequence, how many records such a pack had lost by then."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
     status: Status = field(default_factory=Status, compare=False)
@@ -154,7 +158,7 @@ class Position:
     """By ``<lane>:<relay>``, the number of the lane's further numbering that the relay has."""
     is_raw: bool = field(default=False, compare=False)
     unknown: frozenset[str] = field(default=frozenset(), compare=False)
-    """Which of ``rows`` and ``selection`` the offset does not say."""
+    """Which of ``rows``, ``selection`` and ``deletions`` the offset does not say."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -170,6 +174,7 @@ class Position:
         ranges: dict[str, list[Span]] = {"owed": [], "open": [], "before": []}
         named = {kind: set[str]() for kind in ("scope", "pattern", "left", "plain", "unknown")}
         contents: dict[str, dict[Content, int]] = {"late": {}, "read": {}}
+        cut: dict[tuple[bytes, int], int] = {}
         for key in offset.keys() - lasts.keys():
             value = offset[key]
             match key.split(":"):
@@ -177,6 +182,8 @@ class Position:
                     marks[kind][":".join(parts)] = value
                 case ["again", name, after, upto]:
                     restarts[name] = Restart(int(after), int(upto), value)
+                case ["cut", name, seq]:
+                    cut[bytes.fromhex(name), int(seq)] = value
                 case ["missed", since]:
                     missed = int(since), value
                 case ["scope" | "pattern" | "left" | "plain" | "unknown" as kind, *parts]:
@@ -200,6 +207,7 @@ class Position:
             missed=missed,
             unconfirmed=tuple(sorted(ranges["open"])),
             before=ahead_of(lasts, ranges["before"]),
+            cut=cut,
             dates=marks["at"],
             gone=marks["gone"],
             began=marks["began"],
@@ -235,6 +243,7 @@ class Position:
         }
         keys |= {f"{kind}:{name}": 0 for kind, names in named.items() for name in names}
         keys["version"] = VERSION
+        keys |= {f"cut:{name.hex()}:{seq}": count for (name, seq), count in self.cut.items()}
         for kind, contents in (("late", self.late), ("read", self.read)):
             for (name, seq, content), expires_at in contents.items():
                 keys[f"{kind}:{name.hex()}:{seq}:{content.hex()}"] = expires_at
@@ -280,6 +289,7 @@ class Position:
             restarts={**self.restarts, **new},
             gone={name: last for name, last in self.gone.items() if name not in new},
             before=tuple(x for x in self.before if x.namespace.hex() not in new),
+            cut={slot: count for slot, count in self.cut.items() if slot[0].hex() not in new},
             unused={name: last for name, last in self.unused.items() if name not in new},
         )
 
@@ -297,6 +307,7 @@ class Position:
             restarts={name: x for name, x in self.restarts.items() if name not in lanes},
             left=self.left - lanes,
             before=tuple(x for x in self.before if x.namespace.hex() not in lanes),
+            cut={slot: count for slot, count in self.cut.items() if slot[0].hex() not in lanes},
             gone={name: last for name, last in self.gone.items() if name not in lanes},
             passed={name: date for name, date in self.passed.items() if name not in lanes},
         )
@@ -328,9 +339,10 @@ class Position:
     ) -> Position:
         """Return the position with a query's present selection; ``listed`` are its lanes now."""
         left = self.lasts.keys() - listed - self.matching(patterns) if patterns else ()
-        return replace(
-            self, scope=scope, patterns=patterns, left=frozenset(left), unknown=frozenset()
-        )
+        # Once the horizon has passed every start, no relay has a message from before one.
+        is_young = self.horizon_ms < max([0, *self.relays.values(), *self.since.values()])
+        unknown = self.unknown & {"deletions"} if is_young else frozenset()
+        return replace(self, scope=scope, patterns=patterns, left=frozenset(left), unknown=unknown)
 
     def horizon_of(self, topic: str, *, stored: bool = False) -> int:
         """Return the date up to which a topic's deleted or ``stored`` messages are accounted for.

@@ -55,5 +55,6 @@ def _faults(start: Position, step: Step) -> Iterator[str]:
     if sum(each.span.size for each in step.entries) != sum(span.size for span in entered):
         yield "a sequence has two entries"
     count = sum(x.span.size for x in (*step.entries, *step.claims) if x.verdict in COUNTED)
+    count += sum(each.lost for each in step.records)
     if end.lost != min(start.lost + count, MAX_I64):
         yield f"lost goes from {start.lost} to {end.lost}, but {count} sequences were lost"

@@ -114,6 +114,7 @@ class Cases:
         deleted_ms = _deleted_ms(deleted.values(), last)
         listed_ms = min((start.relays.get(relay, 0) for relay in deleted), default=0)
         since_ms = max(facts.since.get(topic, 0), listed_ms)
+        is_gone = bool(deleted) and all(inside(head.erased, first) for head in deleted.values())
         if lane in facts.added:
             is_leading = lane not in facts.reach or last < facts.reach[lane].earliest
             is_before_start = is_leading or (bool(deleted) and not case.may_come)
@@ -124,10 +125,12 @@ class Cases:
                 # Old headers whose payloads are deleted precede the lane's first message too.
                 # They stay owed, since a relay that lacks them may still get them.
                 is_before_start = is_before_start or first <= facts.reach[lane].earliest
+            is_before_start = is_before_start or is_gone
         elif inside(self._before.get(lane, ()), first):
             # A sender may use these sequences again. One relay's later date is enough to show that.
             is_before_start = bool(deleted) and all(
-                _deleted_ms([head], last) <= since_ms for head in deleted.values()
+                case.is_bare or inside(head.erased, first) or _deleted_ms([head], last) <= since_ms
+                for head in deleted.values()
             )
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
@@ -141,11 +144,13 @@ class Cases:
         if is_accepted and is_denied and facts.reader is ReadKind.STREAM:
             # Either relay may be lying, so the range counts as lost but does not fail the query.
             case, is_accepted = case._replace(is_attested=False), False
+        is_unnoted = "deletions" in start.unknown or facts.reader is ReadKind.ARCHIVE
+        may_be_old = (is_erased and is_unnoted) or case.is_bare
         return case._replace(
             is_settled=is_repeat or deleted_ms <= self._settled_ms(lane, case),
             is_before_start=is_before_start,
             is_erased=is_accepted,
-            is_undated=(is_erased or case.is_bare) and not case.was and dated_ms <= since_ms,
+            is_undated=may_be_old and not case.was and dated_ms <= since_ms,
         )
 
     def _state(self, lane: str, seq: int) -> RangeVerdict | None:
@@ -156,7 +161,7 @@ class Cases:
         return RangeVerdict.OPEN if inside(self._open.get(lane, ()), seq) else RangeVerdict.OWED
 
     def _has_deleted(self, relay: str, lane: str, head: Head, seq: int) -> bool:
-        if seq <= deleted_upto(head) or (not head.earliest_seq and inside(head.erased, seq)):
+        if seq <= deleted_upto(head) or inside(head.erased, seq):
             return True
         return inside(self._deleted.get(relay, {}).get(lane, ()), seq)
 

@@ -135,6 +135,16 @@ class Facts:
         return {lane: name for lane, name in names if name}
 
 
+class CutPack(NamedTuple):
+    """A pack of which every relay has erased some records."""
+
+    lane: bytes
+    seq: int
+    erased: int
+    """How many records."""
+    signed_ms: int
+
+
 @dataclass(slots=True)
 class PageFindings:
     """What pages have shown of the ranges that a batch passes, or was owed."""
@@ -153,3 +163,7 @@ class PageFindings:
     """By lane, the timestamp of the message after its newest hole."""
     bare_ms: dict[tuple[bytes, int], int] = field(default_factory=dict)
     """The timestamp of each header in `bare`, by lane and sequence."""
+    cut: Sequence[CutPack] = ()
+    """Those among `read`, and those of the added lanes that later batches take."""
+    stripped: Sequence[Span] = ()
+    """In the added lanes, the headers for later batches whose payloads are deleted already."""

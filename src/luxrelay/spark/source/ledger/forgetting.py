@@ -143,7 +143,7 @@ def with_lanes_dropped(
     ]
     claims += (RangeEntry(span, RangeVerdict.GIVEN_UP) for span in lost)
     end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
-    return Step(end.without(over) if over else end, step.entries, claims)
+    return step._replace(end=end.without(over) if over else end, claims=claims)
 
 
 def _with_waiting_lanes(end: Position, facts: Facts) -> Position:

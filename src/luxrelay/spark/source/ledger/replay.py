@@ -50,14 +50,20 @@ def stored_count(start: Position, end: Position, facts: Facts) -> int:
     return sum(span.size for span in beside(spans, lost_spans(spans, facts.reach)))
 
 
-def deleted_since(read: Sequence[Span], facts: Facts) -> list[Span]:
+def deleted_since(read: Sequence[Span], planned: Facts, facts: Facts) -> list[Span]:
     """Return what of the last batch's ranges the relays have deleted since its planning.
 
     With ``failOnDataLoss=false`` a task goes on without such messages, and cannot say that it has.
     """
     heads = [head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values()]
-    erased = (Span(x.namespace_id, *y) for x in heads for y in x.erased if not facts.pass_erasures)
+    erased = [Span(x.namespace_id, *y) for x in heads for y in x.erased]
+    erased += beside(_partly_erased(read, facts), _partly_erased(read, planned))
     gone = lost_spans(read, facts.reach)
     if facts.silent or facts.denying:  # a task fails if it needs such a relay
         gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
-    return joined([*gone, *overlap(read, erased)])
+    return joined([*gone, *overlap(read, () if facts.pass_erasures else erased)])
+
+
+def _partly_erased(read: Sequence[Span], facts: Facts) -> list[Span]:
+    heads = (head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values())
+    return [Span(x.namespace_id, *y) for x in heads for y in x.partly_erased]

@@ -17,8 +17,9 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from luxrelay.spark.rows.schema import MAX_I64
-from luxrelay.spark.source.checkpoint.position import OWED_MAX, Position, Restart, ahead_of
+from luxrelay.spark.source.checkpoint.position import OWED_MAX, Position, Restart
 from luxrelay.spark.source.ledger.cases import Cases
+from luxrelay.spark.source.ledger.erasures import RecordsEntry, judged_records, with_old_deletions
 from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.spark.source.ledger.rules import (
     COUNTED,
@@ -51,6 +52,8 @@ class Step(NamedTuple):
     """One for each sequence that the batch passes, and each owed one that it has looked at."""
     claims: Sequence[RangeEntry] = ()
     """Of what lies above the lanes' last sequences."""
+    records: Sequence[RecordsEntry] = ()
+    """One for each partly erased pack that it reads."""
 
     def spans(self, *verdicts: RangeVerdict) -> list[Span]:
         """Return the ranges with these verdicts."""
@@ -145,9 +148,11 @@ class SourceLedger:
         if not self._is_end_given:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
-            end = replace(end, before=self._before(lasts))
+            end = self._with_before(end, lasts, findings)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
+        records = [*judged_records(start, facts, findings.cut, read)]
+        count += sum(each.lost for each in records)
         for lane in {x.span.namespace.hex() for x in entries if x.verdict is RangeVerdict.MISSED}:
             # The missed period begins one retention before the lane's date, because relays accept a
             # message for that long after it was signed.
@@ -155,9 +160,8 @@ class SourceLedger:
             end = with_missed(end, max(0, date_ms - retention_ms), date_ms + SKEW_MS)
         disputed = self._disputed([*entries, *claims], is_whole=not beside(start.owed, judged))
         status = replace(end.status, disputed=disputed)
-        return Step(
-            replace(end, lost=min(end.lost + count, MAX_I64), status=status), entries, claims
-        )
+        end = replace(end, lost=min(end.lost + count, MAX_I64), status=status)
+        return Step(end, entries, claims, records)
 
     def _claims(self, lasts: Offsets, cases: Cases) -> Iterator[RangeEntry]:
         """Yield what relays call deleted above both a lane's position and its signed messages."""
@@ -172,15 +176,16 @@ class SourceLedger:
                     if judge(case).verdict not in {*_PAST, RangeVerdict.ERASED}:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
-    def _before(self, lasts: Offsets) -> tuple[Span, ...]:
-        """Return `Position.before`, with what relays have deleted of the lanes that are added."""
+    def _with_before(self, end: Position, lasts: Offsets, findings: PageFindings) -> Position:
+        """Return an end with what relays have deleted of the lanes that are added."""
         facts, found = self._facts, [*self.start.before]
         for lane in facts.added & facts.heads.keys():
             top = max(map(deleted_upto, facts.heads[lane].values()))
             found.append(Span(bytes.fromhex(lane), self._proven(lane) + 1, top))
         # A lane with stored messages enters the position even if this batch has no room for it.
         waiting = {x: 0 for x in facts.added if x in facts.reach and facts.reach[x].held}
-        return ahead_of({**waiting, **lasts}, found)
+        end = replace(end, before=tuple(found))
+        return with_old_deletions(self._saved, end, facts, findings, {**waiting, **lasts})
 
     def _stands(self, lane: str) -> bool:
         """Return whether to keep a claimed deletion that no relay reports any more.

@@ -62,7 +62,8 @@ class BatchEnd:
     """Whether any owed message has come."""
     _room_rows: int = field(init=False)
     """Rows that the batch may take beside the owed messages."""
-    _found: list[Arrivals] = field(default_factory=list)
+    found: list[Arrivals] = field(default_factory=list)
+    """What the pages have shown."""
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
 
@@ -96,7 +97,7 @@ class BatchEnd:
             # These lanes now end before the hole or the missing payload at which they would wait.
             self.waiting -= ends.keys()
         in_order = spans_between(first, lasts)
-        findings = findings_of(self.options, self.survey, in_order, late, self._found)
+        findings = findings_of(self.options, self.survey, in_order, late, self.found)
         findings.failed = self.finder.faults.keys()
         return Proposal(lasts | {x: max(lasts[x], begin[x]) for x in below}, findings, examined)
 
@@ -113,7 +114,7 @@ class BatchEnd:
         examined, late, below, enough = list[Span](), list[Span](), Offsets(), self.room
         for found in self.finder.arrivals(owed, enough=enough):
             name, _, last = found.span
-            self._found.append(found)
+            self.found.append(found)
             self.has_late |= bool(found.whole)
             is_cut = enough is not None and len(found.whole) >= max(1, enough)
             examined.append(found.span._replace(last=max(found.whole)) if is_cut else found.span)
@@ -199,7 +200,7 @@ class BatchEnd:
                 name = found.span.namespace.hex()
                 passage = found.passage(now_ms, is_final=is_final)
                 last = min(passage.last, target[name])
-                self._found.append(found)
+                self.found.append(found)
                 self._measure(found, last)
                 if last >= found.span.first:
                     lasts[name] = last

@@ -1,7 +1,7 @@
 """The planner of a batch read.
 
 It waits ``holePatienceMs`` for payloads that are on their way, reads all that the relays have
-then, and warns of the rest.
+then, and warns of the rest. It fails for a loss where a stream with the same start would.
 
 Spark plans a DataFrame once, and runs the same tasks for each action on it. So unless the options
 give an end, the last task plans again, and reads what has come since.
@@ -28,7 +28,7 @@ from luxrelay.spark.source.ledger.facts import Facts, ReadKind
 from luxrelay.spark.source.ledger.forgetting import blind_relays, missed_until
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import SourceLedger, Step
-from luxrelay.spark.source.losses import missed_text, refuse_loss, warn_of
+from luxrelay.spark.source.losses import loss_hint, missed_text, refuse_loss, warn_of
 from luxrelay.spark.source.offsets import (
     Offsets,
     beside,
@@ -40,6 +40,7 @@ from luxrelay.spark.source.offsets import (
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.planning.bounds import last_offsets, require_known
 from luxrelay.spark.source.planning.division import (
+    accept_erased_records,
     partitions_of,
     with_offers,
     with_plan,
@@ -58,6 +59,7 @@ from luxrelay.spark.source.relays.absence import Coverage, not_served
 from luxrelay.spark.source.relays.arrivals import await_payloads
 from luxrelay.spark.source.relays.coverage import require_copies, require_refilled
 from luxrelay.spark.source.relays.forks import NewForks
+from luxrelay.spark.source.relays.remains import cut_packs
 from luxrelay.spark.source.relays.restarts import view_of
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.task_source import Planned
@@ -208,7 +210,10 @@ class _BatchPlanner:
         if until_ms and options.ending is None:
             what = missed_text((first.complete_ms, until_ms))
             if options.fail_on_data_loss:
-                raise ArchiveError(what, where="startingOffsets", code="archive.data_loss")
+                hint = loss_hint(options)
+                raise ArchiveError(
+                    what, where="startingOffsets", hint=hint, code="archive.data_loss"
+                )
             _LOG.warning("source luxrelay: %s", what)
         return facts
 
@@ -216,6 +221,9 @@ class _BatchPlanner:
         self, start: Position, end: Offsets, survey: Survey, facts: Facts, *, is_rest: bool = False
     ) -> list[InputPartition]:
         options, view = self._options, self._view
+        is_given = not isinstance(options.starting, str)
+        if not is_given and options.deliver == "rows":  # what is erased by now precedes the read
+            facts = replace(facts, pass_erasures=True)
         step = self._settled(start, end, survey, facts, is_rest=is_rest)
         # What the ending offset still owes belongs to the read that begins there.
         later = options.ending_position.owed
@@ -224,8 +232,16 @@ class _BatchPlanner:
         if options.heads == "contiguous":
             await_payloads(options, survey.heads, spans, self._clock)
         tasks = partitions_of(
-            options, survey, view.forks, read, facts.added, windows=windows_of(start), is_batch=True
+            options,
+            survey,
+            view.forks,
+            read,
+            facts.added,
+            windows=windows_of(start),
+            is_batch=True,
+            continued=end.keys() - facts.added if is_given and options.deliver == "rows" else set(),
         )
+        accept_erased_records(tasks, step, view.forks.lanes)
         if options.deliver == "rows":
             view.contests.poll(survey.heads)
         else:
@@ -243,7 +259,8 @@ class _BatchPlanner:
         ledger = SourceLedger(start, start, facts, is_end_given=True)
         # Of the ranges that a copied offset owes, a hole that no relay has filled is no loss.
         owed = [*beside(start.owed, lost_spans(start.owed, survey.reach)), *start.unconfirmed]
-        findings = by_heads(survey, [*spans_between(start.lasts, end), *owed])
+        findings = by_heads(options, survey, [*spans_between(start.lasts, end), *owed])
+        findings.cut = cut_packs(options, survey, findings.read)
         if not (is_rest or isinstance(options.starting, str)) and options.ending is None:
             # What was deleted above a given offset is a loss, also if nothing follows it.
             skips = ((x, last) for x, last in ledger.skips().items() if x not in facts.added)

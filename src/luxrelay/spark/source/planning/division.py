@@ -12,12 +12,13 @@ from luxrelay.spark.source.checkpoint.position import Content
 from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import Step
-from luxrelay.spark.source.offsets import Span, split
+from luxrelay.spark.source.offsets import Span, joined, split
 from luxrelay.spark.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.spark.source.planning.batch_size import average_bytes
 from luxrelay.spark.source.relays.contests import Offer
 from luxrelay.spark.source.relays.forks import ForkFinder
 from luxrelay.spark.source.relays.owners import OwnerPolicies
+from luxrelay.spark.source.relays.remains import fading
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.task_source import Planned
 from luxrelay.spark.source.tasks.partitions import RelayPartition, windows_within
@@ -39,11 +40,13 @@ def partitions_of(
     exact: bool = False,
     late: bool = False,
     is_batch: bool = False,
+    continued: AbstractSet[str] = frozenset(),
     copies: Copies | None = None,
 ) -> list[RelayPartition]:
     """Return the tasks of some spans; the first messages of the ``added`` lanes may expire.
 
-    In a stream only a lane's first task may go without them, since its offset covers the rest.
+    Only a lane's first task may go without them, since no task knows what another has delivered.
+    ``continued`` are the lanes in which a batch read follows a given offset.
     """
     heads = survey.by_lane({span.namespace.hex() for span in spans})
     sizes = {bytes.fromhex(name): average_bytes(each) for name, each in heads.items()}
@@ -54,7 +57,12 @@ def partitions_of(
     tasks, lenient = [], {name for name in holders if name.hex() in added}
     # A task asks only the clusters at which the planner has seen its lanes.
     groups = forks.by_others(spans, holders)
-    parts = [(x, y) for x, some in groups.items() for y in _split_by_bytes(options, some, sizes)]
+    parts = []
+    for others, some in groups.items():
+        divided = _split_by_bytes(options, some, sizes)
+        if is_batch:
+            divided = _with_whole_starts(options, survey, divided, lenient)
+        parts += [(others, part) for part in divided]
     for others, part in parts:
         own: dict[bytes, Holders] = {span.namespace: holders[span.namespace] for span in part}
         tasks.append(
@@ -70,11 +78,48 @@ def partitions_of(
                 copies=_copies_within(copies or {}, part),
                 holders=own,
                 others=others,
+                continued=frozenset(name for name in own if name.hex() in continued),
             )
         )
-        if not is_batch:
+        if not (is_batch and options.deliver == "tasks"):  # `ingest` records what it lacks as gaps
             lenient.difference_update(own)
     return [with_real_lanes(task, forks.lanes) for task in tasks] if forks.lanes else tasks
+
+
+def _with_whole_starts(
+    options: SourceOptions,
+    survey: Survey,
+    parts: Sequence[tuple[Span, ...]],
+    lenient: AbstractSet[bytes],
+) -> list[tuple[Span, ...]]:
+    """Return the ranges of each task, with all that is about to go in its lane's first task."""
+    homes: dict[bytes, int] = {}
+    later: dict[tuple[bytes, int], int] = {}
+    for number, part in enumerate(parts if options.deliver == "rows" else ()):
+        for name, first, _ in part:
+            if name in lenient and homes.setdefault(name, number) != number:
+                later.setdefault((name, number), first)
+    going = fading(options, survey, [(name, first) for (name, _), first in later.items()])
+    moved: list[list[Span]] = [[] for _ in parts]
+    for number, part in enumerate(parts):
+        for span in part:
+            is_going = (span.namespace, later.get((span.namespace, number))) in going
+            moved[homes[span.namespace] if is_going else number].append(span)
+    return [tuple(joined(part)) for part in moved if part] if going else [*parts]
+
+
+def accept_erased_records(
+    tasks: Iterable[RelayPartition], step: Step, lanes: Mapping[bytes, bytes]
+) -> None:
+    """Let the tasks pass the erased records that the ledger has judged; ``lanes`` is by alias."""
+    newest: dict[bytes, int] = {}
+    for pack, *_ in step.records:
+        lane = lanes.get(pack.lane, pack.lane)
+        newest[lane] = max(pack.signed_ms, newest.get(lane, 0))
+    for task in tasks:
+        own = newest.keys() & {span.namespace for span in task.spans}
+        dates = {lane: max(newest[lane], task.since_ms.get(lane, 0)) for lane in own}
+        task.since_ms = {**task.since_ms, **dates}
 
 
 def with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> RelayPartition:
@@ -90,6 +135,7 @@ def with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> Relay
         spans=tuple(span._replace(namespace=real(span.namespace)) for span in task.spans),
         parents=tuple((real(name), parent) for name, parent in task.parents),
         lenient=frozenset(map(real, task.lenient)),
+        continued=frozenset(map(real, task.continued)),
         windows={real(name): window for name, window in task.windows.items()},
         copies={(real(name), seq): copy for (name, seq), copy in task.copies.items()},
         holders=task.holders and {real(name): each for name, each in task.holders.items()},

@@ -1,6 +1,6 @@
 """Collects what the ledger judges: `Facts` from a survey, and `PageFindings` from pages."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from itertools import chain
@@ -11,6 +11,7 @@ from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import of_seqs
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.ledger.erasures import erased_ranges
 from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind, RelayFacts
 from luxrelay.spark.source.offsets import (
     Span,
@@ -20,13 +21,15 @@ from luxrelay.spark.source.offsets import (
     joined,
     lost_spans,
     overlap,
+    spans_between,
 )
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.planning.bounds import firsts_at_relays
 from luxrelay.spark.source.planning.selection import added_relays
-from luxrelay.spark.source.relays.arrivals import Arrivals
+from luxrelay.spark.source.relays.arrivals import ArrivalFinder, Arrivals
 from luxrelay.spark.source.relays.asking import ask_each
 from luxrelay.spark.source.relays.headers import firsts_since, head_of
+from luxrelay.spark.source.relays.remains import cut_packs, stripped_starts
 from luxrelay.spark.source.relays.restarts import is_current
 from luxrelay.spark.source.relays.survey import Survey, Surveyor
 from luxrelay.sync.heads import PeerHead
@@ -215,7 +218,7 @@ def findings_of(
 ) -> PageFindings:
     """Return what pages have shown, for a stream's batch that passes and takes late some spans."""
     if stream_reader(options) is not ReadKind.STREAM:
-        return by_heads(survey, passed)
+        return by_heads(options, survey, passed)
     whole, bare, findings = list[Span](), list[Span](), PageFindings()
     ends = {span.namespace: span.last for span in passed}
     for each in found:
@@ -244,6 +247,36 @@ def findings_of(
     return findings
 
 
-def by_heads(survey: Survey, passed: Sequence[Span]) -> PageFindings:
+def by_heads(options: SourceOptions, survey: Survey, passed: Sequence[Span]) -> PageFindings:
     """Return the findings of a read that leaves holes to its tasks."""
-    return PageFindings(read=beside(passed, lost_spans(passed, survey.reach)))
+    gone = lost_spans(passed, survey.reach)
+    if options.deliver == "rows":  # `ingest` compares its gaps with the signed orders
+        lanes = {x.namespace_id.hex() for y in survey.heads.values() for x in y if x.erased}
+        for lane, heads in survey.by_lane(lanes).items():
+            gone += (Span(bytes.fromhex(lane), *each) for each in erased_ranges(heads))
+    return PageFindings(read=beside(passed, gone))
+
+
+def with_remains(
+    findings: PageFindings,
+    finder: ArrivalFinder,
+    survey: Survey,
+    added: AbstractSet[str],
+    lasts: Mapping[str, int],
+) -> PageFindings:
+    """Return a micro-batch's findings with erased records, and with what added lanes lack ahead.
+
+    Raises:
+        SyncUnreachableError: every relay fails.
+
+    """
+    options, reach = finder.options, survey.reach
+    lanes = [lane for lane in added if lane in reach and reach[lane].held]
+    passed = {lane: max(lasts.get(lane, 0), reach[lane].earliest - 1) for lane in lanes}
+    ahead = spans_between(passed, {lane: reach[lane].last for lane in lanes})
+    needs_payloads = options.gives_records and stream_reader(options) is ReadKind.STREAM
+    return replace(
+        findings,
+        cut=cut_packs(options, survey, [*findings.read, *ahead]),
+        stripped=stripped_starts(finder, ahead) if needs_payloads else (),
+    )

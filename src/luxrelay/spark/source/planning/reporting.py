@@ -5,10 +5,8 @@ from dataclasses import replace
 from typing import Final
 
 from luxrelay.errors import SyncUnreachableError
-from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.checkpoint.status import Servers, Status
-from luxrelay.spark.source.offsets import Reach, end_offsets
 from luxrelay.spark.source.relays.absence import Coverage, saved_servers
 from luxrelay.spark.source.relays.asking import is_refusal
 from luxrelay.spark.source.relays.survey import Survey, Surveyor
@@ -106,14 +104,3 @@ class Reporter:
         if due:
             self._reported_at = now
         return due
-
-
-def backlog(
-    reach: Mapping[str, Reach], lasts: Mapping[str, int], weights: Mapping[str, float]
-) -> int:
-    """Return how many rows the relays have above some offsets, by each lane's rows in a message."""
-    ahead = {name: each for name, each in reach.items() if each.last > lasts.get(name, 0)}
-    ends = end_offsets(ahead, lasts).items()
-    counts = {x: max(0, last - max(lasts.get(x, 0), ahead[x].earliest - 1)) for x, last in ends}
-    rows = (round(count * weights[x]) if x in weights else count for x, count in counts.items())
-    return min(sum(rows), MAX_I64)

@@ -8,11 +8,13 @@ payload, for ``holePatienceMs``, while the others go on (`batch_end`).
 
 import logging
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pyspark.sql.streaming.datasource import ReadLimit, ReadMaxRows
 
+from luxrelay.errors import SyncUnreachableError
 from luxrelay.spark.jvm_errors import carried
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position, ahead_of
@@ -35,10 +37,11 @@ from luxrelay.spark.source.planning.batch_end import BatchEnd
 from luxrelay.spark.source.planning.bounds import require_known
 from luxrelay.spark.source.planning.evidence import (
     facts_of,
+    with_remains,
     without_hidden,
 )
 from luxrelay.spark.source.planning.execution import StreamExecution
-from luxrelay.spark.source.planning.reporting import backlog
+from luxrelay.spark.source.planning.lag import LagCounter
 from luxrelay.spark.source.planning.selection import (
     has_other_relays,
     refuse_other_source,
@@ -118,8 +121,8 @@ class EndPlanner:
         self._complete_ms = 0  # newer than the offset's value, which changes only with a batch
         self._waiting: set[str] = set()
         self._retry_at = float("-inf")
-        self.weights: Mapping[str, float] = {}
-        """The mean rows of a message, in the lanes that had packs when they were last read."""
+        self._weights: Mapping[str, float] = {}  # the mean rows of a message, when last read
+        self.lag = LagCounter(options)
 
     @property
     def unreadable(self) -> Collection[str]:
@@ -159,6 +162,8 @@ class EndPlanner:
         newest = replace(newest, before=before)
         facts = facts_of(view.surveyor, survey, newest, ReadKind.STREAM)
         newest = with_selection(options, newest, facts, is_first=True)
+        if survey.down:
+            newest = replace(newest, unknown=frozenset({"deletions"}))
         if horizon := view.surveyor.horizon:  # what relays have deleted by now is not a loss
             newest = replace(newest, horizon_ms=horizon.horizon_ms, complete_ms=horizon.now_ms)
         view.reporter.unserved(newest, survey)
@@ -258,9 +263,8 @@ class EndPlanner:
             refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
         ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
-        if (
-            execution.fixed
-        ):  # what came later, or is only at a relay that is down, waits for a later run
+        # What came later, or is only at a relay that is down, waits for a later run.
+        if execution.fixed:
             fixed = execution.fixed.reach
             target = {x: min(last, fixed[x].last) for x, last in target.items() if x in fixed}
         retry = not keeps_owed and (bool(execution.fixed or view.bound) or began >= self._retry_at)
@@ -272,12 +276,23 @@ class EndPlanner:
         allowed, until_ms = self._allowed(begin, target, listed, survey)
         waiting = set() if retry else self._waiting
         planner = BatchEnd(
-            options, survey, finder, view.now_ms(), room, waiting, bytes_max, until_ms, self.weights
+            options,
+            survey,
+            finder,
+            view.now_ms(),
+            room,
+            waiting,
+            bytes_max,
+            until_ms,
+            self._weights,
         )
         proposal = planner.propose(begin, ledger.skips(), allowed, retry=retry)
-        weights = {**self.weights, **planner.found_weights()}
-        self.weights = {x: y for x, y in weights.items() if y > 1 and x in survey.reach}
-        step = ledger.settle(*proposal)
+        weights = {**self._weights, **planner.found_weights()}
+        self.lag.keep(begin, survey.reach)
+        self.lag.note(planner.found, is_final=False)
+        self._weights = {x: y for x, y in weights.items() if y > 1 and x in survey.reach}
+        findings = with_remains(proposal.findings, finder, survey, facts.added, proposal.lasts)
+        step = ledger.settle(proposal.lasts, findings, proposal.examined)
         refuse_loss(options, step, facts)
         if not planner.waiting:  # no lane waits, so the relays that answered had everything
             self._unreadable = ()
@@ -290,6 +305,7 @@ class EndPlanner:
             start, JudgedBatch(begin, step, facts, survey, finder.copies), execution
         )
         end = batch.step.end if batch else None
+        self._count_backlog(end or start, survey, finder.faults)
         behind = self._behind(begin, end or start, facts, execution)
         planning = Planning(end, survey, batch, target, behind, [*finder.faults, *survey.down])
         is_idle = batch is None and not spans_between(start.lasts, target)
@@ -313,22 +329,29 @@ class EndPlanner:
             return view_of(options, view.forks.applied(start, survey), survey)
         return found
 
+    def _count_backlog(self, end: Position, survey: Survey, failed: Collection[str]) -> None:
+        began = self._view.monotonic()
+        heads = {relay: held for relay, held in survey.heads.items() if relay not in failed}
+        finder = ArrivalFinder(self._options, heads)
+        with suppress(SyncUnreachableError):  # a later planning counts the rest
+            found = finder.arrivals(self.lag.uncounted(survey.reach, end.lasts))
+            self.lag.note(found, is_final=True)
+        self._view.rest(finder.faults, began)
+
     def _behind(
         self, start: Position, end: Position, facts: Facts, execution: StreamExecution
     ) -> int:
         """Return the lag after a batch."""
         if self._options.deliver != "rows":  # `ingest` reports its lag in the audit
             return 0
-        behind = backlog(facts.reach, end.lasts, self.weights)
+        behind = self.lag.rows(facts.reach, end.lasts)
         # A job can be slower than its senders although every batch takes the whole backlog. So what
         # has arrived during a slow batch counts as lag too.
         is_slow = (
             execution.running and self._view.monotonic() - execution.running.since >= _SLOW_BATCH_S
         )
         if is_slow and self._available and not execution.fixed:
-            return max(
-                behind, backlog(facts.reach, {**start.lasts, **self._available}, self.weights)
-            )
+            return max(behind, self.lag.rows(facts.reach, {**start.lasts, **self._available}))
         return behind
 
     def _finished(
@@ -374,7 +397,7 @@ class EndPlanner:
             else x
             for x in ran.step.spans(RangeVerdict.READ)
         ]
-        gone = deleted_since(read, facts)
+        gone = deleted_since(read, ran.facts, facts)
         if facts.reader is ReadKind.STREAM:
             # Heads do not show a deleted payload, or an expired message that a token cannot get.
             firsts = {x.namespace: x._replace(last=x.first) for x in reversed(read) if x.size > 0}

@@ -39,7 +39,7 @@ from luxrelay.spark.source.planning.bounds import LATEST
 from luxrelay.spark.source.planning.corrections import Corrections
 from luxrelay.spark.source.planning.evidence import stream_reader
 from luxrelay.spark.source.planning.execution import Running, StreamExecution
-from luxrelay.spark.source.planning.reporting import backlog
+from luxrelay.spark.source.planning.lag import backlog
 from luxrelay.spark.source.planning.selection import require_same_rows, warning_of_rows
 from luxrelay.spark.source.planning.stream_ends import EndPlanner, Planning
 from luxrelay.spark.source.planning.stream_tasks import JudgedBatch, TaskPlanner
@@ -248,7 +248,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return what is known while no relay answers."""
         surveyor = self._view.surveyor
         reach = surveyor.last.reach if surveyor.last else {}
-        behind = backlog(reach, start.lasts, self._ends.weights)
+        behind = self._ends.lag.rows(reach, start.lasts)
         down = (*surveyor.faults, *self._view.resting)
         return Planning(None, Survey({}, down, {}, {}), behind=behind)
 
@@ -276,7 +276,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def _warn_of_rest(self, end: Position) -> None:
         """Warn if a run ends before the messages that the relays had at its start."""
         survey = self._execution.fixed or self._view.surveyor.last
-        unread = backlog(survey.reach, end.lasts, {}) if survey else 0
+        unread = sum(span.size for span in backlog(survey.reach, end.lasts)) if survey else 0
         if unread and self._options.deliver == "rows":  # `ingest` reports each relay's lag
             cause = "the resolved time" if self._view.bound else "a missing message or a limit"
             away = f"; {', '.join(end.status.away)} cannot be read" if end.status.away else ""

@@ -18,11 +18,12 @@ from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.checkpoint.start import SavedStart
 from luxrelay.spark.source.connection import Copies
+from luxrelay.spark.source.ledger.erasures import since_ms
 from luxrelay.spark.source.ledger.facts import Facts, ReadKind
 from luxrelay.spark.source.ledger.replay import corrected, stored_count
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import SourceLedger, Step
-from luxrelay.spark.source.losses import held_back, refuse_loss, warn_of
+from luxrelay.spark.source.losses import held_back, loss_hint, refuse_loss, warn_of
 from luxrelay.spark.source.offsets import (
     Span,
     beside,
@@ -33,6 +34,7 @@ from luxrelay.spark.source.offsets import (
 )
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.planning.division import (
+    accept_erased_records,
     partitions_of,
     with_offers,
     with_plan,
@@ -46,6 +48,7 @@ from luxrelay.spark.source.planning.starts import (
 from luxrelay.spark.source.planning.stream_view import StreamView
 from luxrelay.spark.source.relays.absence import not_served
 from luxrelay.spark.source.relays.contests import Offer
+from luxrelay.spark.source.relays.remains import cut_packs
 from luxrelay.spark.source.relays.restarts import as_planned, current
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.task_source import Planned
@@ -101,6 +104,7 @@ class TaskPlanner:
         found = finder.arrivals(sorted(spans)) if facts.reader is ReadKind.STREAM else ()
         findings = findings_of(options, survey, spans, (), found)
         findings.failed = finder.faults.keys()
+        findings.cut = cut_packs(options, survey, findings.read)
         step = SourceLedger(begin, begin, facts, is_end_given=True).settle(
             dict(begin.lasts), findings, spans
         )
@@ -119,7 +123,8 @@ class TaskPlanner:
             if survey.down:
                 raise not_served(what, survey.down, self._view.surveyor.faults)
             what += " were deleted from the relays before they were read"
-            raise ArchiveError(what, where="source luxrelay", code="archive.data_loss")
+            hint = loss_hint(self._options)
+            raise ArchiveError(what, where="source luxrelay", hint=hint, code="archive.data_loss")
         _LOG.warning("source luxrelay: no relay that answers has %s", what)
         return replace(end, lost=count)
 
@@ -155,6 +160,7 @@ class TaskPlanner:
             task.since_ms = {
                 x.namespace: _since_ms(x.namespace.hex(), end, facts) for x in task.spans
             }
+        accept_erased_records(tasks, step, self._view.forks.lanes)
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
@@ -198,7 +204,4 @@ class TaskPlanner:
 
 def _since_ms(lane: str, end: Position, facts: Facts) -> int:
     """Return the date up to which a lane's packs may have lost records before the stream began."""
-    if lane in facts.added:
-        return MAX_I64
-    listed_ms = min(end.relays.values(), default=0)
-    return max(listed_ms, facts.since.get(facts.topics.get(lane, lane), 0))
+    return MAX_I64 if lane in facts.added else since_ms(end, facts, lane)

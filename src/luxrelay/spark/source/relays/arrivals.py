@@ -35,6 +35,7 @@ from luxrelay.spark.source.offsets import Span, deleted_upto, joined
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.agreement import Heads, gone_upto, held_by_all
 from luxrelay.spark.source.relays.asking import Faults, ask_each, no_relay_answers
+from luxrelay.spark.source.relays.headers import MARKS
 from luxrelay.spark.source.relays.verifier import Verifier
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
@@ -44,7 +45,6 @@ from luxrelay.sync.rpc.config import LANES_MAX
 COPIES_BYTES: Final = 4 * 1024 * 1024
 """Of one relay in one micro-batch: the payloads that the planner checks and keeps."""
 _WHOLE: Final = PageFlow(silence_s=10.0)
-_MARKS: Final = PageFlow(silence_s=10.0, blob_marks=True)
 _PAUSE_S: Final = 0.25
 
 
@@ -418,7 +418,7 @@ class _RelayProbe:
         return valid
 
     def _pages(self, questions: Sequence[_Question], *, whole: bool) -> Sequence[SyncPage]:
-        asked: dict[str, Any] = {"held": True, "from_time": self.from_ms, "flow": _MARKS}
+        asked: dict[str, Any] = {"held": True, "from_time": self.from_ms, "flow": MARKS}
         if whole:
             asked |= {"flow": _WHOLE, "max_bytes": COPIES_BYTES}
         lanes = [

@@ -16,6 +16,8 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import LANES_MAX
 
 HEADERS_ONLY: Final = PageFlow(silence_s=10.0, blob_bytes=1)
+MARKS: Final = PageFlow(silence_s=10.0, blob_marks=True)
+"""Also shows which messages have their payloads."""
 _PAGES_MAX: Final = 10_000
 """Most empty pages that a relay may return in a search by time."""
 
@@ -32,12 +34,14 @@ class First(NamedTuple):
     """None if the relay has not shown it."""
 
 
-def headers_at(client: RelaySyncClient, slots: Sequence[Slot]) -> Iterator[tuple[Slot, SyncPage]]:
+def headers_at(
+    client: RelaySyncClient, slots: Sequence[Slot], flow: PageFlow = HEADERS_ONLY
+) -> Iterator[tuple[Slot, SyncPage]]:
     """Yield each slot with a page of its messages; raises as `firsts_since`."""
     done = 0
     while some := slots[done : done + LANES_MAX]:
         lanes = [LaneRange(namespace_id=x.namespace_id, from_seq=n - 1, to_seq=n) for x, n in some]
-        pages = _pages(client, lanes, CHUNK_ALONE)
+        pages = _pages(client, lanes, CHUNK_ALONE, flow=flow)
         yield from zip(some, pages, strict=False)
         done += len(pages)
 
@@ -95,9 +99,13 @@ def firsts_since(
 
 
 def _pages(
-    client: RelaySyncClient, lanes: Sequence[LaneRange], count: int, from_time: int = 0
+    client: RelaySyncClient,
+    lanes: Sequence[LaneRange],
+    count: int,
+    from_time: int = 0,
+    flow: PageFlow = HEADERS_ONLY,
 ) -> Sequence[SyncPage]:
-    asked: dict[str, Any] = {"from_time": from_time, "held": True, "flow": HEADERS_ONLY}
+    asked: dict[str, Any] = {"from_time": from_time, "held": True, "flow": flow}
     if len(lanes) == 1:  # a relay of the base protocol knows only this call
         (x,) = lanes
         return [

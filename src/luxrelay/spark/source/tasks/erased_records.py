@@ -16,6 +16,7 @@ from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.errors import ArchiveError
 from luxrelay.spark.jvm_errors import carry
 from luxrelay.spark.rows.schema import EXCERPT
+from luxrelay.spark.source.losses import LOSS_HINT
 from luxrelay.spark.source.offsets import lane_text
 
 _INDEXES_SHOWN: Final = 10
@@ -34,9 +35,9 @@ class ErasedRecords:
     """What no copy has shown so far; it holds a set of indexes for each such pack."""
 
     is_strict: bool
-    """An erased record is a loss, as an erased message is for a stream."""
+    """An erased record is a loss, as an erased message is."""
     since_ms: Mapping[bytes, int]
-    """By lane: a pack that is dated up to here may have lost records before the stream began."""
+    """By lane: the plan accounts for the erased records of the packs that are dated up to here."""
     topics: Mapping[bytes, str]
     """Names by lane."""
     _packs: dict[bytes, _Pack] = field(default_factory=dict)
@@ -77,7 +78,7 @@ class ErasedRecords:
             if self.is_strict and is_owed:
                 what += " were deleted from the relays before they were read"
                 what += f"; {len(lacking)} were erased, which passErasures accepts"
-                raise ArchiveError(what, where=where, code="archive.data_loss")
+                raise ArchiveError(what, where=where, hint=LOSS_HINT, code="archive.data_loss")
             logging.getLogger("luxrelay.archive").warning(
                 "source luxrelay: erased before they were read: %s of %s", what, where
             )

@@ -83,6 +83,8 @@ class RelayPartition(InputPartition):
     """Messages that were signed earlier are left out."""
     since_ms: Mapping[bytes, int] = field(default_factory=dict)
     """See `ErasedRecords.since_ms`."""
+    continued: frozenset[bytes] = frozenset()
+    """Lanes in which a batch read follows a given offset, so that any deletion is a loss."""
     planned_end: Position | None = None
     """In the last task of a batch read without an end: it also reads what has come after this."""
 
@@ -139,6 +141,7 @@ class RelayTask:
                 copies=part.copies,
                 distrusted=self.distrusted | part.others,
                 holders=part.holders,
+                continued=part.continued,
             ):
                 rows = without(read, part.contested)
                 # `ingest` merges by content, and asks for what it lacks after the batch.
@@ -196,7 +199,7 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
             policies, topics, confirm, NodeFetcher(options), marks=options.include_refused
         )
     lenient = task.partition.lenient
-    is_strict = task.partition.exact and options.fail_on_data_loss and not options.pass_erasures
+    is_strict = options.fail_on_data_loss and not options.pass_erasures
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part, lenient=lenient)).rows()
         lenient = lenient.difference(span.namespace for span in part)

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple, Self
 import pyarrow as pa
 
 from luxrelay.bus import constants as c
-from luxrelay.bus.seq_ranges import minus, of_seqs
+from luxrelay.bus.seq_ranges import minus, of_seqs, union
 from luxrelay.errors import (
     LuxRelayError,
     SyncRemoteError,
@@ -55,6 +55,7 @@ from luxrelay.spark.source.offsets import (
     Span,
     described,
     joined,
+    overlap,
 )
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.outage import Outage
@@ -99,6 +100,7 @@ class _Lanes(NamedTuple):
     topics: Mapping[bytes, str]
     copies: Copies
     holders: Mapping[bytes, Holders] | None
+    continued: Collection[bytes]
 
 
 def read_spans(
@@ -114,6 +116,7 @@ def read_spans(
     copies: Copies | None = None,
     distrusted: Collection[str] = (),
     holders: Mapping[bytes, Holders] | None = None,
+    continued: Collection[bytes] = (),
 ) -> Iterator[pa.RecordBatch]:
     """Yield what the relays serve of ``spans`` as raw batches, and warn of what they do not.
 
@@ -129,13 +132,16 @@ def read_spans(
         copies: Those of the planner, for what no relay serves now.
         distrusted: Relays that have served invalid copies of these spans, and are not asked.
         holders: The relays at which the plan saw each lane.
+        continued: Lanes in which the read follows a given offset.
 
     Raises:
         SyncUnreachableError: a planned message is missing, and not deleted.
         ArchiveError: ``archive.data_loss``: its relays have deleted it meanwhile.
     """
     rows = RawRows(parents or {})
-    lanes = _Lanes(parents or {}, lenient, windows or {}, topics or {}, copies or {}, holders)
+    lanes = _Lanes(
+        parents or {}, lenient, windows or {}, topics or {}, copies or {}, holders, continued
+    )
     with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
         has_copies = len(options.relays) > 1 and options.rows == "raw"
         if has_copies and options.deliver == "tasks":  # `ingest` joins them within an Arrow batch
@@ -169,6 +175,8 @@ class _ChunkResult:
     """Sequences that some relay served."""
     bare: dict[int, tuple[str, WireMessage]] = field(default_factory=dict)
     """The messages that were served only without their payload, each with its relay."""
+    unsent: set[int] = field(default_factory=set)
+    """Sequences whose payloads some relay has never had."""
     cut: set[int] = field(default_factory=set)
     """Sequences that some relay served as an excerpt."""
     earliest: int = MAX_I64
@@ -201,8 +209,10 @@ class _ChunkResult:
                 self.cut.update([seq] if message.excerpt else ())
                 if has_arrived(message):
                     self.bare.pop(seq, None)
-                elif seq not in self.seen:
-                    self.bare[seq] = relay, message
+                else:
+                    self.unsent.update(() if message.blob_deleted else [seq])
+                    if seq not in self.seen:
+                        self.bare[seq] = relay, message
                 self.seen.add(seq)
         self.seen.update(seqs)
         return messages, seqs
@@ -519,8 +529,13 @@ class _Readers:
 
     def _shortfall(self, answer: _ChunkResult) -> TaskShortfall | None:
         """Return what a chunk lacks of its plan, if anything."""
-        name, needs_payloads = answer.chunk.namespace, self._exact and self._options.rows != "raw"
-        missing = answer.lacking() if needs_payloads else answer.holes()
+        name, bare = answer.chunk.namespace, set[int]()
+        if self._exact and self._options.rows != "raw":
+            bare = {*answer.bare}
+        elif self._options.gives_records and self._options.heads == "contiguous":
+            # A sender can withhold a payload, so only one that the relays have deleted is a loss.
+            bare = answer.bare.keys() - answer.unsent
+        missing = union(answer.holes(), of_seqs(bare))
         if not (missing and (lacking := minus(missing, of_seqs(answer.had)))):
             return None
         heads, holders = self._heads(name), self._lanes.holders
@@ -538,10 +553,11 @@ class _Readers:
             planned,
             heads,
             is_exact=self._exact,
+            is_continued=name in self._lanes.continued,
             asked=len(self._trusted),
             earliest=answer.earliest,
             lenient_upto=min(whole, default=MAX_I64) - 1 if is_start else 0,
-            bare=of_seqs(answer.bare.keys() - answer.had if needs_payloads else ()),
+            bare=of_seqs(bare - answer.had),
             earlier=of_seqs(answer.earlier),
         )
 
@@ -561,7 +577,8 @@ class _Readers:
     def _refuse(self, shortfall: TaskShortfall) -> None:
         """Raise unless the options let the task go on without what a chunk lacks."""
         if lost := shortfall.lost():
-            raise data_loss(lost, [*self._down], self._lanes.topics)
+            erased = sum(span.size for span in overlap(lost, shortfall.erased))
+            raise data_loss(self._options, lost, [*self._down], self._lanes.topics, erased=erased)
         if withheld := shortfall.withheld():
             raise held_back(withheld, [*shortfall.holders] or self._trusted)
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from luxrelay.bus.answers import Head
 from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.ledger.erasures import erased_ranges
 from luxrelay.spark.source.offsets import Span, head_seq
 from luxrelay.spark.source.options import SourceOptions
 
@@ -34,6 +35,8 @@ class TaskShortfall:
     """Of the relays that answer now."""
     is_exact: bool
     """The planner has seen each message; otherwise the range may have holes."""
+    is_continued: bool
+    """A batch read follows a given offset in this lane."""
     asked: int
     """How many relays the task may use."""
     earliest: int
@@ -49,6 +52,11 @@ class TaskShortfall:
     def spans(self) -> list[Span]:
         """All that the task lacks."""
         return self._spans(self.lacking)
+
+    @property
+    def erased(self) -> list[Span]:
+        """What the relays have erased of the lane."""
+        return self._spans(erased_ranges(self.heads.values()))
 
     def absent(self) -> set[str]:
         """Return the relays that had some of it, and are away or no longer show the lane.
@@ -74,8 +82,13 @@ class TaskShortfall:
         if not self.options.fail_on_data_loss:
             return []
         # Above a stored message a relay deletes only on purpose: an erasure, or a finished job.
-        last = self._deleted_upto if self.is_exact else min(self._deleted_upto, self.earliest - 1)
+        # Without a given offset, a read takes a queue's finished jobs for older than itself.
+        is_all = self.is_exact or self.is_continued
+        last = self._deleted_upto if is_all else min(self._deleted_upto, self.earliest - 1)
         deleted = union(within(self._unread, 1, last), self.bare)
+        if self.options.deliver == "rows" and not self.is_exact:
+            unerased = minus(self._unread, erased_ranges(self.heads.values()))
+            deleted = union(deleted, minus(self._unread, unerased))
         deleted = within(deleted, self.lenient_upto + 1, MAX_I64)
         erased = (head.erased for head in self.heads.values() if self.options.pass_erasures)
         return self._spans(minus(deleted, union(*erased)))
