@@ -65,7 +65,7 @@ def virtual(world):
 def _clocks_in_defaults():
     """Yield the functions with a default such as ``sleep=time.sleep``, and their new defaults."""
     instead = {id(_REAL[name]): function for name, function in _VIRTUAL.items()}
-    modules = (x for name, x in [*sys.modules.items()] if name.startswith("luxrelay.archive"))
+    modules = (x for name, x in [*sys.modules.items()] if name.startswith("luxrelay.spark"))
     for value in {id(x): x for module in modules for x in vars(module).values()}.values():
         for member in vars(value).values() if isinstance(value, type) else [value]:
             function = member.__func__ if isinstance(member, staticmethod) else member

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from luxrelay.spark.rows.records import records_of
     from luxrelay.spark.sink.keys import task_key
     from luxrelay.spark.source.checkpoint.progress import StreamStatus, stream_status
+    from luxrelay.spark.table import read_arrow
 
 __all__ = [
     "ArchiveReader",
@@ -31,6 +32,7 @@ __all__ = [
     "create_views",
     "erase",
     "ingest",
+    "read_arrow",
     "read_channel",
     "records_of",
     "register_source",
@@ -52,6 +54,7 @@ _HOMES = {
     "create_views": "archive.query.names",
     "erase": "archive.upkeep.maintenance",
     "ingest": "archive.pipeline",
+    "read_arrow": "spark.table",
     "read_channel": "archive.channels",
     "records_of": "spark.rows.records",
     "register_source": "archive.session",

@@ -32,6 +32,7 @@ from luxrelay.archive.jars import EXCLUDES, find_jars, find_s3_jars, jar_folders
 from luxrelay.archive.java import find_java
 from luxrelay.archive.locale import jvm_locale
 from luxrelay.archive.settings import BOUNDS
+from luxrelay.archive.source_warnings import SourceWarnings
 from luxrelay.archive.spark_home import unzipped_home
 from luxrelay.archive.tables.root import s3a_settings
 from luxrelay.base.os import fs
@@ -93,6 +94,8 @@ class SessionConfig:
     """Where Spark's output goes; a temporary file that ends with the session when not given."""
     options: tuple[tuple[str, str], ...] = ()
     """Further Spark settings; they win over ours."""
+    shows_warnings: bool = True
+    """Log the source's warnings in this process too, if the session has started the JVM."""
 
     @property
     def remote(self) -> bool:
@@ -131,6 +134,7 @@ class ArchiveSession:
         self._python = os.environ.get("PYSPARK_PYTHON")
         self._connect_mode = os.environ.get(_CONNECT_MODE)
         self._gateway: Any = None
+        self._warnings: SourceWarnings | None = None
         try:
             if self.config.remote:
                 self.spark: SparkSession = _connect(self.config)
@@ -201,6 +205,8 @@ class ArchiveSession:
         if context is not None and (self._gateway is not None or self._submitted):
             _stop(context)  # a JVM that spark-submit began ends with spark-submit
         _end_gateway(self._gateway)
+        if self._warnings:
+            self._warnings.close()
         _restore("PYSPARK_PYTHON", self._python)
         shutil.rmtree(work, ignore_errors=True)
 
@@ -246,6 +252,8 @@ class ArchiveSession:
         # Other cluster managers ship the zipped PySpark to their executors.
         direct = self.config.master.startswith(("local", "spark://"))
         with log.open("ab") as sink, jvm_locale(), unzipped_home(work) if direct else nullcontext():
+            if self.config.shows_warnings and self._warnings is None and log.is_file():
+                self._warnings = SourceWarnings(log)
             try:
                 self._gateway = launch_gateway(  # type: ignore[no-untyped-call]  # PySpark's
                     conf, {"stdout": sink, "stderr": sink}
@@ -397,10 +405,11 @@ def register_source(spark: SparkSession) -> None:
 
     require_spark()
     require_spark(spark.version)  # with Spark Connect, that of the server
-    from luxrelay.spark.source.data_source import LuxRelaySource  # noqa: PLC0415  # as above
+    from luxrelay.spark.source.data_source import LuxRelaySource, SourceWithoutTables  # noqa: PLC0415
     from luxrelay.spark.source.segments import SegmentSource  # noqa: PLC0415  # imports pyspark
 
-    for source in (LuxRelaySource, SegmentSource):
+    has_tables = spark.conf.get("spark.sql.catalog.spark_catalog", None) in {None, "builtin"}
+    for source in (LuxRelaySource if has_tables else SourceWithoutTables, SegmentSource):
         spark.dataSource.register(source)
 
 

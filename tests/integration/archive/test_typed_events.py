@@ -31,10 +31,11 @@ def test_each_event_is_typed_or_kept_apart(spark, tmp_path):
         run(first)
         relay.publish([TOPIC], 2, payload=b'{"order": "b", "cents": 200, "coupon": "x"}')
         relay.publish([TOPIC], 3, payload=(changed := b'{"order": "c", "cents": 12.5}'))
-        ingest(spark, relays=[relay.address], out=tmp_path / "archive", derived=False)
-        broken = [b"no JSON", b'{"order": "d"}', b'{"order": "e", "cents": "1"}']
+        broken = [b"no JSON", b'{"order": "d"}', b'{"order": "e", "cents": "one"}']
+        broken += [b'{"order": "f", "cents": 12.555}', b'{"order": "g", "cents": 1}{"order": "h"}']
         for seq, payload in enumerate(broken, 4):
             relay.publish([TOPIC], seq, payload=payload)
+        ingest(spark, relays=[relay.address], out=tmp_path / "archive", derived=False)
         run(new_field)
     add_names(tmp_path / "archive", topics=[TOPIC])
     run(second_table)
@@ -42,3 +43,4 @@ def test_each_event_is_typed_or_kept_apart(spark, tmp_path):
     assert table("orders", "order", "cents", "coupon") == [("a", 100, None), ("b", 200, "x")]
     assert {bytes(x) for (x,) in table("orders-unparsed", "payload")} == {changed, *broken}
     assert table("orders-2", "order", "cents") == [("a", 100), ("b", 200), ("c", 12.5)]
+    assert {bytes(x) for (x,) in table("orders-2-unparsed", "payload")} == {*broken}

@@ -289,6 +289,7 @@ def open_session(arguments: argparse.Namespace) -> Iterator[ArchiveSession]:
         driver_memory_mb=arguments.memory_mb,
         quick=quick if arguments.jvm is None else arguments.jvm == "quick",
         log_file=arguments.spark_log,
+        shows_warnings=False,  # the commands report relays and gaps in their own terms
         options=tuple((key, value) for key, value in options),
     )
     with _showing_steps(), ExitStack() as stack:

@@ -67,7 +67,7 @@ def archive(names: Mapping[str, str], out: Path, progress: ProgressDisplay) -> A
 
     folder = out / "archive"
     addresses = list(names)
-    with ArchiveSession(SessionConfig(log_file=out / "spark.log")) as session:
+    with ArchiveSession(SessionConfig(log_file=out / "spark.log", shows_warnings=False)) as session:
         ingest(
             session,
             relays=addresses,

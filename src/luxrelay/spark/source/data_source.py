@@ -25,10 +25,10 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from luxrelay.spark.jvm_errors import carried
+from luxrelay.errors import ArchiveArgumentError
+from luxrelay.spark.jvm_errors import carried, carry
 from luxrelay.spark.source.options import SourceOptions, table_options
 from luxrelay.spark.source.planning.batch_reader import RelayBatchReader
-from luxrelay.spark.source.planning.stream_reader import RelayStreamReader
 from luxrelay.spark.source.task_source import TASKS_DDL
 from luxrelay.spark.source.tasks.columns import chosen_columns, offered_schema
 
@@ -80,6 +80,9 @@ class LuxRelaySource(DataSource):
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """Return a streaming reader."""
+        # Every task unpickles this class, and needs none of the planning.
+        from luxrelay.spark.source.planning.stream_reader import RelayStreamReader  # noqa: PLC0415
+
         options = self._options_for(schema)
         return RelayStreamReader(options, chosen_columns(options, schema))
 
@@ -102,3 +105,22 @@ class LuxRelaySource(DataSource):
         """Return the options of a read: those of its table, unless it names relays itself."""
         kept = schema[0].metadata.get(_KEPT) if schema and "relays" not in self._given else None
         return SourceOptions.parse({**json.loads(kept or "{}"), **self._given})
+
+
+class SourceWithoutTables(LuxRelaySource):
+    """The source in a session whose ``spark_catalog`` is another than Spark's own, such as Delta's.
+
+    Spark 4.2 and 4.3 then load every table through their first API for sources
+    (``V2SessionCatalog.loadTable``), and a source in Python has only the second.
+    """
+
+    def __init__(self, options: MutableMapping[str, str]) -> None:
+        if table_options(options):
+            error = ArchiveArgumentError(
+                "Spark cannot read a table of a Python source while spark_catalog is replaced,"
+                " as by Delta",
+                where="CREATE TABLE … USING luxrelay",
+                hint="write CREATE OR REPLACE TEMPORARY VIEW, with the same USING and OPTIONS",
+            )
+            raise carry(error)
+        super().__init__(options)

@@ -16,13 +16,13 @@ from luxrelay.spark.source.checkpoint.position import Position
 class StreamStatus:
     """The state of a query's ``luxrelay`` sources.
 
-    `lag` counts records. `missing`, `lost` and `disputed_losses` count signed messages, because
-    nobody can say how many records an absent pack had.
+    `lag` counts records. In `missing`, `lost` and `disputed_losses` an absent pack counts as one,
+    because nobody can say how many records it had.
     """
 
     lag: int
     """Unread rows at the relays that answer; after a slow micro-batch, at least those that arrived
-    while it ran. Packs count by the mean of those that the stream has last seen in their lane."""
+    while it ran. A long backlog is counted over several micro-batches, and estimated until then."""
     away: Mapping[str, int]
     """The relays that cannot be read, each with the Unix milliseconds since when."""
     refused: frozenset[str]
@@ -30,7 +30,7 @@ class StreamStatus:
     missing: int
     """Signed messages that the stream has passed, as no relay had them; it reads any that come."""
     lost: int
-    """Signed messages that were deleted unread, since the query began; each may be a pack."""
+    """Messages that were deleted unread since the query began, and records erased from packs."""
     resolved_ms: int | None
     """With ``waitForResolved``, the time before which rows may be delivered."""
     time_ms: int

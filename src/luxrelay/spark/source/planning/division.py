@@ -5,8 +5,6 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import Final
 
-from pyspark.sql.datasource import InputPartition
-
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.spark.source.checkpoint.position import Content
 from luxrelay.spark.source.connection import Copies
@@ -179,7 +177,7 @@ def _split_by_bytes(
 
 def with_offers(
     tasks: list[RelayPartition], survey: Survey, offers: list[Offer], contested: list[Content]
-) -> list[InputPartition]:
+) -> list[RelayPartition]:
     """Return the tasks without the contested messages, and one more for those that are offered."""
     for task in tasks if contested else ():
         names = {span.namespace for span in task.spans}
@@ -190,11 +188,10 @@ def with_offers(
 
 
 def with_policies(
-    tasks: list[InputPartition], owners: OwnerPolicies, from_ms: int
-) -> list[InputPartition]:
+    tasks: list[RelayPartition], owners: OwnerPolicies, from_ms: int
+) -> list[RelayPartition]:
     """Return the tasks, which now apply the owners' policies and leave out earlier rows."""
     for task in tasks:
-        assert isinstance(task, RelayPartition)
         task.policies, task.absent = dict(owners.policies), owners.absent
         task.awaited_ms = owners.awaited_ms
         task.from_ms = from_ms

@@ -51,6 +51,7 @@ from luxrelay.spark.source.tasks.columns import offered_columns
 from luxrelay.spark.source.tasks.partitions import (
     read_partition,
 )
+from luxrelay.spark.source.tasks.task_reader import TaskReader
 
 
 class _Proposed(NamedTuple):
@@ -93,7 +94,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._ends, self._tasks = EndPlanner(options, view), TaskPlanner(options, view)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._options, self._columns)  # a task needs nothing of the planning
+        return TaskReader, (replace(self._options, forks={}), self._columns)
 
     def initialOffset(self) -> Offsets:  # noqa: N802  # PySpark's name
         """Return where the first run begins; Spark asks several times and keeps no answer.

@@ -167,7 +167,7 @@ class TaskPlanner:
         # Fetch the policies again, because an earlier run may have planned this batch.
         self._view.policies(start, end, survey)
         whole = with_offers(tasks, survey, offers, apart)
-        return with_policies(whole, self._view.owners, end.from_ms)
+        return [*with_policies(whole, self._view.owners, end.from_ms)]
 
     def _survey_for(self, spans: list[Span], end: Position) -> Survey:
         """Return a survey, with the resting relays if the others lack a part of a batch."""

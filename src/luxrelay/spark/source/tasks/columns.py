@@ -1,10 +1,8 @@
 """The columns that the source offers, and those that a read's schema chooses."""
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import pyarrow as pa
-from pyspark.sql.pandas.types import from_arrow_schema
-from pyspark.sql.types import StructField, StructType
 
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.jvm_errors import carry
@@ -13,6 +11,9 @@ from luxrelay.spark.rows.schema import EXCERPT, RAW
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.owners import REFUSED
 from luxrelay.spark.source.tasks.messages import MESSAGE_ROWS
+
+if TYPE_CHECKING:
+    from pyspark.sql.types import StructField, StructType
 
 UNWRAPPED: Final = "luxrelay.unwrapped"
 """Metadata of a payload whose envelope is in other columns. Spark drops it from a computed one."""
@@ -41,7 +42,7 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
 
 def offered_schema(options: SourceOptions) -> StructType:
     """Return `offered_columns` for Spark."""
-    columns = from_arrow_schema(offered_columns(options))
+    columns = _for_spark(offered_columns(options))
     if options.include_attributes:
         columns["payload"].metadata = {UNWRAPPED: True}
     return columns
@@ -57,7 +58,7 @@ def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Sche
     offered = offered_columns(options)
     if not schema or options.deliver == "tasks":
         return offered
-    types = {each.name: each.dataType.simpleString() for each in from_arrow_schema(offered)}
+    types = {each.name: each.dataType.simpleString() for each in _for_spark(offered)}
     chosen: dict[str, pa.Field] = {}
     for column in schema:
         name = column.name.lower()
@@ -67,6 +68,12 @@ def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Sche
             raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=refusal[1]))
         chosen[name] = pa.field(column.name, offered.field(name).type, column.nullable)
     return pa.schema(chosen.values())
+
+
+def _for_spark(columns: pa.Schema) -> StructType:
+    from pyspark.sql.pandas.types import from_arrow_schema  # noqa: PLC0415  # it may be absent
+
+    return from_arrow_schema(columns)
 
 
 def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | None:

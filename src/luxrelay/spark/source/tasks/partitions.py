@@ -6,9 +6,6 @@ from functools import partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql.datasource import (
-    InputPartition,
-)
 
 from luxrelay.bus import constants as c
 from luxrelay.spark.jvm_errors import carried
@@ -39,6 +36,11 @@ from luxrelay.spark.source.tasks.messages import SEQUENCES_AT_ONCE, messages
 from luxrelay.spark.source.tasks.raw_rows import raw_rows
 from luxrelay.spark.source.tasks.reading import Window, read_spans
 from luxrelay.spark.source.tasks.shortfall import Holders
+
+try:
+    from pyspark.sql.datasource import InputPartition
+except ModuleNotFoundError:  # `read_arrow` needs no PySpark
+    InputPartition = object  # type: ignore[assignment,misc]
 
 
 @dataclass
