@@ -68,7 +68,7 @@ def topic_at(path, config=None, age_ms=0):
 @pytest.fixture
 def topic(tmp_path):
     """Its relay's clock is behind, until a test lets that time pass."""
-    with topic_at(tmp_path, age_ms=AGE_MS) as relay:
+    with topic_at(tmp_path, RelayStoreConfig(cold_store_ttl_ms=9 * AGE_MS), AGE_MS) as relay:
         yield Topic(relay)
 
 
@@ -149,7 +149,9 @@ def test_only_the_first_task_of_a_lane_may_lack_its_oldest_rows(tmp_path, ttl_ms
 
 
 def test_a_batch_read_fails_for_a_deleted_payload_after_its_offset(tmp_path):
-    with topic_at(tmp_path, RelayStoreConfig(blob_ttl_ms=AGE_MS // 2), AGE_MS) as relay:
+    with topic_at(
+        tmp_path, RelayStoreConfig(cold_store_ttl_ms=9 * AGE_MS, blob_ttl_ms=AGE_MS // 2), AGE_MS
+    ) as relay:
         (topic := Topic(relay)).fill(2)
         relay.wait(AGE_MS)
         topic.send(b"new")
