@@ -34,10 +34,12 @@ from luxrelay.cli.common.owners import add_owner, chosen_owners
 from luxrelay.cli.common.stopping import READER_CHECK_S, reader_gone
 from luxrelay.cli.group.options import add_group_settings, chosen_group
 from luxrelay.cli.place_file import convert_place_file
+from luxrelay.cli.until import Until
 from luxrelay.client.client import Client
 from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.event_log import EventLog
 from luxrelay.client.core.subscriptions.start import Last, Start
+from luxrelay.client.core.subscriptions.subscription import ClientSubscription
 from luxrelay.client.core.topics import UnnamedTopic, namespace_of
 from luxrelay.client.subscriber import Subscriber, TopicMessage
 from luxrelay.client.values import Event
@@ -85,6 +87,13 @@ def register(commands: SubParsers) -> None:
         type=whole_number(1, MAX_U64),
         metavar="N",
         help="exit after N messages",
+    )
+    parser.add_argument(
+        "--until",
+        type=lambda text: text if text == "end" else _moment(text),
+        metavar="TIME",
+        help="print only what was signed before this time, and exit when no more of that can "
+        "come; 'end' exits after the stored messages",
     )
     parser.add_argument(
         "--sender",
@@ -180,13 +189,16 @@ def _run(arguments: argparse.Namespace) -> int:
     if as_validator:
         arguments.ordered = None  # it is no group's setting then
     group = chosen_group(arguments)
+    until = _chosen_end(arguments)
     owners = chosen_owners(arguments, topics, arguments.pattern or ())
     names = ", ".join(topics or arguments.pattern)
     if arguments.position is not None and group is None:
         convert_place_file(arguments.position, [namespace_of(each) for each in topics])
 
     def tell(event: Event) -> None:
-        if isinstance(event, Live):
+        if isinstance(event, Live) and until:
+            until.note_live(_subscription(subscriber))
+        elif isinstance(event, Live):
             LOG.warning("waiting for new messages of %s at %s", names, arguments.gateway)
         elif as_validator and arguments.json and (line := _event_json(event)):
             print(json.dumps(line), flush=True)
@@ -208,19 +220,46 @@ def _run(arguments: argparse.Namespace) -> int:
     ):
         if group is not None:
             LOG.warning("joined the group %s of %s", arguments.group, names)
-        _print_messages(subscriber, arguments)
+        _print_messages(subscriber, arguments, until)
     return 0
 
 
-def _print_messages(subscriber: Subscriber, arguments: argparse.Namespace) -> None:
+def _chosen_end(arguments: argparse.Namespace) -> Until | None:
+    if arguments.until is None:
+        return None
+    if arguments.group is not None:
+        raise UsageError("a group's messages have no end", where="--until", hint="give --count")
+    if arguments.until != "end":
+        if arguments.position is not None:
+            what = "the position would pass the later messages without printing them"
+            raise UsageError(what, where="--until", hint="give --until end, or --since")
+        if arguments.since and arguments.until <= arguments.since:
+            raise UsageError("the period must end after its start", where="--until")
+    return Until(arguments.until)
+
+
+def _subscription(subscriber: Subscriber) -> ClientSubscription:
+    reader = subscriber._inner._reader  # noqa: SLF001
+    assert isinstance(reader, ClientSubscription), "it is no group's member"
+    return reader
+
+
+def _print_messages(
+    subscriber: Subscriber, arguments: argparse.Namespace, until: Until | None
+) -> None:
     count = 0
     due = -math.inf
     # Asking for the next message saves this one as handled, so it has to be written by then.
     may_buffer = not (arguments.position or arguments.group or arguments.max_rate)
-    while count != arguments.count:
-        if (message := subscriber.receive(READER_CHECK_S)) is None:
+    is_over = False
+    while count != arguments.count and not is_over:
+        message = subscriber.receive(READER_CHECK_S)
+        is_over = until is not None and until.is_reached(_subscription(subscriber), message)
+        if message is None:
             if reader_gone():
                 raise BrokenPipeError
+            continue
+        if until and not until.admits(message):
             continue
         if arguments.max_rate:
             now = time.monotonic()
@@ -232,7 +271,7 @@ def _print_messages(subscriber: Subscriber, arguments: argparse.Namespace) -> No
             sys.stdout.write(_line(message, arguments) + "\n")
         count += 1
         is_last = message.index == message._source.indexes[-1]  # noqa: SLF001  of its pack
-        if is_last or not may_buffer or count == arguments.count:
+        if is_last or not may_buffer or count == arguments.count or is_over:
             sys.stdout.flush()
 
 

@@ -245,7 +245,8 @@ def test_a_worker_loads_no_planner_for_a_task(topic):
 
     loaded = output_of(program, given=pickle.dumps((source, readers))).split()
 
-    assert {"luxrelay.spark.source.planning.stream_view", "luxrelay.client"}.isdisjoint(loaded)
+    unneeded = {"luxrelay.spark.source.planning.stream_view", "luxrelay.client", "pandas"}
+    assert unneeded.isdisjoint(loaded)
 
 
 @pytest.mark.spark

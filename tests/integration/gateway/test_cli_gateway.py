@@ -5,14 +5,17 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.channel import PART_BYTES, _FilePart, _IncomingFiles, bar
 from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner
 
 from .conftest import TOPIC, RunningGateway, now_ms
 
@@ -160,3 +163,24 @@ def test_the_bar_grows() -> None:
     assert bar(0, 4, 1000, 8) == "[░░░░░░░░] 0 of 1,000 bytes"
     assert bar(2, 4, 1000, 8) == "[████░░░░] 500 of 1,000 bytes"
     assert bar(4, 4, 1000, 8) == "[████████] 1,000 of 1,000 bytes"
+
+
+@pytest.mark.usefixtures("speak")
+def test_sub_stops_at_the_end_or_at_a_time(stand, tmp_path, capsys, monkeypatch):
+    signer = LaneSigner(SigningKey.generate(), topic_namespace(TOPIC))
+    began_ms = now_ms()
+    stand.publish([signer.sign(b"%d" % n, began_ms - 3_000 + 1_000 * n) for n in range(3)])
+    sub, place = ["sub", TOPIC, "--gateway", stand.address], ["--position", str(tmp_path / "place")]
+
+    def printed(*words):
+        assert main([*sub, *words]) == 0
+        return capsys.readouterr().out.split()
+
+    assert printed("--until", "end", *place) == ["0", "1", "2"]
+    assert printed("--until", "end", *place) == []
+    for passed_ms in (0, 60_000):  # it begins before the period has settled, and afterwards
+        times = chain([began_ms + passed_ms], repeat(began_ms + 60_000))
+        monkeypatch.setattr("luxrelay.cli.until._now_ms", times.__next__)
+        assert printed("--until", str(began_ms - 1_000)) == ["0", "1"]
+    for other in (place, ["--group", "workers"]):
+        assert main([*sub, "--until", str(began_ms), *other]) == 1

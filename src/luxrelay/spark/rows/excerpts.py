@@ -17,7 +17,8 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import record_count
 from luxrelay.spark.rows.remainders import remainder_of
 
-_PACK_STARTS: Final = pa.array([MARKER + bytes([x]) for x in range(256) if x & PACK_FLAG])
+_PACK_STARTS: Final = [MARKER + bytes([x]) for x in range(256) if x & PACK_FLAG]
+"""Not an Arrow array: making the first one imports pandas, which no planner needs."""
 
 
 class CutPack(NamedTuple):
@@ -57,7 +58,7 @@ def cut_pack(
 def record_counts(blobs: pa.Array, lengths: pa.Array) -> np.ndarray:
     """Return the records of each blob, given its length without KZG proofs; 0 for a null."""
     found: np.ndarray = blobs.is_valid().to_numpy(zero_copy_only=False).astype(np.int32)
-    flagged = pc.is_in(pc.binary_slice(blobs, 0, len(MARKER) + 1), _PACK_STARTS)
+    flagged = pc.is_in(pc.binary_slice(blobs, 0, len(MARKER) + 1), pa.array(_PACK_STARTS))
     for row in pc.indices_nonzero(flagged).to_pylist():
         found[row] = record_count(blobs[row].as_py()[: lengths[row].as_py()])
     return found

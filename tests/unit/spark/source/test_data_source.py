@@ -64,7 +64,7 @@ def test_readers_and_partitions_pickle() -> None:
     stream = _stream()
     (partition,) = stream.partitions({}, {NS.hex(): 3})
 
-    for thing in (source, stream, source.reader(StructType())):
+    for thing in (source, source.reader(StructType())):  # `test_read_is_stateless` has a stream's
         assert type(pickle.loads(pickle.dumps(thing))) is type(thing)  # noqa: S301  our own bytes
     assert pickle.loads(pickle.dumps(partition)) == partition  # noqa: S301  our own bytes
 

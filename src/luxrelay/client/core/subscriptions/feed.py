@@ -123,6 +123,7 @@ class StreamFeed:
         self._reading_ms = self._delay_ms = 0
         """The timestamp of the message that waits here, and the last one's age when it came."""
         self._has_read = False
+        self.has_been_live = False
 
     def impairment(self) -> str:
         """See `Activity.impairment`."""
@@ -284,6 +285,7 @@ class StreamFeed:
                     replace(item, topic=self._topics.name_of(lane.parent if lane else None))
                 )
             case _:
+                self.has_been_live |= isinstance(item, Live)
                 self._into.put(item)
 
     async def _check_ends(self) -> None:

@@ -191,6 +191,12 @@ class ClientSubscription(Activity):
         """The longest of any of its streams."""
         return super().outage or min(filter(None, (x.outage for x in self._feeds)), default=None)
 
+    @property
+    def has_delivered_stored(self) -> bool:
+        """Whether the application has had the `Live` event of each of its streams."""
+        is_queued = any(isinstance(each, Live) for each in self._queue)
+        return all(each.has_been_live for each in self._feeds) and not is_queued
+
     def impairment(self) -> str:
         """Return that of any of its streams."""
         return next(filter(None, (each.impairment() for each in self._feeds)), "")

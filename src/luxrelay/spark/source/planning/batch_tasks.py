@@ -7,9 +7,11 @@ then, and warns of the rest. It fails for a loss where a stream with the same st
 import logging
 import time
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from luxrelay.errors import ArchiveError
+from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.clock import Clock
 from luxrelay.spark.source.ledger.balance import check_balance
@@ -209,6 +211,13 @@ class _BatchPlanner:
             is_batch=True,
             continued=end.keys() - facts.added if is_given and options.deliver == "rows" else set(),
         )
+        # Unless every relay calls a lane's packs whole, what a task misses may be long gone.
+        heads = chain.from_iterable(survey.stated.values())
+        cut = {x.namespace_id for x in heads if x.partly_erased or not survey.tell_horizons}
+        cut |= {view.forks.lanes[alias] for alias in cut & view.forks.lanes.keys()}
+        for task in tasks:
+            lanes = {span.namespace for span in task.spans} - task.continued
+            task.since_ms = dict.fromkeys(lanes & cut, MAX_I64)
         accept_erased_records(tasks, step, view.forks.lanes)
         if options.deliver == "rows":
             view.contests.poll(survey.heads)
