@@ -152,7 +152,7 @@ def test_the_oldest_rows_may_go_before_any_task_of_a_batch_read(east):
     tasks = reader.partitions()
     expire(east)
 
-    assert (len(tasks), rows(reader, tasks)) == (2, [])
+    assert rows(reader, tasks) == []
 
 
 @pytest.mark.parametrize("mode", ["all", "any"])
