@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus.header import ContentId
 
 CANDIDATES_MAX: Final = 4
-"""Senders a slot keeps (H17)."""
+"""Senders a slot keeps."""
 
 
 class SlotCandidate(NamedTuple):
@@ -31,7 +31,7 @@ class SlotCandidate(NamedTuple):
 
 
 class Equivocation(NamedTuple):
-    """Two contents that one sender signed for one slot; each proves the other wrong (H17)."""
+    """Two contents that one sender signed for one slot; each proves the other wrong."""
 
     held: bytes
     """The encoded header that was in the store."""
