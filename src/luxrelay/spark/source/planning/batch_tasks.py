@@ -213,7 +213,7 @@ class _BatchPlanner:
         )
         # Unless every relay calls a lane's packs whole, what a task misses may be long gone.
         heads = chain.from_iterable(survey.stated.values())
-        cut = {x.namespace_id for x in heads if x.partly_erased or not survey.tell_horizons}
+        cut = {bytes(x.namespace_id) for x in heads if x.partly_erased or not survey.tell_horizons}
         cut |= {view.forks.lanes[alias] for alias in cut & view.forks.lanes.keys()}
         for task in tasks:
             lanes = {span.namespace for span in task.spans} - task.continued
