@@ -54,6 +54,7 @@ LINES = {
     "day": {"day": (str,)},
     "seal": {"seal": (str,)},
     "excerpt": {"header": (str,), "excerpt": (str,)},
+    "pack": {"header": (str,), "pack": (str,)},
     "header": {"header": (str,), "blob": (str, type(None))},
     "erased": {"erased": (str,), "first": (int,), "last": (int,)},
     "order": {"order": (str,)},
@@ -243,7 +244,8 @@ def read_message(line: dict[str, Any]) -> Message:
     header = from_hex(line["header"])
     lane, seq, time, key_bytes = struct.unpack_from(">2x20sQQ68xH", header)
     content_id = sha3(sha3(header[:106]), header[108 : 108 + key_bytes])
-    contents = (None if line.get(x) is None else from_hex(line[x]) for x in ("blob", "excerpt"))
+    members = "pack" if "pack" in line else "blob", "excerpt"
+    contents = (None if line.get(x) is None else from_hex(line[x]) for x in members)
     return Message(time, lane, seq, content_id, header, *contents)
 
 

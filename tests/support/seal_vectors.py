@@ -337,6 +337,10 @@ def _excerpts() -> Iterator[Case]:
     whole, other = (packed(ALICE, 4, hour(12), 3, word) for word in (b"line", b"LINE"))
     notes, rest = [seal(SHIPPER, run(A1, A2, A3, whole), run(B1))], whole.without(1)
     yield case("a pack", 0, day(notes, [*ALL, whole]))
+    new = packed(ALICE, 4, hour(12), 3, version=2)
+    new_notes = [seal(SHIPPER, run(A1, A2, A3, new), run(B1))]
+    yield case("a pack of format 2", 0, day(new_notes, [*ALL, new]))
+    yield case("an excerpt of format 2", 6, day(new_notes, [*ALL, new.without(1)]))
     yield case("an excerpt", 6, good := day(notes, [*ALL, rest]))
     yield case("an excerpt without records", 6, day(notes, [*ALL, whole.without(0, 1, 2)]))
     yield case("an excerpt that omits nothing", 1, day(notes, [*ALL, whole.without()]))

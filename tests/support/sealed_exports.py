@@ -10,8 +10,9 @@ from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.proofs.storage_receipt import peer_text
+from luxrelay.bus.records.body import columns_of
 from luxrelay.bus.records.excerpt import Excerpt, sign_pack
-from luxrelay.bus.records.pack import encode_attributes, pack
+from luxrelay.bus.records.pack import encode_attributes, new_pack, pack
 from luxrelay.bus.seals import lines
 from luxrelay.bus.seals.seal import DAY_MS, EMPTY_DIGEST, Seal, SealedRun, SealPeriod, chained
 
@@ -77,11 +78,18 @@ def message(
 
 
 def packed(
-    sender: SigningKey, seq: int, timestamp: int, count: int, word: bytes = b"line"
+    sender: SigningKey,
+    seq: int,
+    timestamp: int,
+    count: int,
+    word: bytes = b"line",
+    *,
+    version: int = 1,
 ) -> Message:
     rows = [(word + b" %d" % n, encode_attributes({"n": str(n)})) for n in range(count)]
     slot = {"namespace": lane(TOPIC_ID, sender.public_field), "seq": seq, "timestamp": timestamp}
-    return message(sender, seq, timestamp, sign_pack(pack(rows), sender, seed=bytes(32), **slot))
+    blob = pack(rows) if version == 1 else new_pack(columns_of(rows))
+    return message(sender, seq, timestamp, sign_pack(blob, sender, seed=bytes(32), **slot))
 
 
 def run(*messages: Message, is_rival: bool = False) -> SealedRun:

@@ -13,6 +13,7 @@ from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.header import MsgHeader, TFHESidecarRef
+from luxrelay.bus.records.announcement import is_new_pack
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.seals.seal import TIME_MAX_MS, Seal, SealPeriod, read_note
 from luxrelay.errors import HeaderError, ProofError
@@ -28,13 +29,14 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "day": {"day": str},
     "seal": {"seal": str},
     "excerpt": {"header": str, "excerpt": str},
+    "pack": {"header": str, "pack": str},
     "header": {"header": str, "blob": str | None},
     "erased": {"erased": str, "first": int, "last": int},
     "order": {"order": str},
     "end": {"end": bool},
 }
 """For each kind of line, its members with their types."""
-_MESSAGE_KINDS: Final = "header", "excerpt"
+_MESSAGE_KINDS: Final = "header", "excerpt", "pack"
 _NO_SIDECAR: Final = TFHESidecarRef(commitment=c.ZERO_HASH, epoch=0)
 _ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"
 _INDENTED: Final = "this file is the proof of one message, or an export whose JSON was indented"
@@ -76,7 +78,9 @@ def message_line(header: MsgHeader, blob: Content) -> bytes:
     if isinstance(blob, Excerpt):
         return _line(header=to_hex(header.encode()), excerpt=to_hex(blob.encode()))
     payload = b"null" if blob is None else b'"0x%b"' % blob.hex().encode()
-    return b'{"header":"0x%b","blob":%b}\n' % (header.encode().hex().encode(), payload)
+    # An older verifier refuses this member, and would list such a `blob` as one plain record.
+    member = b"pack" if is_new_pack(blob) else b"blob"
+    return b'{"header":"0x%b","%b":%b}\n' % (header.encode().hex().encode(), member, payload)
 
 
 def signed_part(header: MsgHeader) -> MsgHeader:
@@ -266,7 +270,8 @@ class ExportReader:
 def _content(header: MsgHeader, members: dict[str, Any]) -> Content:
     if "excerpt" in members:
         return Excerpt.decode(header, from_hex(members["excerpt"]))
-    return None if members["blob"] is None else from_hex(members["blob"])
+    payload = members.get("pack", members.get("blob"))
+    return None if payload is None else from_hex(payload)
 
 
 def order_of(header: MsgHeader) -> tuple[int, bytes, int, bytes]:

@@ -169,8 +169,8 @@ class ClusterPlan:
         mutual = {**files, "tls_client_ca": AUTHORITY_FILE, "tls_peer_ca": AUTHORITY_FILE}
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
         node |= own["node"] | ({"spare_dir": self.spare_dir} if self.spare_dir else {})
-        node |= {"erase_keys": list(self.erase_keys), "packs": True, "pack_format": NEWEST_FORMAT}
-        yield "[node]", node
+        packs = {"packs": True, "pack_format": NEWEST_FORMAT}
+        yield "[node]", {**node, "erase_keys": list(self.erase_keys), **packs}
         size = {"max_storage_bytes": _CONTAINER_STORE_SIZE} if self.in_containers else {}
         yield "[store]", {"ttl_ms": _TTL_MS, **size}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]
