@@ -36,6 +36,8 @@ interface TopicPublisher {
   /** The calls that are under way, and those of them that wait for `opened`. */
   calls: number;
   early: number;
+  /** The number of its last call among all of the client's. */
+  usedAt: number;
 }
 
 function added(sum: PublisherStats, publisher: Publisher | undefined): PublisherStats {
@@ -66,6 +68,7 @@ export class Client {
   readonly #health = new Health();
   /** The outcomes at the publishers that were closed for being idle. */
   #pastStats: PublisherStats = { stored: 0, refused: 0, unknown: 0, pending: 0 };
+  #uses = 0;
   #closed = false;
 
   /** Begins to send what an earlier run has left in the store. Nothing else is sent until a topic is used. */
@@ -178,17 +181,11 @@ export class Client {
   ): Promise<T> {
     this.#requireOpen();
     const publishers = this.#publishers;
-    const entry = publishers.get(topic) ?? { opened: this.#open(topic, options), calls: 0, early: 0 };
-    publishers.delete(topic);
-    publishers.set(topic, entry);
+    const entry = publishers.get(topic) ?? { opened: this.#open(topic, options), calls: 0, early: 0, usedAt: 0 };
     entry.calls++;
-    for (const [name, { calls, publisher }] of publishers.size > PUBLISHERS_MAX ? publishers : []) {
-      if (calls || !publisher || publisher.stats.pending) continue;
-      publishers.delete(name);
-      this.#pastStats = added(this.#pastStats, publisher);
-      publisher.close().catch(() => undefined); // its failures have gone to `onWarning`
-      break;
-    }
+    const isNew = !entry.usedAt;
+    entry.usedAt = ++this.#uses;
+    if (isNew && publishers.set(topic, entry).size > PUBLISHERS_MAX) this.#closeIdle();
     try {
       if (!entry.publisher || entry.early) {
         entry.early++;
@@ -199,6 +196,18 @@ export class Client {
     } finally {
       entry.calls--;
       if (!entry.publisher && publishers.get(topic) === entry) publishers.delete(topic);
+    }
+  }
+
+  /** Closes idle publishers beyond the limit, those first that were used longest ago. */
+  #closeIdle(): void {
+    const publishers = this.#publishers;
+    for (const [topic, { calls, publisher }] of [...publishers].sort(([, x], [, y]) => x.usedAt - y.usedAt)) {
+      if (publishers.size <= PUBLISHERS_MAX) break;
+      if (calls || !publisher || publisher.stats.pending) continue;
+      publishers.delete(topic);
+      this.#pastStats = added(this.#pastStats, publisher);
+      publisher.close().catch(() => undefined); // its failures have gone to `onWarning`
     }
   }
 

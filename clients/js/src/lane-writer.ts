@@ -260,8 +260,9 @@ export class LaneWriter {
     const { outbox } = this;
     const saved = await this.#options.store.get(this.#name);
     if (outbox.entries.length && saved === this.#saved) return;
-    const queued = new Set(this.#spools.flatMap(({ entries }) => entries));
-    this.#handedOver(outbox.abandon().filter(({ parts }) => !parts.some((record) => queued.has(record))));
+    const abandoned = outbox.abandon();
+    const queued = new Set(abandoned.length ? this.#spools.flatMap(({ entries }) => entries) : []);
+    this.#handedOver(abandoned.filter(({ parts }) => !parts.some((record) => queued.has(record))));
     if (saved !== undefined) outbox.restore(saved);
     this.#saved = saved;
     this.#handedOver(this.#forgetTaken().flat().map(plainEntry));

@@ -5,9 +5,9 @@ const DELAY_MS_MAX = 2 ** 31 - 1;
 /** A timer that is later than this shows that the thread was blocked. */
 const BLOCKED_MS = 20;
 
-/** Calls `action` after a delay, which may be infinite; returns a function that cancels it. */
+/** Calls `action` after a delay, which may be past or infinite; returns a function that cancels it. */
 export function after(delayMs: number, action: () => void): () => void {
-  const timer = delayMs < Infinity ? setTimeout(action, Math.min(delayMs, DELAY_MS_MAX)) : undefined;
+  const timer = delayMs < Infinity ? setTimeout(action, Math.min(Math.max(delayMs, 0), DELAY_MS_MAX)) : undefined;
   return () => {
     clearTimeout(timer);
   };

@@ -130,7 +130,7 @@ test("a pack that is signed again gets a second signature for its new header", a
   await Promise.all([publisher.send("x"), publisher.send("y"), publisher.flush()]);
   const [, { header }] = await receive(await openSubscriber(t), 3);
   const blob = await fetch(`${a.url}/v1/blobs/${header.blobCommitment}`, {
-    headers: { Authorization: `Bearer ${a.token}` },
+    headers: { Authorization: `Bearer ${a.token}`, Accept: "*/*;packs=2" },
   });
   const excerpt = excerptWithout({ header, payload: Buffer.from(await blob.arrayBuffer()) }, 0);
   assert.deepEqual([header.seq, readExcerpt(header, excerpt).map(Boolean)], [2, [false, true]]);

@@ -175,7 +175,7 @@ export function untilEvent(subscriber, type, count = 1) {
 
 /** Returns sequence and text of what a relay has in a lane, read without the client. */
 export async function storedIn(relay, lane) {
-  const headers = { Authorization: `Bearer ${relay.token}` };
+  const headers = { Authorization: `Bearer ${relay.token}`, Accept: "application/json;packs=2" };
   const page = await (await fetch(`${relay.url}/v1/namespaces/${lane}/messages?limit=1000`, { headers })).json();
   return page.messages.map(({ header, blob }) => [header.seq, Buffer.from(blob, "base64").toString()]);
 }
