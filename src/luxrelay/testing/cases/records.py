@@ -38,7 +38,9 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     yield "valid-keys", list(_keys())
     rejected = [Case(x, {"blob": to_hex(blob)}, {"packed": False}) for x, blob in _bad_packs()]
     yield "reject-packs", rejected
-    few = _pack(_table(b"a", b"", b"{}", b"Rorder-17\0", b"D\0S17", b""), 3, columns=2, delay_ms=5)
+    few = _pack(
+        _table(b"a", b"", b"{}", b"Rorder-17\0", b"D\0box-17", b""), 3, columns=2, delay_ms=5
+    )
     many = _pack(_table(*(b"%d" % index for index in range(300))), 300)
     signed = (("one record", _pack(_table(b"a"), 1)), ("cells", few), ("three levels", many))
     yield "valid-signatures", [excerpts.signing(name, blob) for name, blob in signed]
@@ -131,8 +133,8 @@ def _cells() -> Iterator[Case]:
     room = 16 * 1024 - len(unchecked_envelope((_KEY, b"k"), (b"a", b"")))
     valid: tuple[tuple[str, bytes, Json], ...] = (
         ("an id", b"Rorder-17\0", {"id": "order-17"}),
-        ("a key", b"R\0S17", {"key": "S17"}),
-        ("a deletion with a payload", b"D\0S17", {"key": "S17", "deleted": True}),
+        ("a key", b"R\0box-17", {"key": "box-17"}),
+        ("a deletion with a payload", b"D\0box-17", {"key": "box-17", "deleted": True}),
         ("all", "R\ufeffü\0é\0a\0\0b\0😀".encode(), {"attributes": [["a", ""], ["b", "😀"]]}),
         ("a name of JavaScript", b"R\0\0__proto__\0x", {"attributes": [["__proto__", "x"]]}),
         ("the longest id and key", b"R" + b"i" * 255 + b"\0" + b"k" * 1024, {"id": "i" * 255}),
@@ -163,9 +165,9 @@ def _cells() -> Iterator[Case]:
 def _keys() -> Iterator[Case]:
     none: Json = {"key": None, "deleted": False}
     for name, attributes, fields in (
-        ("a key", [(_KEY, b"S17")], {"key": "S17", "deleted": False}),
-        ("a deletion", [(_KEY, b"S17"), (_DELETED, b"")], {"key": "S17", "deleted": True}),
-        ("a deletion with a value", [(_DELETED, b"no"), (_KEY, b"S17")], {"deleted": True}),
+        ("a key", [(_KEY, b"box-17")], {"key": "box-17", "deleted": False}),
+        ("a deletion", [(_KEY, b"box-17"), (_DELETED, b"")], {"key": "box-17", "deleted": True}),
+        ("a deletion with a value", [(_DELETED, b"no"), (_KEY, b"box-17")], {"deleted": True}),
         ("the longest key", [(_KEY, b"k" * 1024)], {"key": "k" * 1024}),
         ("too long a key", [(_KEY, b"k" * 1025), (_DELETED, b"")], none),
         ("an empty key", [(_KEY, b"")], none),
