@@ -10,6 +10,8 @@ from luxrelay.errors import ClientArgumentError
 
 IN_FLIGHT: Final = 64
 """Jobs that an application with explicit acknowledgements may hold, by default."""
+READ_AHEAD: Final = 512
+"""Events in a subscriber's queue, by default."""
 RETRY_DELAYS_S: Final = (1.0, 5.0, 30.0, 120.0)
 """Seconds before a failed job's further attempts, by default."""
 
@@ -64,8 +66,11 @@ class PublisherConfig:
 class SubscriberConfig:
     """Options and limits of a subscriber."""
 
-    queue_max: int = 512
-    """Records and events read ahead at which reading pauses; the rest wait at the relay."""
+    queue_max: int = READ_AHEAD
+    """Records and events read ahead at which reading pauses; the rest wait at the relay.
+
+    The default grows to 4,096 for the records of packs.
+    """
     save_every: int = 1
     """Messages between writes to the position file; up to this many may repeat after a crash."""
     refill_s: float = 5.0

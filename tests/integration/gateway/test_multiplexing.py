@@ -214,7 +214,7 @@ def test_credit_is_overdrawn_by_one_page_at_most(stand_with, dial):
 
 def test_credit_and_pages_count_the_records_of_packs(stand, dial):
     signer = LaneSigner(SigningKey.generate(), PARENT)
-    stand.publish([signed_pack(signer, *[b""] * 4000) for _ in range(20)])
+    stand.publish([signed_pack(signer, *[b""] * 4096) for _ in range(20)])
     client = dial(stand)
 
     client.send(type="open", stream=1, subscribe={"topics": [TOPIC]})
@@ -222,7 +222,7 @@ def test_credit_and_pages_count_the_records_of_packs(stand, dial):
     client.payloads(1, 1)
     for _ in range(3):
         client.ask("lanes", lanes=[])
-    assert len(client.of(1)) <= 4
+    assert len(client.of(1)) <= 3
     while len(client.of(1)) < 20:
         client.send(type="credit", stream=1, bytes=client.owed.pop(1))
         client.payloads(1, len(client.of(1)) + 1)

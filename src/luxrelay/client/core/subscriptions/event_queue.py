@@ -3,16 +3,13 @@
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING
 
-from luxrelay.bus.records.pack import expanded_size
+from luxrelay.bus.records.pack import RECORDS_MAX, expanded_size
 from luxrelay.bus.records.stored_records import stated_records
+from luxrelay.client.config import READ_AHEAD, SubscriberConfig
 from luxrelay.client.core.reader.actions import Passed
 from luxrelay.client.core.subscriptions.feed import Queued
 from luxrelay.client.values import Message
-
-if TYPE_CHECKING:
-    from luxrelay.client.config import SubscriberConfig
 
 
 def _size_bytes(event: Queued) -> int:
@@ -40,6 +37,8 @@ class SubscriberQueue(deque[Queued]):
         self._notify = notify
         self._bytes = 0
         self._records = 0
+        # Each refill costs a change of threads, which one pack at a time would not repay.
+        self._records_max = RECORDS_MAX if config.queue_max == READ_AHEAD else config.queue_max
         self.drains = 0
         """Counts the times that the application has made room."""
 
@@ -47,7 +46,8 @@ class SubscriberQueue(deque[Queued]):
     def is_full(self) -> bool:
         """Whether it has reached one of its limits."""
         config = self._config
-        is_over = self._records >= config.queue_max or self._bytes >= config.queue_bytes_max
+        is_over = len(self) >= config.queue_max or self._records >= self._records_max
+        is_over = is_over or self._bytes >= config.queue_bytes_max
         return is_over and bool(self)
 
     def put(self, event: Queued) -> None:
@@ -72,6 +72,7 @@ class SubscriberQueue(deque[Queued]):
         event = self.popleft()
         self._bytes -= _size_bytes(event)
         self._records -= _weight(event)
-        if self._records <= self._config.queue_max // 2:  # the reader refills in batches
+        # The reader refills in batches.
+        if len(self) <= self._config.queue_max // 2 and self._records <= self._records_max // 2:
             self.drains += not self.is_full
             self._notify()

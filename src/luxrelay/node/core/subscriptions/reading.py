@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.records.stored_records import records_of_all
 from luxrelay.node.core.subscriptions.lane_table import LaneHead
 from luxrelay.node.core.subscriptions.resume import rewind_to
 from luxrelay.node.core.subscriptions.values import LaneRead, MergedPages, ReadPage, Reads
@@ -16,6 +17,8 @@ from luxrelay.node.store.reading.merge import LaneFrom, MergedPage
 
 READ_BYTES: Final = 1024 * 1024
 """Bytes of messages read for a subscriber at once; one message always fits."""
+READ_RECORDS: Final = 4096
+"""Likewise the records of packs, of which a compressed page could have a million."""
 _ROWS_MIN: Final = 8
 """No further page is begun with room for fewer rows: it could split the candidates of a slot."""
 _SPARE_RANGES: Final = 1024
@@ -61,13 +64,13 @@ def read_merged(
     store: RelayStore, turns: Iterable[Reads], rows: int, now_ms: int, size_max: int = READ_BYTES
 ) -> list[MergedPages]:
     """Return the pages of the first ``turns``, with ``rows`` messages and ``size_max`` bytes."""
-    found, size = [], size_max
+    found, size, records = [], size_max, READ_RECORDS
     for reads, until in turns:
         if rewound := _rewound(store, reads):  # they may now be older than all the others
             found.append(MergedPages((), rewound))
             continue
         lanes = [LaneFrom(x.from_ms, x.namespace_id, x.after, x.cursor) for x in reads]
-        messages, ends = merged = store.merge(lanes, until, rows, size, now_ms)
+        messages, ends = merged = store.merge(lanes, until, rows, size, now_ms, records_max=records)
         pages, released = {}, released_in(store, lanes, merged)
         for name, end in ends.items():
             head = _head_after_read(store, name, end.expired_seq, end.expired_ms, now_ms)
@@ -86,7 +89,12 @@ def read_merged(
         found.append(MergedPages(messages, pages))
         rows -= len(messages)
         size -= sum([len(each.header_bytes) + len(each.blob or b"") for each in messages])
-        if rows <= 0 or size < size_max // 2 or any(x.next_cursor for x in pages.values()):
+        records -= records_of_all(messages)
+        if (
+            min(rows, records) <= 0
+            or size < size_max // 2
+            or any(x.next_cursor for x in pages.values())
+        ):
             break
     return found
 

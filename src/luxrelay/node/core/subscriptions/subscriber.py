@@ -41,6 +41,7 @@ from luxrelay.node.core.subscriptions.live_chunks import EncodingCache, LiveChun
 from luxrelay.node.core.subscriptions.live_feed import Notices
 from luxrelay.node.core.subscriptions.reading import (
     READ_BYTES,
+    READ_RECORDS,
     lane_head,
     read_late,
     read_merged,
@@ -455,6 +456,8 @@ class SubscriptionDriver:
         positions = ((x.namespace_id, x.after) for turn in plain for x in turn.reads)
         found = shared.chunks.behind(positions, shared.feed.turns, shared.clock_ms())
         if size_max < READ_BYTES and sum([chunk.size_bytes for chunk in found]) > size_max:
+            return False
+        if sum([chunk.records for chunk in found]) > 2 * READ_RECORDS:
             return False
         chunks = iter(found)
         done = lanes = rows = 0

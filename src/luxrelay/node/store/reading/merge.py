@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
+from luxrelay.bus.records.stored_records import may_be_pack, records_of_all
 from luxrelay.node.store import layout
 from luxrelay.node.store.messages import StoredMessage
 from luxrelay.node.store.namespaces import NamespaceState
@@ -86,7 +87,10 @@ class Merge:
         states: Mapping[NamespaceId, NamespaceState],
         bounds: PageBounds,
         now_ms: int,
+        records_max: int = c.MAX_U64,
     ) -> None:
+        self._records_left = records_max
+        """Of packs; the page ends with the one that uses them up."""
         self._slices, self._states, self._now_ms = slices, states, now_ms
         self._future_ms = now_ms + c.LIVE_TOLERANCE_MS
         self._messages_max, self._bytes_max = bounds.messages, bounds.bytes
@@ -163,13 +167,16 @@ class Merge:
         messages, last_ms = scan.messages, until[0] - (name > until[1])
         while lane.order_ms <= last_ms:
             size_bytes = scan.size_bytes + len(lane.parts[6]) + lane.parts[4]
-            if messages and (len(messages) >= self._messages_max or size_bytes > self._bytes_max):
+            is_full = len(messages) >= self._messages_max or self._records_left <= 0
+            if messages and (is_full or size_bytes > self._bytes_max):
                 scan.more = True
                 break
             seq, time_ms, lane.end.cursor = lane.seq, lane.time_ms, b""
             while lane.seq == seq:
                 count = len(messages)
                 take_message(slices, scan, bounds, lane.parts)
+                if len(messages) > count and may_be_pack(messages[-1]):
+                    self._records_left -= records_of_all(messages[-1:])
                 if lane.time_ms < lane.before_ms and len(messages) > count:
                     messages[-1].regressed = True
                 if not advance(lane):

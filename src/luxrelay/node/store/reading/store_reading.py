@@ -106,6 +106,8 @@ class StoreReading:
         limit: int,
         max_bytes: int,
         now_ms: int,
+        *,
+        records_max: int = c.MAX_U64,
     ) -> MergedPage:
         """Return one page of several lanes together, the oldest message first.
 
@@ -115,11 +117,12 @@ class StoreReading:
             limit: As in `NamespaceQuery`; the last slot is completed beyond it.
             max_bytes: Likewise.
             now_ms: Wall clock, Unix milliseconds.
+            records_max: The page ends with the pack that brings its packs to so many records.
 
         """
         bounds = PageBounds.of(self.config, limit, max_bytes)
         with self._gate.passage():
-            merge = Merge(self._ledger.slices, self._ledger.states, bounds, now_ms)
+            merge = Merge(self._ledger.slices, self._ledger.states, bounds, now_ms, records_max)
             return merge.read(lanes, until)
 
     def newest(

@@ -11,8 +11,6 @@ from luxrelay.node.api.http.websocket import framed
 
 RECORD_COST: Final = 128
 """The least credit that a record takes, or a reader would be far ahead of short, packed ones."""
-PAGE_RECORDS: Final = 4096
-_FIRST_PAGE_BYTES: Final = 64 * 1024
 
 
 class StreamSocket:
@@ -32,8 +30,6 @@ class StreamSocket:
         self._granted = trio.Event()
         self._has_turn = False
         self.closed = False
-        self.page_bytes = _FIRST_PAGE_BYTES
-        """What has about `PAGE_RECORDS` records like the last ones."""
 
     def close(self) -> None:
         """Send nothing more, since its number may be in use again."""
@@ -48,11 +44,10 @@ class StreamSocket:
 
     def count_records(self, records: int, size_bytes: int) -> None:
         """Take the credit that the next frames cost beyond their bytes."""
-        if records and self._flow.metered:
+        if self._flow.metered:
             surcharge = max(0, RECORD_COST * records - size_bytes)
             self._credit -= surcharge
             self._flow.surcharge += surcharge
-            self.page_bytes = size_bytes * PAGE_RECORDS // records
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

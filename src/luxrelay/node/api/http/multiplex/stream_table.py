@@ -218,7 +218,7 @@ class StreamTable:
                 *parts, binary=request.format == "binary", new_packs=self._new_packs
             )
             sink.turn = stream.socket.turn
-            sink.page_bytes = lambda: min(self._scheduler.page_bytes, stream.socket.page_bytes)
+            sink.page_bytes = lambda: self._scheduler.page_bytes
             sink.on_records = stream.socket.count_records
             naming = relay.with_topics(caller, stream.topics)
             await relay.subscribe(naming, request, sink, task_status=stream)
