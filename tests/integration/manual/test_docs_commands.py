@@ -816,7 +816,7 @@ def _shows(page: str, metric: str) -> bool:
 @pytest.mark.long
 def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """The relay's commands, on the folder of `luxrelay dev`."""
-    order, look, retire, _ = typed("docs/how-to/erase.md")
+    order, whole, look, retire, _ = typed("docs/how-to/erase.md")
     terminal.begin("luxrelay dev --port 0 --dir .")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
     former = json.loads(terminal.type("luxrelay keys new former.key --json"))["senderPubKey"]
@@ -831,6 +831,7 @@ def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> Non
     )
     plain, record = terminal.type(f"{shlex.quote(sys.executable)} search.py").split()
 
+    assert "packs are deleted whole" in terminal.type(f"{whole.replace('ID', record)} --dry-run")
     terminal.type(f"{order.replace('ID', plain)} --message {record} --yes")
 
     assert "all relays have confirmed" in terminal.type(look)
