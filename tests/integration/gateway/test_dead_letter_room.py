@@ -24,6 +24,8 @@ def test_jobs_wait_for_room_outside_the_window_and_all_run_after_retries(
     limits = {"closed_network": True, "when_full": "refuse", "max_storage_bytes": 2**21}
     store = replace(RelayStoreConfig.small(), namespace_quota_bytes=2**21, **limits)
     relay = relays(store=store, group_unacknowledged_max=16)
+    parts = relay.stand.relay.parts
+    parts.store.eraser.name_relays([parts.identity.public_field])
     groups, error = relay.stand.relay.groups, "x" * 200
 
     def problems():
@@ -40,7 +42,7 @@ def test_jobs_wait_for_room_outside_the_window_and_all_run_after_retries(
             while (job := jobs.receive(WAIT_S)).text != "good":
                 job.reject(error)
             job.ack(wait=True)
-            eventually(lambda: "dead-letter topics are full" in problems())
+            eventually(lambda: "room for its dead letters is full" in problems())
             assert 0 < len(shop.run("dead-letters")) < COUNT
             assert client.publish(PRIVATE, "another topic").stored
 

@@ -35,6 +35,15 @@ def limit_bytes(root: Path = _ROOT) -> int:
     return min(limits)
 
 
+def available_bytes(root: Path = _ROOT) -> int:
+    """Return what the machine can still give to any process; without a bound outside Linux."""
+    with suppress(OSError):
+        for line in (root / "proc/meminfo").read_bytes().splitlines():
+            if line.startswith(b"MemAvailable:"):
+                return int(line.split()[1]) * 1024
+    return sys.maxsize
+
+
 def _limit_files(root: Path) -> Iterator[Path]:
     """Yield the places where a limit can be: in the process's cgroup, and in each above it.
 

@@ -4,6 +4,7 @@ from luxrelay.bus import NamespaceId
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.health.problems import Problem
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.quotas import has_letters, without_letters
 
 
 def filling_problems(store: RelayStore, hosted: HostedNamespaces) -> list[Problem]:
@@ -24,10 +25,10 @@ def filling_problems(store: RelayStore, hosted: HostedNamespaces) -> list[Proble
 
 
 def _described(store: RelayStore, hosted: HostedNamespaces, account: NamespaceId) -> str:
+    if has_letters(account):
+        return f"the room for dead letters in {_described(store, hosted, without_letters(account))}"
     for rule in store.config.topic_rules.patterns:
         if rule.account == account:
             return f"the pattern {rule.text}"
-        if rule.letter_account == account:
-            return f"the room for the dead letters of {rule.text}"
     name = hosted.name_of(account)
     return f"the topic {name!r}" if name else f"the namespace {account.hex()}"

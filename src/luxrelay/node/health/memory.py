@@ -34,7 +34,7 @@ class MemoryStats:
     )
     limit_bytes: int = gauge(
         "luxrelay_memory_limit_bytes",
-        "The least of node.memory_bytes_max, the cgroup's limit and the machine's memory.",
+        "The least of node.memory_bytes_max, the cgroup's limit and what other processes leave.",
     )
 
 
@@ -48,7 +48,10 @@ class MemoryWatch:
     def _measure(self) -> MemoryStats:
         # The limit is read each time, so that raising it helps without a restart.
         limit_bytes = memory_limit_bytes(self._configured_bytes)
-        return MemoryStats(used_bytes=memory.used_bytes(), limit_bytes=limit_bytes)
+        used_bytes = memory.used_bytes()
+        # Other processes take their part of the machine, such as two more relays under Compose.
+        limit_bytes = min(limit_bytes, used_bytes + memory.available_bytes())
+        return MemoryStats(used_bytes=used_bytes, limit_bytes=limit_bytes)
 
     async def keep(self) -> None:
         """Measure until cancelled."""

@@ -6,7 +6,6 @@ Does no I/O.
 """
 
 from collections.abc import Callable, Mapping
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Final
@@ -203,8 +202,6 @@ class RelayStoreConfig:
     """What some accounts do in place of ``when_full``; an open store adds those of its rules."""
     topic_families: Mapping[NamespaceId, str] = field(default_factory=dict)
     """The topics that a pattern carries, by a name for those that share their part of the lanes."""
-    letter_accounts: AbstractSet[NamespaceId] = frozenset()
-    """The accounts of the topics that are named for dead letters."""
     closed_network: bool = False
     """Only known relays send copies. These are stored beyond a limit that refuses, and the last of
     the room and of the lanes is kept for small senders and topics; see `_room`."""
@@ -387,7 +384,6 @@ def with_names(
         topic_accounts=ruled.accounts,
         topic_choices=ruled.choices,
         topic_families=ruled.families,
-        letter_accounts=ruled.letter_accounts,
     )
     return named, ruled
 
@@ -429,7 +425,6 @@ _NO_BOUNDS: Final = frozenset(
         "topic_accounts",
         "topic_choices",
         "topic_families",
-        "letter_accounts",
         "closed_network",
     }
 )

@@ -24,7 +24,7 @@ from luxrelay.node.store.head_log import HeadLog
 from luxrelay.node.store.horizons import Horizons
 from luxrelay.node.store.hot_cache import HotCache
 from luxrelay.node.store.namespaces import NamespaceHead, NamespaceState
-from luxrelay.node.store.quotas import BroughtBytes, QuotaAccounts
+from luxrelay.node.store.quotas import BroughtBytes, QuotaAccounts, has_letters
 from luxrelay.node.store.released import ReleasedRanges
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.room import crowds_bytes
@@ -316,8 +316,8 @@ class Ledger:
                 f"the queue is full: it holds {held:,} of {quota:,} bytes of {jobs}; "
                 f"{remedy}, or raise the topic's quota_bytes"
             )
-        if self.quotas.has_letters(account):
-            return self._why_no_letters(held, quota)
+        if has_letters(account):
+            return self._why_no_letters(account)
         if self.quotas.routes and not (lacks(quota - held) or lacks(most - self.counted_bytes)):
             return "partners have used their share of the topic's quota or of the store"
         evicts = self.quotas.evicts(account)
@@ -325,16 +325,22 @@ class Ledger:
             return _why_no_bytes("topic", held, quota, size_bytes, evicts=evicts)
         return _why_no_bytes("store", self.counted_bytes, most, size_bytes, evicts=evicts)
 
-    def _why_no_letters(self, held: int, quota: int) -> str:
-        what = "the dead-letter topic is full: it holds"
-        key = "its quota_bytes"
-        if self.quotas.letters_limit - self.quotas.letter_bytes <= quota - held:
-            what = "the dead-letter topics are full: they hold"
-            key = "store.max_storage_bytes"
-            held = self.quotas.letter_bytes
-            quota = self.quotas.letters_limit
-        remedy = f"put the letters back with `luxrelay group retry`, or raise {key}"
-        return f"{what} {held:,} of {quota:,} bytes; {remedy}"
+    def _why_no_letters(self, account: NamespaceId) -> str:
+        quotas = self.quotas
+        is_quota = quotas.room_of(account) < quotas.letters_room(account)
+        key = "the topic's quota_bytes" if is_quota else "store.max_storage_bytes"
+        return (
+            f"the room for its dead letters is full: they take {quotas.size_bytes(account):,} "
+            f"bytes; put them back with `luxrelay group retry`, erase them, or raise {key}"
+        )
+
+    def name_relays(self, keys: frozenset[bytes]) -> None:
+        """Charge the lanes of these keys to the room of dead letters; the writer calls it."""
+        with self.lock:
+            self.quotas.relay_keys = keys
+            for name, state in self.states.items():
+                if state.size_bytes:
+                    self.quotas.update(name, state.parent, state.size_bytes)
 
     def _why_no_lane(self, account: NamespaceId) -> str:
         lanes, remedy = self.quotas.lanes, "wait until some expire, or raise store.lanes_max"

@@ -3,7 +3,8 @@
 A parent and its lanes share one account, because operators configure channels, not senders, and
 because keys are free: with a quota per lane, a sender with many keys would have as many quotas. A
 lane with a configured quota is its own account. The topics of a pattern with a quota share one
-account, because names are free too; its dead-letter topics share a second one.
+account, because names are free too. The lanes of the cluster's relays have dead letters, and are a
+second account with the same quota; so a backlog and its letters cannot take each other's room.
 
 Eviction takes the oldest messages of the account's largest namespace. One that floods therefore
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
@@ -26,9 +27,12 @@ import heapq
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus.namespace import derived_namespace
 from luxrelay.node.store.config import RelayStoreConfig, WhenFull
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.room import crowds_lanes, letters_limit
@@ -55,6 +59,7 @@ _SHARES: Final = 16
 account of many equal namespaces needs few steps."""
 BROUGHT: Final[LaneRoute] = ("*",)
 """The group of the bytes that partners have brought into the firm's own lanes."""
+_LETTERS: Final = b"letters"
 
 
 class Lack(IntEnum):
@@ -110,6 +115,21 @@ class BroughtBytes(NamedTuple):
         return self._replace(size_bytes=size, older_bytes=older)
 
 
+def has_letters(account: NamespaceId) -> bool:
+    """Return whether an account is the one for the dead letters of a topic or a pattern."""
+    return len(account) > NAMESPACE_BYTES
+
+
+def without_letters(account: NamespaceId) -> NamespaceId:
+    """Return the account of that topic or pattern itself."""
+    return NamespaceId(account[-NAMESPACE_BYTES:])
+
+
+@lru_cache(maxsize=4096)
+def _lanes_of(topic: NamespaceId, keys: frozenset[bytes]) -> frozenset[NamespaceId]:
+    return frozenset(derived_namespace(topic, key) for key in keys)
+
+
 def low_water(size_bytes: int) -> int:
     """Return the size down to which eviction continues."""
     return size_bytes * LOW_WATER_PERCENT // 100
@@ -140,9 +160,8 @@ class _StorageAccount:
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
     evicts: bool = True
-    has_letters: bool = False
     family: str = ""
-    """Like the quota, these three stay while it has messages, also if its name comes late."""
+    """Like the quota, these two stay while it has messages, also if its name comes late."""
 
     groups: dict[LaneRoute, _StorageAccount] = field(default_factory=dict)
     """The same members by their route; empty while all have been the relay's own."""
@@ -230,6 +249,7 @@ class QuotaAccounts:
         "foreign",
         "lanes_by_route",
         "letter_bytes",
+        "relay_keys",
         "rerouted",
         "routes",
         "yielding_bytes",
@@ -238,11 +258,7 @@ class QuotaAccounts:
     def __init__(self, config: RelayStoreConfig) -> None:
         self._config = config
         self._default = config.default_quota_bytes()
-        self._patterns = {
-            account: each.quota_bytes
-            for each in config.topic_rules.patterns
-            for account in (each.account, each.letter_account)
-        }
+        self._patterns = {each.account: each.quota_bytes for each in config.topic_rules.patterns}
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
@@ -253,6 +269,8 @@ class QuotaAccounts:
         """The accounts above `WARN_BYTES_PERCENT` that will refuse, other than queues."""
         self.yielding_bytes = 0
         """The size of the queues and of the accounts that evict, which may make room."""
+        self.relay_keys: frozenset[bytes] = frozenset()
+        """The key fields that sign dead letters; `update` every lane after a change."""
         self.letter_bytes = 0
         """The size of the accounts that `has_letters`."""
         self.routes: dict[NamespaceId, LaneRoutes] = {}
@@ -272,10 +290,18 @@ class QuotaAccounts:
         if namespace in self._config.namespace_quotas:
             return namespace
         ruled = self._config.topic_accounts.get(parent)
-        return parent if ruled is None else ruled[0]
+        account = parent if ruled is None else ruled[0]
+        if namespace in _lanes_of(parent, self.relay_keys) and self._refuses(account):
+            return NamespaceId(_LETTERS + account)
+        return account
+
+    def _refuses(self, account: NamespaceId) -> bool:
+        # Whatever evicts makes room by itself.
+        return self._config.when_full is WhenFull.REFUSE and not self._config.evicts(account)
 
     def quota(self, account: NamespaceId) -> int:
         """Return the bytes an account may hold; 0 denies it (P1)."""
+        account = without_letters(account)
         if (ruled := self._config.topic_accounts.get(account)) and ruled[0] == account:
             return ruled[1]
         default = self._patterns.get(account, self._default)
@@ -340,21 +366,18 @@ class QuotaAccounts:
     def room_of(self, account: NamespaceId) -> int:
         """Return how much more an account may hold."""
         free = self.quota(account) - self.counted_bytes(account)
-        if self.has_letters(account):
-            return min(free, self.letters_limit - self.letter_bytes)
-        return free
+        return min(free, self.letters_room(account)) if has_letters(account) else free
 
-    def has_letters(self, account: NamespaceId) -> bool:
-        """Return whether an account lies in the room of dead letters, beside the store's limit."""
-        if (known := self._accounts.get(account)) is not None:
-            return known.has_letters
-        config = self._config
-        refuses = not (config.evicts(account) or account in config.queues)
-        return refuses and account in config.letter_accounts
+    def letters_room(self, account: NamespaceId) -> int:
+        """Return what the room of all dead letters has for one account.
+
+        It may hold as much as it leaves free, so one failing group never blocks the next.
+        """
+        return (self.letters_limit - self.letter_bytes - self.size_bytes(account)) // 2
 
     @property
     def letters_limit(self) -> int:
-        """The size of that room."""
+        """The room of all dead letters, which lies beside the store's limit."""
         return letters_limit(self._config.max_storage_bytes)
 
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
@@ -516,7 +539,6 @@ class QuotaAccounts:
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
             known.evicts = self._config.evicts(account)
-            known.has_letters = self.has_letters(account)
             known.family = self._config.topic_families.get(account, "")
             self._accounts[account] = known
         if known.groups or namespace in self.routes or namespace in self.brought:
@@ -527,7 +549,7 @@ class QuotaAccounts:
             self._family_lanes[known.family] += len(known.members) - lanes_before
             if not self._family_lanes[known.family]:
                 del self._family_lanes[known.family]
-        if known.has_letters:
+        if has_letters(account):
             self.letter_bytes += known.size_bytes - bytes_before
         if known.evicts:
             self.yielding_bytes += known.size_bytes - bytes_before

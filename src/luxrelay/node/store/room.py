@@ -53,5 +53,5 @@ def overflow_bytes(limit_bytes: int) -> int:
 
 
 def letters_limit(limit_bytes: int) -> int:
-    """Return the room of all dead-letter topics together, given the limit of the store."""
+    """Return the room of all dead letters together, given the limit of the store."""
     return limit_bytes // 4

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.topics.patterns import PatternIndex, TopicPattern
 from luxrelay.errors import BusArgumentError
 
@@ -52,15 +51,9 @@ class TopicRule(NamedTuple):
     @property
     def account(self) -> NamespaceId:
         """The account that a pattern's topics share; no topic has this id."""
-        return self._account(b"pattern\0")
-
-    @property
-    def letter_account(self) -> NamespaceId:
-        """The same for its dead-letter topics, so that a backlog cannot take their room."""
-        return self._account(b"letters\0")
-
-    def _account(self, kind: bytes) -> NamespaceId:
-        return NamespaceId(sha3_256(kind + self.text.encode()).digest()[: c.NAMESPACE_BYTES])
+        return NamespaceId(
+            sha3_256(b"pattern\0" + self.text.encode()).digest()[: c.NAMESPACE_BYTES]
+        )
 
 
 @dataclass(frozen=True)
@@ -145,15 +138,7 @@ class TopicRules:
         matched = [self.patterns[each] for each in sorted(self._index.match(name))]
         if not matched:
             return 0, topic, 0
-        is_dead = name.endswith(DEAD_LETTERS)
-        rules = [
-            (
-                each.text.partition("*")[0],
-                each,
-                each.letter_account if is_dead else each.account,
-            )
-            for each in matched
-        ]
+        rules = [(each.text.partition("*")[0], each, each.account) for each in matched]
         rules += [(each.text, each, topic) for each in self.prefixes if name.startswith(each.text)]
         rules.sort(key=lambda each: -len(each[0]))
         ttl_ms = next((rule.ttl_ms for _, rule, _ in rules if rule.ttl_ms), 0)
@@ -222,9 +207,7 @@ class RuledTopics:
         self.accounts: dict[NamespaceId, tuple[NamespaceId, int]] = {}
         self._chosen = frozenset(choices)
         self.choices = {x.account: x.when_full for x in rules.patterns if x.when_full}
-        self.choices |= {x.letter_account: x.when_full for x in rules.patterns if x.when_full}
         self.choices.update(choices)
-        self.letter_accounts = {each.letter_account for each in rules.patterns}
         self.families: dict[NamespaceId, str] = {}
 
     def update(self, names: Mapping[NamespaceId, str], gone: Collection[NamespaceId] = ()) -> None:
@@ -233,15 +216,12 @@ class RuledTopics:
             self._classify(topic, name)
         for topic in gone:
             self.families.pop(topic, None)
-            self.letter_accounts.discard(topic)
             if topic not in self._chosen:
                 self.choices.pop(topic, None)
         if self._has_values:
             self._apply_values(names, gone)
 
     def _classify(self, topic: NamespaceId, name: str) -> None:
-        if name.endswith(DEAD_LETTERS):
-            self.letter_accounts.add(topic)
         matches = [] if topic in self._rules.exempt else self._rules.matches(name)
         if matches:
             # With the first part of the name, since one pattern may carry every application.

@@ -77,3 +77,20 @@ def test_it_warns_then_refuses_and_follows_a_raised_limit(monkeypatch, eventuall
             nursery.cancel_scope.cancel()
 
     trio.run(main)
+
+
+def test_a_relay_warns_when_other_processes_have_taken_the_machines_memory(monkeypatch):
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 3000 * MIB)
+    monkeypatch.setattr(memory, "used_bytes", lambda: 900 * MIB)
+    monkeypatch.setattr(memory, "available_bytes", lambda: 200 * MIB)
+
+    (problem,) = MemoryWatch(0).problems()
+
+    assert "81 % of its 1,100 MiB" in repr(problem)
+
+
+def test_the_available_memory_is_the_kernels_estimate(tmp_path):
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/meminfo").write_text("MemFree:  100 kB\nMemAvailable:    2048 kB\n")
+
+    assert memory.available_bytes(tmp_path) == 2 * MIB

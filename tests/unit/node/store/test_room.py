@@ -15,8 +15,13 @@ from luxrelay.node.store.topic_rules import TopicRule, TopicRules
 
 STORED, FULL = PutOutcome.STORED, PutOutcome.FULL
 TOPIC, OTHER, REPLIES = "/shop/1/orders", "/shop/1/stock", "/shop/1/orders/replies"
-DEAD = TOPIC + "/dead-letters"
+DEAD = "/shop/1/failed"
 KIB = 1024
+RELAY = 10**6
+
+
+def key_of(sender):
+    return SigningKey.from_seed(SignatureScheme.ED25519, sender.to_bytes(32))
 
 
 class Senders:
@@ -25,13 +30,14 @@ class Senders:
     def __init__(self, store, now):
         self.store, self.now = store, now
         self._signers, self._refused = {}, {}
+        store.eraser.name_relays([key_of(RELAY).public_field])
 
     def put(self, topic, sender=0, kind=ClientMessage):
         parent = topic_namespace(topic)
+        sender = RELAY if kind is OwnMessage else sender
         if (topic, sender) not in self._signers:
             self.store.topic_rows.write({parent: topic})
-            key = SigningKey.from_seed(SignatureScheme.ED25519, sender.to_bytes(32))
-            self._signers[topic, sender] = LaneSigner(key, parent)
+            self._signers[topic, sender] = LaneSigner(key_of(sender), parent)
         signed = self._refused.pop((topic, sender), None)
         signed = signed or self._signers[topic, sender].sign(bytes(300), self.now)
         self.last = kind(
@@ -97,13 +103,13 @@ def test_what_has_a_receipt_exceeds_the_quota_and_the_store_by_half(closed, queu
 @pytest.mark.parametrize("rules", [(), (TopicRule("/shop/**", quota_bytes=60 * KIB),)])
 @pytest.mark.parametrize("first", [TOPIC, DEAD])
 def test_a_backlog_and_its_dead_letters_leave_each_other_their_room(closed, rules, first):
-    limits = {"namespace_quota_bytes": 60 * KIB, "max_storage_bytes": 400 * KIB}
+    limits = {"namespace_quota_bytes": 60 * KIB, "max_storage_bytes": 800 * KIB}
     senders = closed(topic_rules=TopicRules(rules), **limits)
     counts = [
         senders.fill(topic, kind=OwnMessage if topic == DEAD else ClientMessage)
         for topic in (first, *{TOPIC, DEAD} - {first})
     ]
-    assert 50 < counts[0] == counts[1] < 100
+    assert all(50 < each < 100 for each in counts)
 
 
 def test_the_dead_letters_of_all_topics_have_a_quarter_on_top_of_the_store(closed):
@@ -112,9 +118,10 @@ def test_the_dead_letters_of_all_topics_have_a_quarter_on_top_of_the_store(close
     empty.store.close()
     senders = closed(max_storage_bytes=200 * KIB, namespace_quota_bytes=2**20, name="second")
     senders.fill(DEAD, kind=OwnMessage)
-    assert "the dead-letter topics are full" in senders.why()
-    assert senders.put(OTHER + "/dead-letters", kind=OwnMessage)  # the largest leaves a part
-    assert 45 * KIB < senders.store.stats().size_bytes <= 50 * KIB
+    assert "the room for its dead letters is full" in senders.why()
+    for number in range(3):  # each leaves a part to the next
+        assert senders.fill(f"/jobs/{number}/dead-letters", kind=OwnMessage)
+    assert 40 * KIB < senders.store.stats().size_bytes <= 50 * KIB
     assert senders.fill(OTHER) == room
 
 
@@ -123,7 +130,21 @@ def test_a_full_store_takes_dead_letters(closed):
     for sender in range(8):
         senders.fill(TOPIC, sender)
     assert not senders.put(OTHER)
-    assert senders.fill(DEAD, kind=OwnMessage) > 20
+    assert senders.fill(DEAD, kind=OwnMessage) > 10
+
+
+def test_a_client_cannot_take_the_room_of_dead_letters(closed):
+    senders = closed(max_storage_bytes=400 * KIB)
+    for sender in range(3):
+        senders.fill(DEAD, sender)
+    assert senders.fill(DEAD, kind=OwnMessage) > 50
+
+
+def test_a_dead_letter_gets_a_lane_that_its_topics_senders_do_not(closed):
+    senders = closed(namespaces_max=16, topic_rules=TopicRules((TopicRule("/shop/**"),)))
+    assert not all(senders.put(TOPIC, sender) for sender in range(16))
+    assert not senders.put(DEAD)
+    assert senders.put(DEAD, kind=OwnMessage)
 
 
 def test_retried_letters_go_only_when_their_room_runs_out(closed):
@@ -135,6 +156,8 @@ def test_retried_letters_go_only_when_their_room_runs_out(closed):
     senders.fill(DEAD, kind=OwnMessage)
     senders.store.drop_retried(lane, lambda seq, _: seq != 11)
     assert senders.store.head(lane).earliest_seq == 11
+    senders.store.drop_retried(lane, lambda seq, _: seq < 100)
+    assert not senders.store.keeps_older(lane, senders.last.parent)
     assert senders.fill(DEAD, kind=OwnMessage) >= 9
     assert senders.store.verify() == []
 

@@ -51,7 +51,7 @@ class StoreEraser:
 
     def name_relays(self, keys: Iterable[bytes]) -> None:
         """Set the key fields of the cluster's relays, whose messages are dead letters."""
-        self._parts()[1].relay_keys = frozenset(keys)
+        self._parts()[1].name_relays(frozenset(keys))
 
     def enforce(self, orders: Sequence[Order]) -> None:
         """Refuse the messages that some orders cover; no write that began earlier is under way."""

@@ -33,7 +33,12 @@ from luxrelay.node.store.ledger import Ledger, read_heads
 from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.messages import Fate, MessageTrace, StoredMessage, require_ms
 from luxrelay.node.store.namespaces import NamespaceHead
-from luxrelay.node.store.quotas import END_USER_LANES_PERCENT, ROOMY_PERCENT, WARN_BYTES_PERCENT
+from luxrelay.node.store.quotas import (
+    END_USER_LANES_PERCENT,
+    ROOMY_PERCENT,
+    WARN_BYTES_PERCENT,
+    has_letters,
+)
 from luxrelay.node.store.ranges import ReleasedRange
 from luxrelay.node.store.reading.descending import read_descending
 from luxrelay.node.store.reading.indexes import (
@@ -423,6 +428,8 @@ class StoreReading:
         if not is_own and 100 * quotas.partner_bytes(None) > ROOMY_PERCENT * quotas.partners_half():
             return False
         account = quotas.account_of(namespace_id, parent)
+        if has_letters(account) and ledger.head(namespace_id).evicted_seq:
+            return False  # the letters that were retried would fill their room again
         return (
             100 * quotas.counted_bytes(account) < ROOMY_PERCENT * quotas.quota(account)
             and 100 * ledger.counted_bytes < ROOMY_PERCENT * config.max_storage_bytes

@@ -35,12 +35,13 @@ from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.messages import (
     ClientMessage,
     IncomingMessage,
+    OwnMessage,
     PutOutcome,
     StoredMessage,
 )
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.queues import QueueReleases
-from luxrelay.node.store.quotas import Lack, Shortage
+from luxrelay.node.store.quotas import Lack, Shortage, has_letters
 from luxrelay.node.store.released import RangeChanges
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.room import RoomPriority, crowds_bytes, overflow_bytes
@@ -766,7 +767,8 @@ class PendingWrite:
         if not self._config.closed_network:
             return RoomPriority.PLAIN
         if isinstance(message, ClientMessage):
-            return RoomPriority.CLIENT
+            # A dead letter needs no lane of the clients', and leaves no room to other senders.
+            return RoomPriority.PLAIN if isinstance(message, OwnMessage) else RoomPriority.CLIENT
         # A partner has a share of the room, and keeps what does not fit.
         is_partners = message.header.namespace_id in self._ledger.quotas.foreign
         return (
@@ -816,7 +818,7 @@ class PendingWrite:
     def _fits_store(
         self, state: NamespaceState, account: NamespaceId, growth: int, standing: RoomPriority
     ) -> bool:
-        if standing is not RoomPriority.ACKNOWLEDGED and self._ledger.quotas.has_letters(account):
+        if standing is not RoomPriority.ACKNOWLEDGED and has_letters(account):
             return True
         free = self._store_free - self._size_bytes
         if standing is RoomPriority.PLAIN or self._config.when_full is WhenFull.EVICT:

@@ -173,8 +173,6 @@ class StoreWriter:
         """The namespaces written last (`high_water`)."""
         self.erasures = Erasures()
         """The messages that are refused."""
-        self.relay_keys: frozenset[bytes] = frozenset()
-        """The key fields that sign dead letters."""
         self.letters = LetterIndex(ledger)
         self.read_only = False
         """True for a store that shows another process's database."""
@@ -183,12 +181,23 @@ class StoreWriter:
         self.believed_ms: int | None = None
         """The wall clock as last compared with the monotonic one; None without a comparison."""
 
+    @property
+    def relay_keys(self) -> frozenset[bytes]:
+        """The key fields that sign dead letters."""
+        return self._ledger.quotas.relay_keys
+
+    def name_relays(self, keys: frozenset[bytes]) -> None:
+        """Set `relay_keys`."""
+        with self.lock:
+            self._ledger.name_relays(keys)
+
     def take_over_from(self, before: StoreWriter) -> None:
         """Take over the previous writer's counters, after the database was reopened."""
         self.counters, self.evidence = before.counters, before.evidence
         self.recent = before.recent
         self.letters.take_over_from(before.letters)
-        self.erasures, self.relay_keys = before.erasures, before.relay_keys
+        self.erasures = before.erasures
+        self._ledger.name_relays(before.relay_keys)
         self.trusts_clock, self.believed_ms = before.trusts_clock, before.believed_ms
 
     def put(
