@@ -78,6 +78,17 @@ def _erased_before_the_start(history):
     history.wait(120_000)
 
 
+def _erased_before_an_older_checkpoint(history):
+    """An offset of version 1 has not noted that erasure."""
+    _erased_before_the_start(history)
+    history.trigger()
+    history.stop()
+    offset = history.query.committed.items()
+    kept = {key: value for key, value in offset if not key.startswith(("before:", "start"))}
+    history.query.committed = kept | {"version": 1}
+    history.law.old_checkpoint = "0.8"
+
+
 def _late_messages_expire(history):
     """A batch takes some late messages, and the others expire while the query is stopped."""
     lane = history.set_up(maxBytesPerTrigger=1_500)
@@ -201,6 +212,7 @@ SCRIPTS = {
         _begins_above_one,
         _payloads_gone_before_the_start,
         _erased_before_the_start,
+        _erased_before_an_older_checkpoint,
         _late_messages_expire,
         _gaps_with_latest_heads,
         _kept_by_an_absent_relay,

@@ -28,7 +28,7 @@ NEEDED_IN = {
     "deferred": "--scripts late_messages_expire",
     "waived": "--scripts gaps_with_latest_heads",
     "unused": "--scripts begins_above_one",
-    "undated": "--scripts erased_before_the_start payloads_gone_before_the_start",
+    "undated": "--scripts erased_before_an_older_checkpoint",
 }
 """A history for each rule. After a change of the draws, ``--without RULE --first`` finds one."""
 
