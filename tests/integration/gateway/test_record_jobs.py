@@ -8,7 +8,7 @@ import pytest
 from luxrelay import DeadLetter, Group
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
-from luxrelay.bus.records import excerpt
+from luxrelay.bus.records import leaves
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.excerpt import sign_pack
 from luxrelay.bus.records.pack import encode_attributes, pack, record_id
@@ -250,13 +250,13 @@ def test_a_backlog_of_packs_is_counted_from_a_table_of_limited_size(works, monke
 
 
 def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):
-    relay, hashes, sha256 = works(), [], excerpt.sha256
+    relay, hashes, sha256 = works(), [], leaves.sha256
     send_pack(relay, sender(), 1000)
     jobs = delivered(socket := join(relay, 20), 20)
-    monkeypatch.setattr(excerpt, "sha256", lambda data: hashes.append(1) or sha256(data))
+    monkeypatch.setattr(leaves, "sha256", lambda data: hashes.append(1) or sha256(data))
     leave(relay, socket, reject=[each["recordId"] for each in jobs])
     relay.eventually(lambda: relay.status().dead_lettered == 20)
-    assert len(hashes) < 5000
+    assert 1000 <= len(hashes) < 5000
     letters = relay.subscriber(DEAD)
     payloads = {DeadLetter.decode(one(letters).payload).payload for _ in jobs}
     assert payloads == {b"<1.%d>" % index for index in range(20)}
