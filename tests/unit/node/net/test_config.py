@@ -9,7 +9,7 @@ from luxrelay.errors import ConfigError
 from luxrelay.node.net.config import DEFAULT_PORT, MESHSUB, NetConfig
 
 MAY_BE_ZERO = {"inline_blob_max", "outbound_target", "peers_min", "silence_max_s"}
-NUMBERS = [f.name for f in fields(NetConfig) if f.type in ("int", "float")]
+NUMBERS = [f.name for f in fields(NetConfig) if f.type in {int, float}]
 
 
 def test_default_port_and_protocol() -> None:

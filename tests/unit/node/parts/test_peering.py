@@ -82,7 +82,7 @@ BOUNDS = {name: each for name, each in settings_of(NetConfig).items() if each.un
 
 def test_every_bound_of_the_gossip_port_has_a_key() -> None:
     """A new number of the network room gets a key, or says why it needs none."""
-    numbers = {field.name for field in fields(NetConfig) if field.type in {"int", "float"}}
+    numbers = {field.name for field in fields(NetConfig) if field.type in {int, float}}
     keyed = {*BOUNDS, "inbox_max"}  # a relay has another default than the class
 
     assert numbers - keyed == KEPT_IN_CODE.keys()

@@ -34,7 +34,7 @@ def test_refuse_a_server_bound_out_of_range(name: str) -> None:
         SyncServerConfig(**{name: -1})
 
 
-@pytest.mark.parametrize("name", [x.name for x in fields(SyncClientConfig) if x.type != "bool"])
+@pytest.mark.parametrize("name", [x.name for x in fields(SyncClientConfig) if x.type is not bool])
 def test_refuse_a_client_bound_out_of_range(name: str) -> None:
     """Every number of the client has bounds, and the error names the number."""
     with pytest.raises(SyncArgumentError, match=name):
