@@ -16,6 +16,7 @@ from planned_stream import PlannedStream, batch, rows
 
 from luxrelay.archive import read_arrow
 from luxrelay.bus.erasure.orders import Order, OrderScope
+from luxrelay.bus.records.packer import Packer
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.spark.source import LuxRelaySource
@@ -261,3 +262,13 @@ def test_a_session_shows_the_sources_warnings_and_refuses_a_table(spark, topic, 
     eventually(lambda: "no relay has the message of 1 sequences" in caplog.text)
     with pytest.raises(Exception, match="write CREATE OR REPLACE TEMPORARY VIEW"):
         spark.spark.sql(f"CREATE TABLE room {using}")
+
+
+def test_a_compressed_pack_counts_by_its_records_towards_the_limit_in_bytes(topic):
+    payloads = [b"%d" % number * 10_000 for number in range(10)]
+    ((blob, _),) = Packer().blobs(payloads, None, version=2, bytes_max=200_000, compress=True)
+    topic.relay.publish([ROOM], 1, 2, 3, payload=blob)
+    stream = PlannedStream(topic.options | {"maxBytesPerTrigger": "150k"})
+
+    assert len(blob) < 10_000
+    assert len(step(stream, stream.reader())) == 10

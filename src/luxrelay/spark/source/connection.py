@@ -5,7 +5,7 @@ from typing import Final
 
 from luxrelay.base.gate import is_loopback
 from luxrelay.bus import constants as c
-from luxrelay.bus.records.pack import excerpt_shape, stated_count
+from luxrelay.bus.records.pack import excerpt_shape, pack_head, stated_count
 from luxrelay.spark.source.client import SourceClient
 from luxrelay.spark.source.options import SourceOptions, file_for, value_for
 from luxrelay.spark.tokens import token_file, variable_token
@@ -103,8 +103,10 @@ def _payload_bytes(message: WireMessage) -> int:
 
 
 def size_of(message: WireMessage) -> int:
-    """Return the bytes of a whole message, given its header."""
+    """Return the bytes of a whole message; a compressed pack counts as expanded, by its mark."""
     payload = _payload_bytes(message)
+    if len(message.blob) > 1 and (head := pack_head(message.blob, payload)) and head.body:
+        payload = max(payload, head.body.size)
     # Nothing here is verified, and a false length must not fill a micro-batch by itself.
     return min(len(message.header) + payload + message.sidecar_len, 2 * MESSAGE_BYTES_MAX)
 
