@@ -233,7 +233,6 @@ class RelayConnection:
                 self._channel = None
             if self._channel is None:
                 channel = with_token(self._dial(), self._read_token or self._token)
-                channel = grpc.intercept_channel(channel, _CredentialsInterceptor(*GRPC_METADATA))
                 for name, value in self._beside_token() if self._token else ():
                     channel = grpc.intercept_channel(channel, _CredentialsInterceptor(name, value))
                 if proof := self._identity_proof:
@@ -269,6 +268,8 @@ class RelayConnection:
                 options.append(("grpc.ssl_target_name_override", self.tls.server_name))
             channel = grpc.secure_channel(self.address, self.tls.credentials(), options=options)
         self._is_failing, self._failing_since = partial(_cannot_connect, channel), None
+        # Here, because a stream between peers replaces this channel and carries no metadata.
+        channel = grpc.intercept_channel(channel, _CredentialsInterceptor(*GRPC_METADATA))
         proof = self.tls and self.tls.validator_proof
         return (
             grpc.intercept_channel(channel, _CredentialsInterceptor(PROOF_METADATA, proof))
