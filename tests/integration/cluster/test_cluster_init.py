@@ -227,7 +227,7 @@ def test_one_relay_with_data_grows_to_three(run: Any, tmp_path: Path) -> None:
     """The page's command, on loopback; messages, tokens and a group's progress outlast relay-1."""
     run(f"luxrelay cluster init --topic {TOPIC} --out old")
     lone = tmp_path / "old/relay-1/relay.toml"
-    lone.write_text(re.sub(r"(?ms)^peers = \[.*?\]\n", "", lone.read_text()))
+    lone.write_text(re.sub(r"(?ms)^peers = \[.*?\]\n|^pack_format = 2\n", "", lone.read_text()))
     token = Path("old/app.token").read_text().strip()
     with closing(Cluster(tmp_path / "old")) as old:
         old.start(1)
@@ -242,6 +242,7 @@ def test_one_relay_with_data_grows_to_three(run: Any, tmp_path: Path) -> None:
     run(grow.replace("relay.toml", str(lone)))
     files = [f"production/relay-{number}/relay.toml" for number in (1, 2, 3)]
     assert run(f"luxrelay node id --config {files[0]}") == run(f"luxrelay node id --config {lone}")
+    assert not any("pack_format" in Path(each).read_text() for each in files)  # for its old readers
     assert "has peers" in run(f"luxrelay cluster init --from {files[0]}", 1)
     (tmp_path / "production/relay-1/data").symlink_to(lone.parent / "data")  # where `start` looks
     with closing(Cluster(tmp_path / "production")) as cluster:

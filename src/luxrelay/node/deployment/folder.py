@@ -179,7 +179,10 @@ def grown_file(source: Path, planned: str, target: Path, data_dir: Path | None) 
         table = document.get(section, {})
         for key in [each for each in table if each in keys or each.startswith("tls_")]:
             del table[key]
-    for section, values in tomlkit.parse(planned).unwrap().items():
+    sections = tomlkit.parse(planned).unwrap()
+    for key in "packs", "pack_format":  # the lone relay's readers may not know newer packs
+        del sections["node"][key]
+    for section, values in sections.items():
         if section not in {"store", "namespace"}:
             document.setdefault(section, tomlkit.table()).update(values)
     if data_dir is not None:
