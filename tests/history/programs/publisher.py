@@ -31,7 +31,8 @@ def opened():
         return
     if not SETTINGS.get("beside"):
         state = {topic: Path(SETTINGS["files"], "state")} if SETTINGS["state"] else None
-        packs = {"pack": True} if SETTINGS.get("packs") else {}
+        # Without packs a workload's checks expect one word for each sequence.
+        packs = {"pack": bool(SETTINGS.get("packs"))}
         with Client(relays(), key=key, replicas=2, state=state, **packs) as client:
             yield partial(client.send, topic), partial(client.publish, topic), client.flush
         return
