@@ -73,6 +73,7 @@ KEPT_IN_CODE = {
     "steady_s": "when a pause of ours begins anew",
     "stream_attempts_max": "our own tries",
     "stream_pause_max_s": "our own tries",
+    "pack_format": "no bound; the hello repeats node.pack_format",
     "outbound_max": "a third of connections_max",
     "inbound_max": "the rest of connections_max",
 }

@@ -25,6 +25,7 @@ def test_refuse_a_server_bound_out_of_range(name: str) -> None:
         "limit_local",
         "limit_known",
         "_known_exempt",
+        "_guards_format",
         "entrance",
         "validators",
         "validator_keys",
