@@ -46,3 +46,17 @@ def test_no_id_runs_again_after_a_failover(relays, eventually, is_away):
     submit(relays, 2, "abcdefg")
     assert relays.work(2, 2) == ["f", "g"]
     eventually(lambda: relays.lags(2) == {GROUP: 0})
+
+
+def test_the_format_is_offered_once_every_peer_is_known_to_take_it(relays, eventually):
+    def offered():
+        with connect(relays.at(1).gateway, relays.token).client() as client:
+            path = f"/v1/namespaces/{topic_namespace(TOPIC).hex()}/policy"
+            return client.described(path)["packFormat"]
+
+    eventually(lambda: offered() == 2)
+    relays.stop(2)
+    assert offered() == 2
+    relays.stop(1)
+    super(Relays, relays).start(1)  # alone it does not get ready
+    assert offered() == 1

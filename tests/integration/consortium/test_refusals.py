@@ -115,6 +115,8 @@ def test_a_pack_of_the_new_format_crosses_once_the_partner_is_switched(firms):
     with shipper.application() as client:
         client.publish(ORDERS, b"before")
     wait_for(lambda: carrier.payloads(ORDERS) == {b"before"}, "the link", 90)
+    policy = f"/v1/namespaces/{topic_namespace(ORDERS).hex()}/policy"
+    assert shipper.get(policy)["packFormat"] == 1
     signer = LaneSigner(new_sender(), topic_namespace(ORDERS))
     with shipper.client() as raw:
         assert raw.publish([signed_pack(signer, b"a", b"b", version=2)])[0].stored
@@ -128,6 +130,7 @@ def test_a_pack_of_the_new_format_crosses_once_the_partner_is_switched(firms):
     restart(firms, carrier)
     wait_for(lambda: len(carrier.messages(ORDERS)) == 3, "the pack", 90)
     assert not said(shipper, "packs")
+    assert shipper.get(policy)["packFormat"] == 2
 
 
 @pytest.mark.long

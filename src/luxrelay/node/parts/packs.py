@@ -26,7 +26,7 @@ def pack_offer_of(
     """Return what the relay offers the senders of a topic; any thread may ask."""
     config = base.config
     tables = {each.namespace_id: each for each in config.namespaces}
-    listed = list(map(PeerId, listed_peers(config)))
+    is_taken_by_peers = _peers_take_new_packs(base)
     # A fee for each message would cover hundreds of records.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
     by_default = config.packs and not (config.peering.on_open_network or charges)
@@ -44,18 +44,31 @@ def pack_offer_of(
         rules += config.topic_rules.matches(name) if name else []
         chosen = _first(each.packs for each in rules)
         # The readers of a partner may know no records, unless the operator says so.
-        is_foreign = _may_be_shared(base, name) and not chosen
-        unasked = not is_foreign and packs_by_default(topic) if chosen is None else chosen
-        hellos = filter(None, map(base.gossip.hello_of, listed))
-        if (
-            is_foreign
-            or not takes_new_packs(config)
-            or any(x.packs < NEWEST_FORMAT for x in hellos)
-        ):
+        is_shared = _may_be_shared(base, name)
+        unasked = not is_shared and packs_by_default(topic) if chosen is None else chosen
+        is_taken = takes_new_packs(config) and is_taken_by_peers()
+        if not is_taken or (is_shared and not _partners_take_new_packs(base)):
             return PackOffer(unasked)
         return PackOffer(unasked, NEWEST_FORMAT, _first(x.compress for x in rules) is not False)
 
     return offer
+
+
+def _peers_take_new_packs(base: BaseParts) -> Callable[[], bool]:
+    """Return whether the last hello of each listed peer says so; one not yet met has not."""
+    formats = dict.fromkeys(listed_peers(base.config) - {base.host.peer_id}, 1)
+
+    def met(peer: PeerId, _dialled: bool) -> None:
+        if peer in formats and (hello := base.gossip.hello_of(peer)) is not None:
+            formats[peer] = hello.packs
+
+    base.gossip.met.subscribe(met)
+    return lambda: all(each >= NEWEST_FORMAT for each in formats.values())
+
+
+def _partners_take_new_packs(base: BaseParts) -> bool:
+    backlogs = (base.links.backlogs.get(PeerId(each)) for each in base.membership.partners)
+    return all(each is not None and each.takes_new_packs for each in backlogs)
 
 
 def withheld_pack_problems(base: BaseParts) -> Iterator[Problem]:
