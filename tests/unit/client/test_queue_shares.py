@@ -75,7 +75,7 @@ async def test_topics_that_get_stuck_in_turn_exceed_the_limit_by_their_shares():
 
 @pytest.mark.parametrize(
     ("limits", "answer_s", "least", "most"),
-    [({}, 0, 10_000, 40_000), ({}, 2, 4096, 5000), ({"queue_max": 4096}, 0, 4096, 4096)],
+    [({}, 0, 10_000, 40_000), ({}, 2, 16_000, 17_500), ({"queue_max": 4096}, 0, 4096, 4096)],
     ids=["fast", "slow", "chosen"],
 )
 @virtual

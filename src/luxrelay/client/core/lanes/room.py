@@ -21,6 +21,8 @@ from typing import Final
 from luxrelay.client.config import DefaultLimit, PublisherConfig
 
 _RECENT_S: Final = 0.5
+_DOUBLED_MAX: Final = 16_384
+"""Records up to which packs double the room with each answer, so slow ones leave batches full."""
 _PACKED_PART_MIN: Final = 32
 """Records. With thousands of topics, an equal part would leave one or two for each signature."""
 
@@ -91,7 +93,8 @@ class QueueShare:
         active = max(1, totals.active)
         own_records = config.queue_max / active
         if isinstance(config.queue_max, DefaultLimit):
-            own_records = max(own_records, self._recent, _PACKED_PART_MIN * is_packing)
+            packed = min(max(_PACKED_PART_MIN, 2 * self._recent), _DOUBLED_MAX) if is_packing else 0
+            own_records = max(own_records, self._recent, packed)
         free_records = (config.queue_max - totals.records) / takers
         own_bytes = config.queue_bytes_max / active
         free_bytes = (config.queue_bytes_max - totals.size_bytes) / takers
