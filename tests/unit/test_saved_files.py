@@ -15,9 +15,9 @@ from luxrelay.base.parsing.textfile import NotTextError, decode_text, read_lines
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.files.keystore import COST_MIN
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
-from luxrelay.cli.common.passphrase import open_key, read_passphrase
-from luxrelay.cli.common.quotas import read_quotas
 from luxrelay.cli.main import main
+from luxrelay.cli.options.passphrase import open_key, read_passphrase
+from luxrelay.cli.options.quotas import read_quotas
 from luxrelay.client import LaneSigner
 from luxrelay.client.connection import Contexts
 from luxrelay.errors import InputError, KeyFileError

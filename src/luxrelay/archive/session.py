@@ -252,7 +252,7 @@ class ArchiveSession:
         # Other cluster managers ship the zipped PySpark to their executors.
         direct = self.config.master.startswith(("local", "spark://"))
         with log.open("ab") as sink, jvm_locale(), unzipped_home(work) if direct else nullcontext():
-            if self.config.shows_warnings and self._warnings is None and log.is_file():
+            if self.config.shows_warnings and self._warnings is None and fs.is_file(log):
                 self._warnings = SourceWarnings(log)
             try:
                 self._gateway = launch_gateway(  # type: ignore[no-untyped-call]  # PySpark's

@@ -7,10 +7,15 @@ from itertools import islice
 
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.model.blocks import STATES
-from luxrelay.cli.common.arguments import SubParsers, add_command, hex_bytes, whole_number
-from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_first_contact, add_gateway, chosen_relays
-from luxrelay.cli.common.output import print_json, printable
-from luxrelay.cli.common.stopping import while_read
+from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.options.gateway import (
+    DEFAULT_ADMIN,
+    add_first_contact,
+    add_gateway,
+    chosen_relays,
+)
+from luxrelay.cli.process.output import print_json, printable
+from luxrelay.cli.process.stopping import while_read
 from luxrelay.client import BlockFilter, Retry, subscribe_blocks
 from luxrelay.errors import UsageError
 

@@ -44,12 +44,12 @@ from luxrelay.channel import (
 )
 from luxrelay.channel.runtime.remote import RemoteMessaging
 from luxrelay.cli.channel_probe import unreadable_history
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.gateway import add_first_contact, add_gateway, chosen_relays
-from luxrelay.cli.common.input import add_raw, payload_batches
-from luxrelay.cli.common.output import ProgressDisplay, payload_line, print_json, printable
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.options.gateway import add_first_contact, add_gateway, chosen_relays
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.quotas import add_quota, chosen_payer
+from luxrelay.cli.process.input import add_raw, payload_batches
+from luxrelay.cli.process.output import ProgressDisplay, payload_line, print_json, printable
 from luxrelay.client import Checks
 from luxrelay.client.connection import _user_folder
 from luxrelay.client.io.transport import in_background

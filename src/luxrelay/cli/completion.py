@@ -5,7 +5,7 @@ from pathlib import Path
 
 import shtab
 
-from luxrelay.cli.common.arguments import SubParsers, add_command
+from luxrelay.cli.options.arguments import SubParsers, add_command
 
 SHELLS = ("bash", "zsh", "tcsh")
 

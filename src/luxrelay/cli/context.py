@@ -3,9 +3,9 @@
 import argparse
 from dataclasses import replace
 
-from luxrelay.cli.common.arguments import SubParsers, add_command
-from luxrelay.cli.common.gateway import add_token, chosen_token, own_tokens
-from luxrelay.cli.common.output import print_json, table
+from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.options.gateway import add_token, chosen_token, own_tokens
+from luxrelay.cli.process.output import print_json, table
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import UsageError
 

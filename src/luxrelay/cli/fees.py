@@ -10,19 +10,19 @@ from luxrelay.bus import Identity, IdentityType, NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
 from luxrelay.bus.fees.fee import NONCE_BYTES, Prepaid
 from luxrelay.bus.prepaid import SignedQuota
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.header import header_of
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.input import input_name
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.common.quotas import payer_of
-from luxrelay.cli.header import header_of
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.quotas import payer_of
+from luxrelay.cli.process.input import input_name
+from luxrelay.cli.process.output import print_json
 from luxrelay.client.fee_file import read_quotas
 from luxrelay.errors import BusArgumentError, HeaderError, UsageError
 

@@ -8,9 +8,9 @@ from typing import Final
 from luxrelay.bus import NamespaceId, message_id
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.finality import FinalityRow, FinalityState, FinalityStatement
-from luxrelay.cli.common.arguments import SubParsers, add_command, hex_bytes, whole_number
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, whole_number
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import UsageError
 
 _STATES: Final = {state.name.lower(): state for state in FinalityState if state.value}

@@ -10,7 +10,7 @@ from luxrelay.bus import MsgHeader, attach_sidecar, sha3_commitment, verify_head
 from luxrelay.bus import constants as c
 from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.crypto.schemes import SCHEMES, SIGNATURE_FLAGS
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_sidecar,
@@ -18,10 +18,10 @@ from luxrelay.cli.common.arguments import (
     hex_bytes,
     local_path,
 )
-from luxrelay.cli.common.input import input_name, read_input
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.quotas import add_quota, chosen_payer
+from luxrelay.cli.process.input import input_name, read_input
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import HeaderError, InputError
 
 _INPUT_MAX: Final = 16 * c.MAX_HEADER_BYTES

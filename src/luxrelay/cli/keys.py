@@ -6,14 +6,14 @@ from typing import Final
 from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.bus import SignatureScheme, SigningKey, sender_address, sha3_commitment
 from luxrelay.bus.crypto.vouching import TAG_TLS, TLS_PROOF_MAX, vouch
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.passphrase import (
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.options.passphrase import (
     add_passphrase_file,
     ask_new_passphrase,
     open_key,
     read_passphrase,
 )
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import InputError, UsageError
 from luxrelay.keyfile import create_key_file, create_shared_key
 

@@ -12,11 +12,11 @@ from typing import Any, Final
 from luxrelay.base.os import fs
 from luxrelay.bus import SigningKey, sender_address
 from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.client_options import add_encrypted
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays, use_context
-from luxrelay.cli.common.output import print_json, printable, table
-from luxrelay.cli.common.quotas import add_quota, chosen_payer
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.options.client_options import add_encrypted
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays, use_context
+from luxrelay.cli.options.quotas import add_quota, chosen_payer
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client.connection import Connection
 from luxrelay.client.core.topics import checked_topic
 from luxrelay.client.logs.destination import (

@@ -19,14 +19,14 @@ from luxrelay import __version__
 from luxrelay.base.os.first_process import fork_if_first_process
 from luxrelay.base.os.signals import early_signals
 from luxrelay.cli.commands import COMMANDS, overview
-from luxrelay.cli.common.loading import lasting_imports
-from luxrelay.cli.common.output import prepare_output, printable
-from luxrelay.cli.common.stopping import Terminated
 from luxrelay.cli.installed import missing_for, not_installed, requirement_of
+from luxrelay.cli.process.loading import lasting_imports
+from luxrelay.cli.process.output import prepare_output, printable
+from luxrelay.cli.process.stopping import Terminated
 from luxrelay.errors import CATALOGUE, LuxRelayError
 
 if TYPE_CHECKING:
-    from luxrelay.cli.common.arguments import SubParsers
+    from luxrelay.cli.options.arguments import SubParsers
 
 _FOR_TEAMS: Final = frozenset({"archive", "demo", "sim", "vectors", "policy", "completion"})
 """Commands that write tables and reports for others; what the rest write is their user's only."""

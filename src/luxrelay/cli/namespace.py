@@ -25,15 +25,15 @@ from luxrelay.bus.namespace import (
     namespace_id,
 )
 from luxrelay.bus.policy import default_policy
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.gateway import DEFAULT_ADMIN, add_gateway, chosen_token
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client import FollowedNamespace, RelayClient
 from luxrelay.errors import UsageError
 

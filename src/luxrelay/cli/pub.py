@@ -13,7 +13,7 @@ from luxrelay.base.parsing.text import json_text
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
 from luxrelay.bus.records.envelope import DELAY_MS_MAX
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_sidecar,
@@ -21,7 +21,7 @@ from luxrelay.cli.common.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.client_options import (
+from luxrelay.cli.options.client_options import (
     add_client,
     add_encrypted,
     add_key,
@@ -32,16 +32,16 @@ from luxrelay.cli.common.client_options import (
     relay_with_warnings,
     unnamed_topic,
 )
-from luxrelay.cli.common.envelope import add_attributes, chosen_attributes
-from luxrelay.cli.common.gateway import (
+from luxrelay.cli.options.envelope import add_attributes, chosen_attributes
+from luxrelay.cli.options.gateway import (
     add_withholding,
     use_context,
 )
-from luxrelay.cli.common.input import add_raw, payload_batches
-from luxrelay.cli.common.output import payload_line, print_json
-from luxrelay.cli.common.quotas import add_quota, chosen_payer
-from luxrelay.cli.common.record_fields import RecordFields, add_record_fields
-from luxrelay.cli.common.stopping import sigterm_interrupts
+from luxrelay.cli.options.quotas import add_quota, chosen_payer
+from luxrelay.cli.options.record_fields import RecordFields, add_record_fields
+from luxrelay.cli.process.input import add_raw, payload_batches
+from luxrelay.cli.process.output import payload_line, print_json
+from luxrelay.cli.process.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
 from luxrelay.client.connection import file_errors

@@ -12,7 +12,7 @@ from luxrelay.bus.records.fields import plain_blob
 from luxrelay.bus.records.pack import delay_of, record_id
 from luxrelay.bus.records.stored_records import rows_by_index
 from luxrelay.bus.seq_ranges import minus
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_context_name,
@@ -22,8 +22,8 @@ from luxrelay.cli.common.arguments import (
     open_relay,
     whole_number,
 )
-from luxrelay.cli.common.envelope import envelope_json, labelled
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.envelope import envelope_json, labelled
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.errors import HeaderError, SyncRemoteError, SyncUnreachableError
 from luxrelay.sync import RelaySyncClient
 from luxrelay.sync.messages import SyncStatus, WireMessage

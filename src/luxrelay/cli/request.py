@@ -5,7 +5,7 @@ import os
 import sys
 from base64 import b64encode
 
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_sidecar,
@@ -13,7 +13,7 @@ from luxrelay.cli.common.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.client_options import (
+from luxrelay.cli.options.client_options import (
     add_client,
     add_encrypted,
     add_key,
@@ -21,11 +21,11 @@ from luxrelay.cli.common.client_options import (
     read_message,
     relay_with_warnings,
 )
-from luxrelay.cli.common.envelope import add_attributes, chosen_attributes
-from luxrelay.cli.common.output import payload_line, print_json
-from luxrelay.cli.common.owners import add_owner, chosen_owners
-from luxrelay.cli.common.quotas import add_quota, chosen_payer
-from luxrelay.cli.common.stopping import sigterm_interrupts
+from luxrelay.cli.options.envelope import add_attributes, chosen_attributes
+from luxrelay.cli.options.owners import add_owner, chosen_owners
+from luxrelay.cli.options.quotas import add_quota, chosen_payer
+from luxrelay.cli.process.output import payload_line, print_json
+from luxrelay.cli.process.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
 from luxrelay.client.core.requests.caller import TIMEOUT_S

@@ -6,10 +6,10 @@ from typing import Final
 
 from luxrelay.base.times import utc_text
 from luxrelay.bus.model.resolution import PossibleLoss, Resolution
-from luxrelay.cli.common.arguments import SubParsers, add_command, whole_number
-from luxrelay.cli.common.dates import add_period
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.output import payload_line, print_json
+from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.options.dates import add_period
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.process.output import payload_line, print_json
 from luxrelay.client import Client
 
 EXIT_CODES: Final = {"complete": 0, "open": 3, "lost": 4, "unknown": 5}

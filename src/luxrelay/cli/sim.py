@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from luxrelay.base.parsing.textfile import chunks_of, read_lines, read_stream
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.output import ProgressDisplay, print_json, table
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.output import ProgressDisplay, print_json, table
 from luxrelay.errors import InputError, UsageError
 from luxrelay.sim.plans import NODES_MAX, NODES_MIN
 from luxrelay.sim.plots import write_plots

@@ -15,25 +15,25 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.model.events import Displaced, Live, Refused, Waiting
 from luxrelay.bus.model.requests import LAST_MAX
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.group.options import add_group_settings, chosen_group
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.client_options import (
+from luxrelay.cli.options.client_options import (
     add_client,
     add_unnamed_topic,
     relay_with_warnings,
     unnamed_topic,
 )
-from luxrelay.cli.common.dates import moment_ms
-from luxrelay.cli.common.gateway import add_withholding
-from luxrelay.cli.common.output import payload_line
-from luxrelay.cli.common.owners import add_owner, chosen_owners
-from luxrelay.cli.common.stopping import READER_CHECK_S, reader_gone
-from luxrelay.cli.group.options import add_group_settings, chosen_group
+from luxrelay.cli.options.dates import moment_ms
+from luxrelay.cli.options.gateway import add_withholding
+from luxrelay.cli.options.owners import add_owner, chosen_owners
 from luxrelay.cli.place_file import convert_place_file
+from luxrelay.cli.process.output import payload_line
+from luxrelay.cli.process.stopping import READER_CHECK_S, reader_gone
 from luxrelay.cli.until import Until
 from luxrelay.client.client import Client
 from luxrelay.client.core.activity import LOG

@@ -7,9 +7,9 @@ from typing import Final
 
 from luxrelay.base.times import utc_text
 from luxrelay.bus.model.topics import TopicInfo
-from luxrelay.cli.common.arguments import SubParsers, add_command, whole_number
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.output import payload_line, print_json, table
+from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.process.output import payload_line, print_json, table
 from luxrelay.client.io.failover import relays_of
 from luxrelay.client.io.probe import leave_impaired
 from luxrelay.client.wire import directory

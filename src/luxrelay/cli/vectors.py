@@ -3,8 +3,8 @@
 import argparse
 from pathlib import Path
 
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.common.output import print_json
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import VectorError
 from luxrelay.testing.vectors import VectorReport, check_vectors, foreign_answers, write_vectors
 

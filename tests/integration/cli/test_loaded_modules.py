@@ -56,7 +56,7 @@ def test_without_a_command_none_is_loaded(line: str, code: int) -> None:
     ended, loaded = run(*line.split())
 
     assert ended == code
-    assert not loaded & {*OF_THE_NODE, *OF_A_CLIENT, "luxrelay.cli.common.arguments"}
+    assert not loaded & {*OF_THE_NODE, *OF_A_CLIENT, "luxrelay.cli.options.arguments"}
 
 
 @pytest.mark.parametrize("command", ["pub", "sub", "channel", "namespace", "peers", "doctor"])

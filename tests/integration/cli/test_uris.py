@@ -10,8 +10,8 @@ from luxrelay.archive.tables.folder import open_folder, writing
 from luxrelay.base.os.files import uri_fault
 from luxrelay.channel.runtime.sqlite import SqlitePersistence
 from luxrelay.cli.archive.arguments import archive_root
-from luxrelay.cli.common.arguments import local_path
 from luxrelay.cli.main import build_parser, main
+from luxrelay.cli.options.arguments import local_path
 from luxrelay.errors import LocalError
 from luxrelay.node.config.settings import KEYS
 from luxrelay.node.store import RelayStore

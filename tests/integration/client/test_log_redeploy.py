@@ -183,7 +183,7 @@ def test_a_user_s_folder_goes_to_other_relays_only_if_typed_and_not_served(
     logger.info("old")
     (folder,) = state.glob("*/logs*/")
     monkeypatch.setenv("LUXRELAY_TOKEN", relay.token)
-    monkeypatch.setattr("luxrelay.cli.common.gateway.DEFAULT_GATEWAY", relay.url)
+    monkeypatch.setattr("luxrelay.cli.options.gateway.DEFAULT_GATEWAY", relay.url)
     ship = ["logs", "ship", str(folder)]
     assert (main([*ship, "--gateway", relay.url]), texts_in(relay, topic)) == (0, [])
 

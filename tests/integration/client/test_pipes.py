@@ -242,7 +242,7 @@ def test_sigterm_lets_pub_finish_its_lines(run, relay, topic, monkeypatch, is_st
             threading.Event().wait(PATIENCE_S if is_stuck else 0)
 
     monkeypatch.setattr(Client, "send", send)
-    monkeypatch.setattr("luxrelay.cli.common.stopping.FINISH_S", 0.05 if is_stuck else PATIENCE_S)
+    monkeypatch.setattr("luxrelay.cli.process.stopping.FINISH_S", 0.05 if is_stuck else PATIENCE_S)
     code, _, _ = run("pub", topic, "--key", "key", stdin=b"a\nb\nc\n")
     assert code == 143
     assert (stored(relay, topic) == [b"a", b"b", b"c"]) != is_stuck

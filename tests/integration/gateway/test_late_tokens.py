@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.client import Client, PublisherConfig, connect
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import ArchiveArgumentError, ClientRefusedError, PublishError

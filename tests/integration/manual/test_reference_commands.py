@@ -108,7 +108,7 @@ def test_those_that_need_no_node(terminal: Terminal) -> None:
     policy = policy_to_json(default_policy(message.header.namespace_id))
     (folder / "policy.json").write_text(json.dumps(policy))
 
-    # A passphrase is typed at a terminal: tests/unit/cli/common/test_passphrase.py.
+    # A passphrase is typed at a terminal: tests/unit/cli/options/test_passphrase.py.
     terminal.type(EXAMPLES["keys new"].removesuffix(" --passphrase"))
     terminal.type("luxrelay keys new owner.pem")
     assert terminal.type(EXAMPLES["keys show"])

@@ -39,8 +39,8 @@ from luxrelay.bus import (
 from luxrelay.bus.finality import FinalityState
 from luxrelay.bus.inclusion import InclusionProof
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.cli.common.quotas import read_quotas
 from luxrelay.cli.main import main
+from luxrelay.cli.options.quotas import read_quotas
 from luxrelay.client import LaneSigner, Outgoing, RelayClient
 from luxrelay.errors import LuxRelayError, QuotaError
 from luxrelay.keyfile import read_key_file

@@ -22,8 +22,8 @@ from luxrelay.bus import MsgHeader, SigningKey, lane, sha3_commitment, topic_nam
 from luxrelay.bus.fees.fee import FeeProof
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
 from luxrelay.channel.runtime.remote import RemoteMessaging
-from luxrelay.cli.common.quotas import read_quotas
 from luxrelay.cli.main import main
+from luxrelay.cli.options.quotas import read_quotas
 from luxrelay.client import AsyncRelayClient, Client, LaneSigner, Outgoing, RelayClient, connect
 from luxrelay.errors import LuxRelayError, MessagingError, PublishError, QuotaError
 from luxrelay.keyfile import read_key_file

@@ -14,7 +14,7 @@ from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus.files.policies import read_policy_file
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import RetentionClass
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     DEFAULT_RELAY,
     SubParsers,
     add_context_name,
@@ -22,7 +22,7 @@ from luxrelay.cli.common.arguments import (
     sync_addresses,
     whole_number,
 )
-from luxrelay.cli.common.output import ProgressDisplay, print_json, table
+from luxrelay.cli.process.output import ProgressDisplay, print_json, table
 from luxrelay.errors import UsageError
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from luxrelay.cli.archive.arguments import (
     rules_of,
     tls_of,
 )
-from luxrelay.cli.common.arguments import SubParsers, whole_number
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.arguments import SubParsers, whole_number
+from luxrelay.cli.process.output import print_json, printable, table
 
 if TYPE_CHECKING:
     from luxrelay.archive.upkeep.completeness import ArchiveGap, AuditReport

@@ -22,7 +22,7 @@ from luxrelay.cli.archive.people import register_people
 from luxrelay.cli.archive.query import register_query
 from luxrelay.cli.archive.register import register_catalog
 from luxrelay.cli.archive.restore import register_restore
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     local_path,
 )

@@ -22,8 +22,8 @@ from luxrelay.cli.archive.arguments import (
     statements_of,
     tls_of,
 )
-from luxrelay.cli.common.arguments import SubParsers, local_path, sync_addresses, whole_number
-from luxrelay.cli.common.output import ProgressDisplay, printable
+from luxrelay.cli.options.arguments import SubParsers, local_path, sync_addresses, whole_number
+from luxrelay.cli.process.output import ProgressDisplay, printable
 from luxrelay.errors import LuxRelayError, UsageError
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from luxrelay.cli.archive.arguments import (
     removed,
     show,
 )
-from luxrelay.cli.common.arguments import SubParsers, add_command, hex_bytes, local_path
+from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.errors import InputError, UsageError
 
 LIST_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -16,16 +16,16 @@ from luxrelay.bus.records.envelope import wrap
 from luxrelay.bus.records.fields import Fields
 from luxrelay.bus.seals.verifier import ExportQuestion
 from luxrelay.cli.archive.arguments import add_out
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     chosen_namespace,
     hex_bytes,
     whole_number,
 )
-from luxrelay.cli.common.dates import add_period, moment_ms
-from luxrelay.cli.common.envelope import envelope_json, labelled
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.dates import add_period, moment_ms
+from luxrelay.cli.options.envelope import envelope_json, labelled
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.cli.proofs.export import add_export_options, report_export, write_export
 from luxrelay.cli.proofs.verify_period import period_of
 from luxrelay.errors import UsageError

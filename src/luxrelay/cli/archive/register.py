@@ -4,8 +4,8 @@ import argparse
 from pathlib import Path
 
 from luxrelay.cli.archive.arguments import add_action, open_session
-from luxrelay.cli.common.arguments import SubParsers
-from luxrelay.cli.common.output import print_json
+from luxrelay.cli.options.arguments import SubParsers
+from luxrelay.cli.process.output import print_json
 
 
 def register_catalog(actions: SubParsers) -> None:

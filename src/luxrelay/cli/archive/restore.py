@@ -11,14 +11,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from luxrelay.cli.archive.arguments import add_out, add_rules, rules_of, show
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.output import ProgressDisplay, printable
+from luxrelay.cli.process.output import ProgressDisplay, printable
 from luxrelay.errors import ArchiveError, UsageError
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from luxrelay.base.os import fs
 from luxrelay.cli.cluster.changes import add_authority_key, add_folder, print_lines, writing
-from luxrelay.cli.common.arguments import SubParsers, add_command
-from luxrelay.cli.common.output import print_json
+from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.process.output import print_json
 from luxrelay.node.deployment import certificates
 from luxrelay.node.deployment.certificates import (
     AUTHORITY_KEY_FILE,

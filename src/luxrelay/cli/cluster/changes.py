@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Final
 
 from luxrelay.base.os import fs
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_timeout,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.output import print_json, printable
-from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.deadline import Deadline
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.client.connection import RELAYS_MAX
 from luxrelay.errors import ConfigError, LuxRelayError, UsageError
 from luxrelay.node.config.loading import load_config

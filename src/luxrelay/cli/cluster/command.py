@@ -21,8 +21,8 @@ from luxrelay.cli.cluster import certificates as _cluster_certificates
 from luxrelay.cli.cluster import changes as _cluster_changes
 from luxrelay.cli.cluster import retire as _cluster_retire
 from luxrelay.cli.cluster import roster as _cluster_roster
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client.connection import RELAYS_MAX
 from luxrelay.errors import ConfigError, UsageError
 from luxrelay.keyfile import create_key_file, read_key_file, read_or_create

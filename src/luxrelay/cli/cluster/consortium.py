@@ -8,9 +8,9 @@ from luxrelay.base.times import utc_text
 from luxrelay.bus.model.resolution import PossibleLoss
 from luxrelay.cli.cluster import steward
 from luxrelay.cli.cluster.member_relay import member_status
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.common.output import payload_line, print_json, printable, table
-from luxrelay.cli.common.passphrase import add_passphrase_file
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.options.passphrase import add_passphrase_file
+from luxrelay.cli.process.output import payload_line, print_json, printable, table
 from luxrelay.cli.resolved import loss_line
 from luxrelay.node.cluster.consortium.roster import SUFFIX
 

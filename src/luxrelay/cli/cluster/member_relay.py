@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.options.running_relay import status_of
 from luxrelay.errors import UsageError
 from luxrelay.node.config.loading import load_config
 

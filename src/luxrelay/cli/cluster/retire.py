@@ -8,16 +8,16 @@ from typing import Any, Final
 from luxrelay.base.os.files import sync_folder, write_whole
 from luxrelay.base.times import utc_text
 from luxrelay.cli.cluster.changes import print_lines, writing
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_timeout,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.deadline import Deadline
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import UsageError
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.core.resolved.retirement import RETIRED_FILE

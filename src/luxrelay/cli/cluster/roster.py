@@ -9,7 +9,7 @@ from pathlib import Path
 
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
-from luxrelay.cli.common.arguments import local_path
+from luxrelay.cli.options.arguments import local_path
 from luxrelay.errors import ConfigError, UsageError
 from luxrelay.node.cluster.consortium.roster import read_roster
 from luxrelay.node.deployment.plan import ClusterPlan

@@ -14,8 +14,8 @@ from luxrelay.base.os.files import locked, write_whole
 from luxrelay.bus import SigningKey
 from luxrelay.bus.topics.patterns import is_name
 from luxrelay.cli.cluster.member_relay import member_config
-from luxrelay.cli.common.output import print_json, printable
-from luxrelay.cli.common.passphrase import open_key
+from luxrelay.cli.options.passphrase import open_key
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.errors import ConfigError, UsageError
 from luxrelay.keyfile import create_key_file
 from luxrelay.node.cluster.consortium.branches import RosterBranches

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from luxrelay.base.os.installation import install_command
-from luxrelay.cli.common.output import ProgressDisplay
 from luxrelay.cli.demo.outcome import ArchiveOutcome
+from luxrelay.cli.process.output import ProgressDisplay
 
 if TYPE_CHECKING:
     from luxrelay.archive.upkeep.completeness import AuditReport

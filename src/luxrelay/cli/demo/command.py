@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from luxrelay.base.os import fs
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.output import ProgressDisplay, print_json, printable, table
 from luxrelay.cli.demo.archiving import ArchivingAct, archive, missing_extra, require_java
 from luxrelay.cli.demo.outcome import CorruptOutcome, DemoOutcome
 from luxrelay.cli.demo.plan import Plan
 from luxrelay.cli.demo.traffic import DemoMessage, generate
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.output import ProgressDisplay, print_json, printable, table
 from luxrelay.errors import DemoError, InputError
 from luxrelay.node.config.loading import NAMESPACES_MAX
 from luxrelay.sim.workload import read_chat

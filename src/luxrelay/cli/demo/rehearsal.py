@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus import constants as c
-from luxrelay.cli.common.output import ProgressDisplay
 from luxrelay.cli.demo.attack import Attack, counts_of, kind_outcome
 from luxrelay.cli.demo.outcome import CorruptOutcome, RelayOutcome, SubscriberOutcome
 from luxrelay.cli.demo.patience import DemoPatience
@@ -23,6 +22,7 @@ from luxrelay.cli.demo.publishing import ChatSigner, DemoPublisher, content_topi
 from luxrelay.cli.demo.reading import DemoSubscriber
 from luxrelay.cli.demo.relays import RelayProcess, Sampler
 from luxrelay.cli.demo.rogue import Rogue
+from luxrelay.cli.process.output import ProgressDisplay
 from luxrelay.errors import ClientUnreachableError, DemoError, LuxRelayError
 from luxrelay.gossip import GossipParams
 from luxrelay.sync import RelaySyncClient, SyncClientConfig

@@ -19,20 +19,20 @@ from luxrelay.bus.erasure.erase_keys import (
     statement_of,
 )
 from luxrelay.bus.erasure.orders import ORDERS_MAX, Order, OrderScope
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.erase.confirmations import wait_for_confirmations
+from luxrelay.cli.erase.preview import ErasePreview, preview_of
+from luxrelay.cli.erase.retire import keys_in, review_of
+from luxrelay.cli.node.repair import require_owner
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.output import print_json, printable
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.common.running_relay import status_of
-from luxrelay.cli.erase.confirmations import wait_for_confirmations
-from luxrelay.cli.erase.preview import ErasePreview, preview_of
-from luxrelay.cli.erase.retire import keys_in, review_of
-from luxrelay.cli.node.repair import require_owner
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
 from luxrelay.node.cluster.erasure.book import OrderAuthority

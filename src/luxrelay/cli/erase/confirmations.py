@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.output import printable
-from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.deadline import Deadline
+from luxrelay.cli.process.output import printable
 from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.config.loading import NodeConfig
 

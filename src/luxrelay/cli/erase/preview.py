@@ -26,7 +26,7 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import Row
 from luxrelay.bus.records.pack import INDEX_BYTES, record_index, rows_of
 from luxrelay.bus.records.retry import Original
-from luxrelay.cli.common.output import table
+from luxrelay.cli.process.output import table
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.folder import STORE_FOLDER, topic_names
 from luxrelay.node.parts.store import store_config_of

@@ -11,7 +11,7 @@ from luxrelay.bus.erasure.erase_keys import (
     is_genuine,
     statement_of,
 )
-from luxrelay.cli.common.output import table
+from luxrelay.cli.process.output import table
 from luxrelay.errors import UsageError
 from luxrelay.node.cluster.erasure.book import OrderAuthority, due_ms
 

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from luxrelay.base.settings.units import rounded_duration_text
 from luxrelay.bus.model.history import place_text
-from luxrelay.cli.common.arguments import SubParsers, add_command
-from luxrelay.cli.common.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
-from luxrelay.cli.common.output import print_json, printable, table
 from luxrelay.cli.group import dead_letters
 from luxrelay.cli.group import work as _group_work
+from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.options.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
 from luxrelay.client.connection import Connection
 from luxrelay.errors import ClientRefusedError, LuxRelayError, UsageError

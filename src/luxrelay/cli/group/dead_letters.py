@@ -16,17 +16,17 @@ from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.records.dead_letter import REFUSED_JOB, DeadLetter
 from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.records.retry import is_private_retry
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.common.client_options import chosen_key
-from luxrelay.cli.common.envelope import labelled
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.output import payload_line, print_json, printable, table
-from luxrelay.cli.common.owners import add_owner, admitted, chosen_owners
-from luxrelay.cli.common.passphrase import add_passphrase_file
-from luxrelay.cli.common.quotas import add_fee, chosen_fee
 from luxrelay.cli.group.retried import PublishedLetter, RetryRecord, signer_of
 from luxrelay.cli.group.retry_batches import Retry, in_batches, publish_retries
 from luxrelay.cli.group.retry_copies import RetryCopies
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.options.client_options import chosen_key
+from luxrelay.cli.options.envelope import labelled
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.options.owners import add_owner, admitted, chosen_owners
+from luxrelay.cli.options.passphrase import add_passphrase_file
+from luxrelay.cli.options.quotas import add_fee, chosen_fee
+from luxrelay.cli.process.output import payload_line, print_json, printable, table
 from luxrelay.client import Checks, Query
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig

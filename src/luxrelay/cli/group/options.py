@@ -3,7 +3,7 @@
 import argparse
 
 from luxrelay.bus.model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     whole_number,
 )
 from luxrelay.client.group import Group

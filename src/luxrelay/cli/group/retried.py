@@ -16,7 +16,7 @@ from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.proofs.storage_receipt import peer_text
 from luxrelay.bus.records.dead_letter import DeadLetter
-from luxrelay.cli.common.output import printable
+from luxrelay.cli.process.output import printable
 from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
 from luxrelay.client.connection import Connection, file_errors
 from luxrelay.client.state.saved_sequence import state_folder

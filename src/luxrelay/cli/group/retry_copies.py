@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.records.retry import originals_after
-from luxrelay.cli.common.output import printable
 from luxrelay.cli.group.retried import PublishedLetter, signer_of
+from luxrelay.cli.process.output import printable
 from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.connection import Connection
 from luxrelay.client.wire.directory import is_shared

@@ -15,12 +15,12 @@ from typing import Final
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.model.groups import WAIT_MS_MAX, WINDOW_MAX
-from luxrelay.cli.common.arguments import SubParsers, add_command, whole_number
-from luxrelay.cli.common.client_options import relay_with_warnings
-from luxrelay.cli.common.gateway import add_first_contact, add_gateway
-from luxrelay.cli.common.owners import add_owner, chosen_owners
 from luxrelay.cli.group.options import add_group_settings, chosen_group
 from luxrelay.cli.group.watchdog import Watchdog
+from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.options.client_options import relay_with_warnings
+from luxrelay.cli.options.gateway import add_first_contact, add_gateway
+from luxrelay.cli.options.owners import add_owner, chosen_owners
 from luxrelay.client.client import Client
 from luxrelay.client.config import RETRY_DELAYS_S
 from luxrelay.client.connection import CONNECT_S

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path
-from luxrelay.cli.common.loading import lasting_imports
-from luxrelay.cli.common.output import print_json, printable
 from luxrelay.cli.erase import command as _node_erase
 from luxrelay.cli.node import repair as _node_repair
 from luxrelay.cli.node import token
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
+from luxrelay.cli.process.loading import lasting_imports
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.errors import ConfigError, NodeError, UsageError
 from luxrelay.keyfile import read_key_file
 from luxrelay.node.config.loading import NodeConfig, load_config, problems_of, unknown_variables

@@ -17,8 +17,8 @@ from luxrelay.base.os import fs
 from luxrelay.base.os.files import make_folder, write_whole
 from luxrelay.base.parsing.textfile import read_text
 from luxrelay.bus.topics.patterns import EVERY_NAME
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.loading import lasting_imports
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, _user_folder, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.keyfile import read_or_create

@@ -14,12 +14,12 @@ from typing import Final
 
 from luxrelay.base.os.installation import install_command
 from luxrelay.bus.crypto import ed25519
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.gateway import add_gateway, use_context
-from luxrelay.cli.common.output import print_json, printable, table
 from luxrelay.cli.installed import NODE, has_node, has_package, node_requirement, not_installed
 from luxrelay.cli.node.diagnosis import Finding
 from luxrelay.cli.node.doctor_relay import relay_findings
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.options.gateway import add_gateway, use_context
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.errors import ArchiveError, LuxRelayError, UsageError
 
 _PORTS: Final = (("gossip", 9640), ("sync", 9641), ("http", 9642))

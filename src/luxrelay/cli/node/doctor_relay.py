@@ -19,10 +19,10 @@ from luxrelay.base.os.files import read_bounded
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.policy import default_policy_hash
-from luxrelay.cli.common.arguments import chosen_namespace, hex_bytes
-from luxrelay.cli.common.gateway import chosen_relays, chosen_token
 from luxrelay.cli.node import diagnosis
 from luxrelay.cli.node.diagnosis import Finding, JsonObject
+from luxrelay.cli.options.arguments import chosen_namespace, hex_bytes
+from luxrelay.cli.options.gateway import chosen_relays, chosen_token
 from luxrelay.client import RelayClient
 from luxrelay.client.core.subscriptions.position import SubscriberPosition
 from luxrelay.client.core.subscriptions.position_formats import load_position

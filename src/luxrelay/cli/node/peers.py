@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from luxrelay.bus.topics.topic_names import TopicNames
-from luxrelay.cli.common.arguments import SubParsers, add_command
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays, clock_text
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays, clock_text
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.errors import InputError
 
 _TERMS: Final = ("score", "credit", "topic_penalty", "application", "colocation", "behaviour")

@@ -9,9 +9,9 @@ from typing import Final
 
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.output import ProgressDisplay, print_json, printable
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.deadline import Deadline
+from luxrelay.cli.process.output import ProgressDisplay, print_json, printable
 from luxrelay.errors import StoreError, UsageError
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.folder import STORE_FOLDER, DataFolder, read_runtime
@@ -126,7 +126,7 @@ def _by_the_relay(
 
 
 def _why_unready(config: NodeConfig) -> str:
-    from luxrelay.cli.common.running_relay import status_of  # noqa: PLC0415  `node run` loads no client
+    from luxrelay.cli.options.running_relay import status_of  # noqa: PLC0415  `node run` loads no client
 
     status = status_of(config.data_dir)
     if status is None:

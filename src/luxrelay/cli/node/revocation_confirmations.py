@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.running_relay import status_of
+from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.deadline import Deadline
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.access.revocations import Revocations, digest_of
 

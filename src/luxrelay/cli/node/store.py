@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
 from luxrelay.bus import NamespaceId
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.node.store_import import export_line, register_import, state_lines
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     hex_bytes,
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.output import ProgressDisplay, print_json, printable, table
-from luxrelay.cli.node.store_import import export_line, register_import, state_lines
+from luxrelay.cli.process.output import ProgressDisplay, print_json, printable, table
 from luxrelay.errors import InputError, UsageError
 from luxrelay.node.folder import STORE_FOLDER, complete_folder, topic_names
 from luxrelay.node.store import (

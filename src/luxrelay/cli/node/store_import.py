@@ -40,9 +40,9 @@ from luxrelay.bus.erasure.orders import omitted_by
 from luxrelay.bus.files.statements import NUMBER_PREFIX
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.rules.validity import UNKNOWN_POLICY, PolicyHistory, judge, judge_fee
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.input import stdin_chunks
-from luxrelay.cli.common.output import ProgressDisplay, print_json, printable
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.input import stdin_chunks
+from luxrelay.cli.process.output import ProgressDisplay, print_json, printable
 from luxrelay.errors import InputError, LuxRelayError
 from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.folder import STORE_FOLDER, complete_folder

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.topics.topic_names import TopicNames
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_timeout,
     chosen_namespace,
     local_path,
 )
-from luxrelay.cli.common.output import ProgressDisplay, print_json, printable, table
+from luxrelay.cli.process.output import ProgressDisplay, print_json, printable, table
 from luxrelay.errors import StoreError, SyncRemoteError, SyncUnreachableError, UsageError
 from luxrelay.node.config.loading import NodeConfig, load_config
 

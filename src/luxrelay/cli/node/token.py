@@ -16,9 +16,9 @@ from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
 from luxrelay.base.parsing.text import is_text
 from luxrelay.base.times import iso_text, time_text
-from luxrelay.cli.common.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.common.output import print_json, printable, table
 from luxrelay.cli.node.revocation_confirmations import unconfirmed
+from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.errors import TokenFileError, UsageError
 from luxrelay.node.config.loading import load_config
 from luxrelay.node.core.access.revocations import USER_ID, Revocations, user_id

@@ -23,15 +23,15 @@ from luxrelay.bus.policies.policy_file import DOCUMENTS_MAX
 from luxrelay.bus.policies.policy_json import policy_from_json
 from luxrelay.bus.policies.policy_pages import PAGES_MAX
 from luxrelay.bus.rules.validity import stays_open
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_namespace,
     chosen_namespace,
     local_path,
 )
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.policy.relay import print_versions
 from luxrelay.client import Checks, Query, RelayClient
 from luxrelay.client.wire.lanes import policy_page

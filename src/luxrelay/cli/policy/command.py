@@ -11,7 +11,7 @@ from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.policies.authorization import Access, identity_access
 from luxrelay.bus.policies.policy_json import policy_from_json, policy_to_json
 from luxrelay.bus.policies.signed_policy import SignedPolicy
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_namespace,
@@ -20,12 +20,12 @@ from luxrelay.cli.common.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.input import input_name, read_input
-from luxrelay.cli.common.output import print_json
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.policy import close as _policy_close
 from luxrelay.cli.policy import relay as _policy_relay
 from luxrelay.cli.policy import replace as _policy_replace
+from luxrelay.cli.process.input import input_name, read_input
+from luxrelay.cli.process.output import print_json
 from luxrelay.errors import BusArgumentError, InputError, UsageError
 
 _INPUT_MAX: Final = 512 * 1024

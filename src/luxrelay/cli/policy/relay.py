@@ -7,10 +7,10 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
 from luxrelay.bus.policies.policy_file import TEXT_BYTES_MAX, parse_policy_file
-from luxrelay.cli.common.arguments import SubParsers, add_command, add_namespace, chosen_namespace
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.input import input_name, read_input
-from luxrelay.cli.common.output import print_json, printable, table
+from luxrelay.cli.options.arguments import SubParsers, add_command, add_namespace, chosen_namespace
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.process.input import input_name, read_input
+from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.errors import ClientRemoteError, ConfigError, InputError, PolicyError
 
 _LOST: Final = "lost"

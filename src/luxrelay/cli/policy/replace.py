@@ -26,7 +26,7 @@ from luxrelay.bus.policies.retirement import Retirement
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
 from luxrelay.bus.proofs.id_list import SignedNode, build
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
     add_namespace,
@@ -35,12 +35,12 @@ from luxrelay.cli.common.arguments import (
     local_path,
     whole_number,
 )
-from luxrelay.cli.common.deadline import Deadline
-from luxrelay.cli.common.gateway import add_gateway
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.gateway import add_gateway
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.policy.close import each_relay, parts_used, require_room, verified_policy
 from luxrelay.cli.policy.key_messages import KeyMessages
 from luxrelay.cli.policy.relay import print_versions
+from luxrelay.cli.process.deadline import Deadline
 from luxrelay.client import RelayClient
 from luxrelay.client.wire.lanes import policy_page
 from luxrelay.errors import BusArgumentError, ClientRemoteError, ClientUnreachableError, UsageError

@@ -13,7 +13,7 @@ from luxrelay.bus.seals.seal import SealPeriod
 from luxrelay.bus.seals.unaccounted import Unaccounted
 from luxrelay.bus.seals.verdict import ExportVerdict, add_time
 from luxrelay.bus.seals.verifier import ExportQuestion, verify_export
-from luxrelay.cli.common.output import printable
+from luxrelay.cli.process.output import printable
 from luxrelay.cli.proofs.verify_period import EXIT_CODES, finding_lines, verdict_lines
 
 

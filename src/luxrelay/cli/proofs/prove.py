@@ -13,10 +13,10 @@ from luxrelay.bus.seals.seal import DAY_MS, SealPeriod
 from luxrelay.bus.seals.verdict import ExportVerdict
 from luxrelay.bus.seals.verifier import ExportQuestion
 from luxrelay.bus.topics.patterns import is_name, looks_like_pattern
-from luxrelay.cli.common.arguments import SubParsers, add_command, whole_number
-from luxrelay.cli.common.dates import add_period
-from luxrelay.cli.common.gateway import add_gateway, chosen_relays
-from luxrelay.cli.common.output import printable
+from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
+from luxrelay.cli.options.dates import add_period
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.process.output import printable
 from luxrelay.cli.proofs.export import (
     add_export_options,
     report_export,

@@ -197,12 +197,7 @@ class RelayRecords:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}
         query = urlencode(fields | {"start": request.start.hex()})
         if self._is_exact:
-            try:
-                return self._call(Call(target=f"/v1/seals?{query}&exact=true", read=self._answer))
-            except ClientRefusedError as error:
-                if error.status != 400:
-                    raise
-            self._is_exact = False  # a relay of 0.7.0 does not have the parameter
+            query += "&exact=true"
         return self._call(Call(target=f"/v1/seals?{query}", read=self._answer))
 
     def _call[Result](self, call: Call[Result]) -> Result:
@@ -227,7 +222,7 @@ class RelayRecords:
             )
             for x in found.get("erased", ())
         ]
-        lacks_erased = bool(found.get("lacksErased", True))  # a relay of 0.7.0 records none
+        lacks_erased = bool(found["lacksErased"])
         return SealAnswer(str(found["note"]), signers, erased, lacks_erased)
 
 

@@ -17,7 +17,7 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import record_id, rows_of
 from luxrelay.bus.records.record import records_of
 from luxrelay.bus.seals.lines import time_text
-from luxrelay.cli.common.envelope import key_json
+from luxrelay.cli.options.envelope import key_json
 from luxrelay.errors import BusArgumentError, InputError
 
 

@@ -12,10 +12,10 @@ from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
 from luxrelay.bus.records.envelope import wrap
 from luxrelay.bus.records.fields import Fields
 from luxrelay.bus.seals.lines import FORMAT
-from luxrelay.cli.common.arguments import SubParsers, add_command, hex_bytes, local_path
-from luxrelay.cli.common.dates import add_period
-from luxrelay.cli.common.envelope import labelled
-from luxrelay.cli.common.output import print_json, printable
+from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, local_path
+from luxrelay.cli.options.dates import add_period
+from luxrelay.cli.options.envelope import labelled
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.cli.proofs.verify_period import verify_period
 from luxrelay.errors import InputError, ProofError
 

@@ -21,8 +21,8 @@ from luxrelay.bus.seals.lines import LINE_BYTES_MAX, ExportReader
 from luxrelay.bus.seals.seal import TIME_MAX_MS, SealPeriod
 from luxrelay.bus.seals.verdict import ExportFault, ExportVerdict, SealSummary
 from luxrelay.bus.seals.verifier import ExportQuestion, verify_export
-from luxrelay.cli.common.arguments import hex_bytes
-from luxrelay.cli.common.output import print_json, printable
+from luxrelay.cli.options.arguments import hex_bytes
+from luxrelay.cli.process.output import print_json, printable
 from luxrelay.cli.proofs.verified_records import verified_records
 from luxrelay.errors import BusArgumentError, InputError, KeyFormatError
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from luxrelay.base.os.files import make_folder, read_bounded
 from luxrelay.bus import SigningKey
 from luxrelay.bus.constants import MAX_BLOB_BYTES, NAMESPACE_BYTES
-from luxrelay.cli.common.arguments import (
+from luxrelay.cli.options.arguments import (
     hex_bytes,
     local_path,
 )
-from luxrelay.cli.common.gateway import add_first_contact, add_gateway, chosen_relays
-from luxrelay.cli.common.output import printable
-from luxrelay.cli.common.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.options.gateway import add_first_contact, add_gateway, chosen_relays
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.process.output import printable
 from luxrelay.client.connection import CONNECT_S, Connection, config_folder, file_errors
 from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.lanes.lane import KEPT_IN_OUTBOX

@@ -4,8 +4,8 @@ import argparse
 
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer, SignedQuota
-from luxrelay.cli.common.arguments import local_path
-from luxrelay.cli.common.passphrase import open_key
+from luxrelay.cli.options.arguments import local_path
+from luxrelay.cli.options.passphrase import open_key
 from luxrelay.client.fee_file import read_fee, read_quotas
 from luxrelay.errors import BusArgumentError, UsageError
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from luxrelay.base.parsing.textfile import chunks_of, decode_text, read_lines
 from luxrelay.bus import SigningKey
 from luxrelay.bus.files.keystore import PASSPHRASE_BYTES_MAX
-from luxrelay.cli.common.arguments import local_path
+from luxrelay.cli.options.arguments import local_path
 from luxrelay.errors import InputError, KeyFileError, UsageError
 from luxrelay.keyfile import needs_passphrase, read_key_file
 

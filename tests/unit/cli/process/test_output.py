@@ -2,7 +2,7 @@
 
 import io
 
-from luxrelay.cli.common.output import ProgressDisplay, table
+from luxrelay.cli.process.output import ProgressDisplay, table
 
 
 def test_table_aligns_numbers_right() -> None:

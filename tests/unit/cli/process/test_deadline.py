@@ -2,7 +2,7 @@
 
 import pytest
 
-from luxrelay.cli.common.deadline import Deadline
+from luxrelay.cli.process.deadline import Deadline
 
 
 @pytest.mark.parametrize(("seconds", "pauses"), [(0, []), (4, [2, 2]), (5, [2, 2, 1])])

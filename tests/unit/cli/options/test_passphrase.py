@@ -9,7 +9,7 @@ import pytest
 
 from luxrelay.bus import SigningKey
 from luxrelay.bus.files.keystore import COST_MIN, PASSPHRASE_BYTES_MAX
-from luxrelay.cli.common.passphrase import ask_new_passphrase, open_key, read_passphrase
+from luxrelay.cli.options.passphrase import ask_new_passphrase, open_key, read_passphrase
 from luxrelay.errors import InputError, KeyFileError, UsageError
 from luxrelay.keyfile import create_key_file
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from luxrelay.base.os.system import exposes_secret
 from luxrelay.base.parsing.textfile import read_text
-from luxrelay.cli.common.arguments import add_context_name, local_path, whole_number
-from luxrelay.cli.common.output import printable
+from luxrelay.cli.options.arguments import add_context_name, local_path, whole_number
+from luxrelay.cli.process.output import printable
 from luxrelay.client.connection import (
     CONNECT_S,
     DEFAULT_GATEWAY,

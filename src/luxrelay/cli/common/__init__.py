@@ -1,1 +1,0 @@
-"""Arguments, input and output that several commands share."""

@@ -1,0 +1,1 @@
+"""What several commands make of their options: relays, keys, times and the fields of records."""
