@@ -28,14 +28,14 @@ function letterText({ group, attempts, cause, contentId }) {
 }
 
 /** Binary data may hold an id as text. */
-function textIn(hex) {
+function textOf(hex) {
   const bytes = new Uint8Array(hex.length / 2).map((_, i) => parseInt(hex.slice(2 * i, 2 * i + 2), 16));
   return new TextDecoder().decode(bytes);
 }
 
 /** A search finds a part of the payload, or of what is shown beside it. */
 export function contains({ text = "", hex = "", envelope, letter }, wanted) {
-  return [text, hex, hex && textIn(hex), ...envelopeTexts(envelope), letter ? letterText(letter) : ""].some((each) => wanted.test(each));
+  return [text, hex, hex && textOf(hex), ...envelopeTexts(envelope), letter ? letterText(letter) : ""].some((each) => wanted.test(each));
 }
 
 /** Returns some characters of a payload, around a match if there is one. */
