@@ -48,7 +48,9 @@ def test_subscribers_at_one_place_share_a_read_and_keep_their_wishes(
         streams = {number: live(stack, stand, blobs) for number, blobs in enumerate(WISHES)}
         monkeypatch.setattr(stand.store, "query", lambda *a: asked.append(a) or query(*a))
         merge = stand.store.merge
-        monkeypatch.setattr(stand.store, "merge", lambda *a: asked.extend(a[0]) or merge(*a))
+        monkeypatch.setattr(
+            stand.store, "merge", lambda *a, **k: asked.extend(a[0]) or merge(*a, **k)
+        )
         assert all(receipt.stored for receipt in client.publish(sent))
         for number, events in streams.items():
             told = [each for each in islice(events, len(sent)) if isinstance(each, Message)]

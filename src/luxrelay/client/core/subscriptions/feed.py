@@ -97,6 +97,7 @@ class StreamFeed:
     ) -> None:
         self._core, self._runtime, self._opening, self._into = core, core.runtime, opening, into
         self._topics, self._relays = opening.topics, opening.relays
+        self.has_been_live = False  # before the reader, which may emit events at once
         self._reader = reader = opening.reader(memory, self._emit)
         if opening.wanted.ordered:
             lag = LagCheck(
@@ -123,7 +124,6 @@ class StreamFeed:
         self._reading_ms = self._delay_ms = 0
         """The timestamp of the message that waits here, and the last one's age when it came."""
         self._has_read = False
-        self.has_been_live = False
 
     def impairment(self) -> str:
         """See `Activity.impairment`."""
