@@ -227,6 +227,8 @@ class _Table:
     def __init__(self, config: LimitConfig, layer: Layer) -> None:
         self.layer = layer
         self._config = config
+        self.has_had_debts = False
+        """Until a pack has left one, `floor` is 0 for every key."""
         self._rows: OrderedDict[bytes, _Buckets] = OrderedDict()
         self._overflow: dict[int, _Buckets] = {}
 
@@ -248,6 +250,7 @@ class _Table:
         if (row := self._rows.get(key)) is not None:
             row.debtor = sender
             row.floor = min(0.0, row.messages.level)
+            self.has_had_debts = True
 
     def floor(self, key: bytes, sender: bytes, now: float) -> float:
         """Return the level down to which a sender's single messages may take tokens."""
@@ -377,7 +380,9 @@ class _LaneBuckets:
         own = 1.0 if scaled is None else self.limiter.reputation.scale(self.sender, now)
         for table, key, rate in self._layers:
             scale = own if table is scaled else 1.0
-            needed = self._needed((table, key, rate), scale, count, records, now)
+            needed: float = count
+            if records > count or table.has_had_debts:
+                needed = self._needed((table, key, rate), scale, count, records, now)
             if not table.holds(key, rate, scale, size, now, count=needed):
                 return table.layer
         for table, key, rate in self._layers if take else ():

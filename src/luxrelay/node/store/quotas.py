@@ -159,6 +159,7 @@ class _StorageAccount:
     heap: list[tuple[int, NamespaceId]] = field(default_factory=list)
     """(−size, namespace); only a member's newest entry is valid, and older ones are skipped."""
 
+    has_letters: bool = False
     evicts: bool = True
     family: str = ""
     """Like the quota, these two stay while it has messages, also if its name comes late."""
@@ -249,6 +250,7 @@ class QuotaAccounts:
         "foreign",
         "lanes_by_route",
         "letter_bytes",
+        "letters_limit",
         "relay_keys",
         "rerouted",
         "routes",
@@ -271,6 +273,8 @@ class QuotaAccounts:
         """The size of the queues and of the accounts that evict, which may make room."""
         self.relay_keys: frozenset[bytes] = frozenset()
         """The key fields that sign dead letters; `update` every lane after a change."""
+        self.letters_limit = letters_limit(config.max_storage_bytes)
+        """The room of all dead letters, which lies beside the store's limit."""
         self.letter_bytes = 0
         """The size of the accounts that `has_letters`."""
         self.routes: dict[NamespaceId, LaneRoutes] = {}
@@ -329,7 +333,9 @@ class QuotaAccounts:
 
     def counted_bytes(self, account: NamespaceId) -> int:
         """Return the bytes that count against an account's quota."""
-        return self.size_bytes(account) - self.extra_bytes(account)
+        if (known := self._accounts.get(account)) is None:
+            return 0
+        return known.size_bytes - (self.extra_bytes(account) if known.groups else 0)
 
     def is_spared(self, account: NamespaceId) -> bool:
         """Return whether a full store keeps an account: it refuses, or is a queue in its quota."""
@@ -374,11 +380,6 @@ class QuotaAccounts:
         It may hold as much as it leaves free, so one failing group never blocks the next.
         """
         return (self.letters_limit - self.letter_bytes - self.size_bytes(account)) // 2
-
-    @property
-    def letters_limit(self) -> int:
-        """The room of all dead letters, which lies beside the store's limit."""
-        return letters_limit(self._config.max_storage_bytes)
 
     def update(self, namespace: NamespaceId, parent: NamespaceId, size_bytes: int) -> None:
         """Record the current size and parent of a namespace."""
@@ -538,6 +539,7 @@ class QuotaAccounts:
         known = self._accounts.get(account)
         if known is None:
             known = _StorageAccount(self.quota(account), of_pattern=account in self._patterns)
+            known.has_letters = has_letters(account)
             known.evicts = self._config.evicts(account)
             known.family = self._config.topic_families.get(account, "")
             self._accounts[account] = known
@@ -549,7 +551,7 @@ class QuotaAccounts:
             self._family_lanes[known.family] += len(known.members) - lanes_before
             if not self._family_lanes[known.family]:
                 del self._family_lanes[known.family]
-        if has_letters(account):
+        if known.has_letters:
             self.letter_bytes += known.size_bytes - bytes_before
         if known.evicts:
             self.yielding_bytes += known.size_bytes - bytes_before

@@ -218,7 +218,7 @@ class PeerBacklog:
         first = [x for each in frames for x in each.entries] or list(_entries(batch, pushed))
         later = list(_entries(batch, offered))
         if self.is_partner and (
-            sizes := {x: n for x in pushed + offered if (n := batch.records(x)) > 1}
+            sizes := {x: n for x in pushed + offered if (n := batch.records([x])) > 1}
         ):
             self.owed.note_packs(dict(zip(_entries(batch, sizes), sizes.values(), strict=True)))
         self._owe(batch, first + later, at_ms)

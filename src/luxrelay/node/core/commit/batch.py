@@ -12,6 +12,7 @@ from typing import Final, Protocol
 from luxrelay.bus import Code, ContentId, Digest, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.constants import NAMESPACE_BYTES
 from luxrelay.bus.model.publishing import PublishItem
+from luxrelay.bus.records.envelope import MARKER
 from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.rules.structure import structure_verdict
 from luxrelay.bus.verdict import ACCEPTED, reject
@@ -197,9 +198,16 @@ class Batch:
         """Return what a row has in place of its blob; empty if nothing."""
         return self.excerpts.get(self.headers[row].content_id, b"") if self.excerpts else b""
 
-    def records(self, row: int) -> int:
-        """Return how many records a row has; see `stated_records`."""
-        return stated_records(self.headers[row], self.blobs[row], self.excerpt(row))
+    def records(self, rows: Iterable[int]) -> int:
+        """Return how many records some rows have; see `stated_records`."""
+        count = 0
+        for row in rows:
+            blob = self.blobs[row]
+            if blob and not blob.startswith(MARKER):
+                count += 1
+            else:
+                count += stated_records(self.headers[row], blob, self.excerpt(row))
+        return count
 
     def refuse(self, verdict: Verdict) -> None:
         """Record the verdict on the next input, which gets no row."""

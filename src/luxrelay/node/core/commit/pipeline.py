@@ -199,7 +199,7 @@ class Ingest:
             self._settle([(batch.headers[x], commit.verdicts[x].accepted) for x in whole.reserved])
         commit.completed = self._blobs.record(batch, whole.verdicts, commit.verdicts)
         stored = commit.stored
-        self.counts.add_records(origin.value, sum(map(stored.records, range(len(stored)))))
+        self.counts.add_records(origin.value, stored.records(range(len(stored.headers))))
         self.commits.notify(commit)
         return commit
 

@@ -109,7 +109,7 @@ class _LaneSegment:
 
     def records(self, batch: Batch, rows: Sequence[int]) -> int:
         """Return what some of its rows count towards the rates."""
-        return sum(map(batch.records, rows)) if self.counts_records else len(rows)
+        return batch.records(rows) if self.counts_records else len(rows)
 
 
 class KnownMessages(Protocol):
