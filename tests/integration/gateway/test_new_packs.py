@@ -234,6 +234,7 @@ def test_the_dead_letter_of_a_record_keeps_its_fields_and_counts_for_its_id(rela
         eventually(lambda: relay.status().lag == 0)
     letter = DeadLetter.decode(message.payload)
     assert (letter.id, letter.key, letter.index, letter.proven) == ("c", "c", 2, True)
+    assert not letter.deleted
     assert MsgHeader.decode(letter.header.encode()) == header
     send(relay, "c", "z")
     assert work(relay, 1, eventually) == ["2.1"]

@@ -81,6 +81,11 @@ class DeadLetter:
         return self._decoded_envelope().key
 
     @property
+    def deleted(self) -> bool:
+        """Whether the job was a deletion of its key."""
+        return self._decoded_envelope().deleted
+
+    @property
     def records(self) -> list[Record]:
         """The records of a whole pack, in order; any other job has one, if it has a payload."""
         if self.payload is None:

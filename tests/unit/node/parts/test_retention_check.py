@@ -200,7 +200,7 @@ def test_check_projects_a_store_to_a_longer_retention(
         ([], 13),
         (["--host", "a.example", "--host", "a.example", "--host", "b.example"], 20),
         (["--compose"], 8),
-        (["--kubernetes", "relays"], 40),
+        (["--kubernetes", "relays"], 8),
     ],
 )
 def test_relays_on_one_disk_do_not_each_take_its_share(tmp_path, monkeypatch, options, gibibytes):

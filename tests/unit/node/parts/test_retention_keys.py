@@ -66,7 +66,10 @@ def test_a_prefix_applies_to_the_topics_of_a_pattern_and_a_listed_topic_keeps_it
     ("text", "words"),
     [
         ('pattern = "/fleet/device-*"', "whole part"),
-        ('pattern = "/fleet/*"\ncontent_topic = "/a"', "only packs, ttl_ms, quota_bytes and"),
+        (
+            'pattern = "/fleet/*"\ncontent_topic = "/a"',
+            "only compress, packs, ttl_ms, quota_bytes and",
+        ),
         ('pattern = "/fleet/*"\npolicy_file = "a"', "a table of its own"),
         ('pattern = "/fleet/*"\nttl_ms = 60', "below a second"),
         ('pattern = "/fleet/*"\n[[namespace]]\npattern = "/fleet/*"', "listed twice"),

@@ -76,10 +76,10 @@ class GroupLetters:
         return heads
 
     def _newly_lost(self, head: NamespaceHead) -> int:
-        # What had expired by the last call is no loss, nor is a letter that was put back.
+        # What had expired by the last call is no loss, nor is a letter that was put back or erased.
         first = self._floors.get(head.namespace_id, 0) + 1
         if first > head.evicted_seq:
             return 0
         retried = [(x.first, x.last) for x in self._letters.retried.of_lane(head.namespace_id)]
-        lost = minus([(first, head.evicted_seq)], union(retried))
+        lost = minus([(first, head.evicted_seq)], union(retried, head.erased))
         return sum(end - begin + 1 for begin, end in lost)
