@@ -296,7 +296,7 @@ def test_forgotten_messages_stop_the_run_or_show_as_a_gap(
     with pytest.raises(ArchiveError, match="sequences 2 to 3") as caught:
         ingest(spark, relays=[relay.address], out=out, starting=start)
     assert caught.value.code == "archive.data_loss"
-    assert "failOnDataLoss=false" in str(caught.value)
+    assert "fail_on_data_loss=False" in str(caught.value)
     run = ingest(spark, relays=[relay.address], out=out, starting=start, fail_on_data_loss=False)
 
     assert (run.messages, run.lost) == (6, 2)

@@ -16,6 +16,7 @@ from relay_pages import get
 from luxrelay import Client
 from luxrelay.bus import topic_namespace
 from luxrelay.errors import ClientRefusedError
+from luxrelay.node.cluster.revocations import CONNECT_WAIT_S
 from luxrelay.node.core.access.revocations import REVOKED_FILE, Revocations, user_id
 from luxrelay.node.folder import DataFolder
 
@@ -120,11 +121,12 @@ def test_a_returning_relay_takes_no_token_before_it_has_asked_its_peers(relays):
         try:
             Cluster.start(relays, 3)
             asked = pool.submit(admits, relays, 3, token=relays.token)
-            wait([asked], timeout=0.3)
+            wait([asked], timeout=CONNECT_WAIT_S + 1)
         finally:
             os.kill(informed, signal.SIGCONT)
 
-    assert not asked.result()
+    # On a slow machine the relay may end the wait of the request first.
+    assert error.status == 503 if (error := asked.exception()) else not asked.result()
 
 
 def test_two_new_stores_vouch_for_each_other_only_at_their_first_start(relays, eventually):

@@ -54,7 +54,7 @@ _VOUCHED: Final = b"{}"
 CONNECT_WAIT_S: Final = 3.0
 """How long after the start callers wait for a peer that is not connected."""
 FETCH_WAIT_S: Final = 15.0
-"""The same for one that is connected and has not answered."""
+"""The same for one that is connected, or is still being dialled while none has answered."""
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 60.0
 _OBSTACLES: Final = {
@@ -117,9 +117,16 @@ class RevocationStreams:
         else:
             await trio.sleep(CONNECT_WAIT_S if self._unasked else 0)
         with trio.move_on_after(FETCH_WAIT_S - CONNECT_WAIT_S):
-            while any(map(self._host.is_connected, self._unasked)):  # noqa: ASYNC110  two causes
+            while self._expects_answer():  # noqa: ASYNC110  several causes
                 await trio.sleep(_LOOK_S / 10)
         self._revoked.fetched.set()
+
+    def _expects_answer(self) -> bool:
+        if any(map(self._host.is_connected, self._unasked)):
+            return True
+        # A slow peer is not down. Once one has answered, a frozen one must not delay callers.
+        has_no_answer = len(self._unasked) == len(self._listed)
+        return has_no_answer and any(map(self._host.is_dialling, self._unasked))
 
     async def _wait_for_a_peer(self) -> None:
         began = trio.current_time()

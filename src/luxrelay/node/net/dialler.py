@@ -99,6 +99,9 @@ class Dialler:
         """Peers that are being dialled."""
         return len(self._under_way)
 
+    def __contains__(self, peer: PeerId) -> bool:
+        return peer in self._under_way
+
     async def dial(self, addresses: Sequence[TcpAddress], peer: PeerId, *, chosen: bool) -> None:
         """Connect to the peer, at one of these addresses or another of the same dial.
 

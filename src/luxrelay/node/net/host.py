@@ -573,6 +573,10 @@ class RelayHost:
         found = (each.waits_s(now) for each in self._registry.open)
         return median_low([each for each in found if each is not None] or [0.0])
 
+    def is_dialling(self, peer: PeerId) -> bool:
+        """Return whether a dial of a peer has neither succeeded nor failed yet."""
+        return peer in self._dialler
+
     def is_connected(self, peer: PeerId) -> bool:
         """Whether a stream to the peer may be tried."""
         return bool(self.connections(peer))
