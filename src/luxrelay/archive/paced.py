@@ -3,6 +3,9 @@
 Spark's own trigger interval would read one bounded batch per interval, and so fall behind.
 """
 
+# PySpark inspects or pickles functions here, whose annotations name types that are not imported.
+from __future__ import annotations
+
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final

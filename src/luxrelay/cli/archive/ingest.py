@@ -1,5 +1,8 @@
 """archive ingest: from relays or segment files into the tables, once or for ever."""
 
+# PySpark inspects or pickles functions here, whose annotations name types that are not imported.
+from __future__ import annotations
+
 import argparse
 import signal
 import sys

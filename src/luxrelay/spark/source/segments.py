@@ -7,6 +7,9 @@ to be read is data loss, as with relays; one that cannot be read is an error tha
 Source: LP-6440; decisions J8, P42.
 """
 
+# PySpark inspects or pickles functions here, whose annotations name types that are not imported.
+from __future__ import annotations
+
 import re
 from collections.abc import Generator, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field

@@ -12,6 +12,9 @@ partitions in the same way.
 Source: decisions J8, J11, P42.
 """
 
+# PySpark inspects or pickles functions here, whose annotations name types that are not imported.
+from __future__ import annotations
+
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
