@@ -21,7 +21,7 @@ from store import NOW, PARENT, Forge
 
 from luxrelay.errors import StoreError
 from luxrelay.node.store import NamespaceQuery, PutOutcome, RelayStore, RelayStoreConfig
-from luxrelay.node.store.durability import _recovery as recovery
+from luxrelay.node.store.durability import recovery
 
 recovery.RETRY_S = 0.0
 folder, limited = Path(sys.argv[1]), sys.argv[3] == "limit"
@@ -112,7 +112,7 @@ from store import NOW, PARENT, Forge
 
 from luxrelay.errors import StoreError
 from luxrelay.node.store import NamespaceQuery, RelayStore
-from luxrelay.node.store.durability import _recovery as recovery
+from luxrelay.node.store.durability import recovery
 
 recovery.RETRY_S = 0.0
 volume = Path(sys.argv[2])

@@ -56,8 +56,8 @@ CLOCK_READERS = (
     "node.parts.message_limits",
     "node.node",
     "node.net.bans",
-    "cli.store",
-    "cli.store_import",
+    "cli.node.store",
+    "cli.node.store_import",
 )
 CONFIG = """
 [node]
@@ -169,13 +169,13 @@ class Network:
             "node.mesh.catch_up.driver.run_catchup": _catch_up_without_retry,
             "node.api.grpc.subscriptions.BEAT_S": 10 * WAIT_S,  # the model sends the beats
             "node.core.subscriptions.late.LATE_MAX": LATE_MAX,
-            "sync.rpc.workers.Workers.submit": lambda _, work: work() or True,
-            "sync.rpc._error_counter.ErrorCounter.note": lambda _, __, error: self.failures.append(
+            "node.sync.workers.Workers.submit": lambda _, work: work() or True,
+            "node.sync.error_counter.ErrorCounter.note": lambda _, __, error: self.failures.append(
                 error
             ),
             "sync.rpc.connection.RelayConnection._connect": linked,
             "sync.rpc.connection.RelayConnection._dial": dial,
-            "store.rocks.Database.sync": synced,
+            "node.store.rocks.Database.sync": synced,
         }.items():
             patch.setattr(f"luxrelay.{name}", value)
 

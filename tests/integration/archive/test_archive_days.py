@@ -113,7 +113,7 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
     yesterday = day_of(time.time_ns() // 10**6 - MS_PER_DAY)
     for module in ("audit", "ingest"):
         monkeypatch.setattr(
-            f"luxrelay.cli.archive_{module}.open_session", lambda _: nullcontext(spark)
+            f"luxrelay.cli.archive.{module}.open_session", lambda _: nullcontext(spark)
         )
 
     def at(number):
@@ -202,7 +202,7 @@ def test_neither_ingest_nor_audit_passes_while_a_new_token_denies_a_topic(
 
     for name in ("ingest", "audit"):
         monkeypatch.setattr(
-            f"luxrelay.cli.archive_{name}.open_session", lambda _: nullcontext(spark)
+            f"luxrelay.cli.archive.{name}.open_session", lambda _: nullcontext(spark)
         )
     token, wages = tmp_path / "token", "/firm/1/wages"
     stand = RunningGateway(tmp_path, CONFIG, named=[TOPIC, wages])

@@ -21,7 +21,7 @@ VERBOSE = {"PYTHONVERBOSE": "1"}
 OF_THE_NODE = {
     "google.protobuf", "grpc", "libp2p", "numpy", "prometheus_client", "rocksdict", "trio",
     "luxrelay.base.limits", "luxrelay.base.proto",
-    *(f"luxrelay.{room}" for room in ("gossip", "node.net", "node", "store", "sync")),
+    *(f"luxrelay.{room}" for room in ("gossip", "node.net", "node", "node.store", "sync")),
 }  # fmt: skip
 OF_A_CLIENT = {"anyio", "cryptography", "h11", "luxrelay.bus", "luxrelay.client", "nacl", "wsproto"}
 
