@@ -12,6 +12,7 @@ from clusters import Cluster  # in tests/support
 
 from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.records.pack import rows_of
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig, Query
 
@@ -44,11 +45,17 @@ def read(relays, delivered, stop):
                 delivered.append(message.payload)
 
 
-def stored(url, token):
-    """Return the payloads that one relay has."""
+def signed(url, token):
+    """Return the signed messages that one relay has."""
     with connect(url, token).client() as client:
         lanes = [head.namespace_id for head in client.heads(topic_namespace(TOPIC))]
-        return Counter(x.blob for lane in lanes for x in client.messages(Query(namespace_id=lane)))
+        return [x for lane in lanes for x in client.messages(Query(namespace_id=lane))]
+
+
+def stored(url, token):
+    """Return the payloads that one relay has, also those in packs."""
+    blobs = (each.blob or b"" for each in signed(url, token))
+    return Counter(payload for x in blobs for payload, _ in rows_of(x) or [(x, b"")])
 
 
 @pytest.mark.parametrize(
@@ -121,11 +128,11 @@ def test_no_acknowledged_message_is_lost(tmp_path, capsys, eventually, loads, tu
         for url in urls:
             has(url, everything)
             assert stored(url, token) == everything
+        sequences = len(signed(urls[0], token))
         wait_for(lambda: everything <= Counter(delivered))
         stop_reading.set()
         reading.result(PATIENCE_S)
 
     assert Counter(delivered) == everything
-    assert [(each.stored, each.last_seq) for each in counts] == [
-        (len(x),) * 2 for x in acknowledged
-    ]
+    assert [each.stored for each in counts] == list(map(len, acknowledged))
+    assert sum(each.last_seq for each in counts) == sequences
