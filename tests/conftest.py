@@ -306,3 +306,20 @@ def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProces
     node = NodeProcess(tmp_path_factory.mktemp("node"))
     yield node
     node.kill()
+
+
+_OF_MAKE_TEST = ("tests/compat/", "tests/source_model/", "tests/unit/")
+_SLOW = (
+    "tests/compat/stored/",
+    "tests/source_model/",
+    "tests/unit/archive/",
+    "/test_model.py",
+    "tests/unit/node/core/commit/test_order.py",
+    "tests/unit/node/core/seals/",
+)
+"""Slow as a whole: each test opens a release's data, writes Delta tables or draws histories."""
+
+
+def pytest_itemcollected(item):
+    if any(each in item.nodeid for each in _SLOW) and item.nodeid.startswith(_OF_MAKE_TEST):
+        item.add_marker(pytest.mark.slow)
