@@ -5,6 +5,7 @@ from typing import Final
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus import constants as c
+from luxrelay.bus.records.order import message_order, record_order
 
 HISTORY_LIMIT_DEFAULT: Final = 50
 CURSOR_BYTES: Final = 8 + c.NAMESPACE_BYTES + 8 + c.HASH_BYTES
@@ -17,9 +18,7 @@ def cursor_of(header: MsgHeader, index: int | None = None) -> str:
 
     A record's cursor is that of its pack's header, followed by its index.
     """
-    lane, content = header.namespace_id.hex(), header.content_id.hex()
-    cursor = f"{header.timestamp:016x}{lane}{header.seq:016x}{content}"
-    return cursor if index is None else f"{cursor}{index:04x}"
+    return (message_order(header) if index is None else record_order(header, index)).hex()
 
 
 def place_text(seq: int, index: int | None) -> str:
