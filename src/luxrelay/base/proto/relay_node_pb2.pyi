@@ -1292,6 +1292,9 @@ class GroupState(_message.Message):
     PACKS_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
     TOLD_PERIODS_FIELD_NUMBER: _builtins.int
+    BY_KEY_FIELD_NUMBER: _builtins.int
+    PARKS_FIELD_NUMBER: _builtins.int
+    REPEATS_MS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1318,6 +1321,10 @@ class GroupState(_message.Message):
     """when it last had a member, at whichever relay"""
     old_member_changes: _builtins.int
     """odd while members know no envelopes; the greater counts"""
+    by_key: _builtins.bool
+    """since 0.9.0, like the next two"""
+    repeats_ms: _builtins.int
+    """a lost coordinator may have run the jobs up to this time; the greater counts"""
     @_builtins.property
     def lanes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLane]: ...
     @_builtins.property
@@ -1339,6 +1346,10 @@ class GroupState(_message.Message):
     @_builtins.property
     def told_periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupLostPeriod]:
         """the same for the possible losses of partners"""
+
+    @_builtins.property
+    def parks(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupPark]:
+        """sent before any frame that says that their jobs are finished"""
 
     def __init__(
         self,
@@ -1369,14 +1380,58 @@ class GroupState(_message.Message):
         packs: _abc.Iterable[Global___GroupFailure] | None = ...,
         told: _abc.Iterable[Global___GroupLoss] | None = ...,
         told_periods: _abc.Iterable[Global___GroupLostPeriod] | None = ...,
+        by_key: _builtins.bool = ...,
+        parks: _abc.Iterable[Global___GroupPark] | None = ...,
+        repeats_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "redelivered", b"redelivered", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class GroupPark(_message.Message):
+    """A key whose jobs wait behind a dead letter. Of two for one key, the greater counts, field by field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    PARKED_MS_FIELD_NUMBER: _builtins.int
+    LETTER_ID_FIELD_NUMBER: _builtins.int
+    RELEASED_MS_FIELD_NUMBER: _builtins.int
+    LETTERS_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """16 bytes: BLAKE2b of the key, keyed with the sender's address if `ids_per_sender`"""
+    parked_ms: _builtins.int
+    letter_id: _builtins.bytes
+    """the content id of the dead letter"""
+    released_ms: _builtins.int
+    """when that was retried or skipped; 0 until then"""
+    letters: _builtins.bytes
+    """20 bytes: its topic"""
+    place: _builtins.bytes
+    """68 bytes: timestamp, lane, sequence and content id of the job's message"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        parked_ms: _builtins.int = ...,
+        letter_id: _builtins.bytes = ...,
+        released_ms: _builtins.int = ...,
+        letters: _builtins.bytes = ...,
+        place: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "letter_id", b"letter_id", "letters", b"letters", "parked_ms", b"parked_ms", "place", b"place", "released_ms", b"released_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupPark: _TypeAlias = GroupPark  # noqa: Y015
 
 @_typing.final
 class GroupLostPeriod(_message.Message):

@@ -38,6 +38,8 @@ class JoinRequest:
     member_since_ms: int = 0
     """When the group that this member first joined was created; 0 for a new member."""
     ordered: bool | None = None
+    by_key: bool = False
+    """Counts only if ``ordered`` is False."""
     ack_wait_ms: int | None = None
     max_attempts: int | None = None
     dead_letters: str | None = None

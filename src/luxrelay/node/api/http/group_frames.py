@@ -61,6 +61,7 @@ _ERROR: Final = string(ERROR_CHARS_MAX, f"texts of {ERROR_CHARS_MAX} characters 
 _ERRORS: Final = mapping(_CONTENT_ID, _ERROR, REPORTED_MAX, "content ids")
 _SETTINGS: Final = {
     "ordered": "ordered",
+    "by_key": "ordered",
     "ack_wait_ms": "ackWaitMs",
     "max_attempts": "maxAttempts",
     "dead_letters": "deadLetters",

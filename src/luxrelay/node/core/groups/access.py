@@ -112,7 +112,10 @@ def _taken(record: GroupRecord) -> GatewayError:
 def settings_given(request: JoinRequest) -> dict[str, Any]:
     """Return the settings that a join names."""
     names = (each.name for each in fields(GroupSettings))
-    return {name: value for name in names if (value := getattr(request, name)) is not None}
+    given = {name: value for name in names if (value := getattr(request, name)) is not None}
+    if request.ordered is None:  # a member gives the two as one setting
+        del given["by_key"]
+    return given
 
 
 def settings_for(

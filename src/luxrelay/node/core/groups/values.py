@@ -29,7 +29,9 @@ class GroupSettings:
     dead_letters: str = ""
     """Their topic. Without one they stay in the group, and are retried every ``ack_wait_ms``."""
     ids_per_sender: bool = False
-    """Messages of different senders are different jobs, also if they have the same id."""
+    """Messages of different senders are different jobs, also if they have the same id or key."""
+    by_key: bool = False
+    """A key's next record is delivered only after the one before it; never with ``ordered``."""
 
 
 GroupKey = tuple[str, str]
@@ -189,6 +191,7 @@ class GroupStatus:
     max_attempts: int
     dead_letters: str
     ids_per_sender: bool = False
+    by_key: bool = False
     duplicates: int = 0
     """Messages that were finished undelivered because of their id, since the relay's start."""
     totals: Totals = Totals()  # noqa: RUF009  immutable

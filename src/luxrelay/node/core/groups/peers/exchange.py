@@ -238,6 +238,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
             max_attempts=state.max_attempts,
             dead_letters=state.dead_letters,
             ids_per_sender=state.ids_per_sender,
+            by_key=state.by_key and not state.ordered,
         ),
         created_ms=state.created_ms,
         latest=state.latest,

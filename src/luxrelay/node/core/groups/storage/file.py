@@ -51,6 +51,7 @@ TABLE_SUFFIX: Final = ".waiting"
 DELETED_FILE: Final = "deleted.json"
 RETRIED_FILE: Final = "retried.json"
 _VERSION: Final = 1
+_LATER_SETTINGS: Final = "ids_per_sender", "by_key"
 _LOG_BYTES_MIN: Final = 256 * 1024
 """The lines may grow to this size, or to that of the snapshot."""
 _FILE_BYTES_MAX: Final = 1024 * 1024 * 1024
@@ -111,7 +112,7 @@ class GroupFile:
         self._free_bytes = 0
         group = asdict(saved.record)
         added = {name: group.pop(name) for name in ("generation", "configured_ms")}
-        added["ids_per_sender"] = group["settings"].pop("ids_per_sender")
+        added |= {name: group["settings"].pop(name) for name in _LATER_SETTINGS}
         value = {"version": _VERSION, "group": group, **added, **_progress(saved)}
         snapshot = json.dumps(value).encode()
         make_folder(self.path.parent)
@@ -154,7 +155,7 @@ def read_group(path: Path) -> SavedGroup:
         _check_version(snapshot, path)
         states = [snapshot, *map(json.loads, log_records(lines, log_seed(first)))]
         group, last = snapshot["group"], states[-1]
-        settings = group["settings"] | {"ids_per_sender": bool(snapshot.get("ids_per_sender"))}
+        settings = group["settings"] | {x: bool(snapshot.get(x)) for x in _LATER_SETTINGS}
         lanes = {
             name: (lane, state.get("details", {}).get(name, {}))
             for state in states
