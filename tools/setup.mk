@@ -67,7 +67,7 @@ $(JS)/node_modules/.package-lock.json: $(JS)/package.json $(JS)/package-lock.jso
 	@command -v npm >/dev/null 2>&1 || { echo "the TypeScript client needs Node 26 or later with npm"; exit 1; }
 	cd $(JS) && npm ci --ignore-scripts --loglevel=error
 
-$(STAMPS)/npm: $(JS)/node_modules/.package-lock.json $(wildcard $(JS)/src/*.ts $(JS)/src/*/*.ts $(JS)/scripts/build.js $(JS)/tsconfig.json $(JS)/README.md) $(if $(wildcard dist/luxrelay-*.tgz),,.no-npm-package)
+$(STAMPS)/npm: $(JS)/node_modules/.package-lock.json $(wildcard $(JS)/src/*.ts $(JS)/src/*/*.ts $(JS)/scripts/*.js $(JS)/tsconfig.json $(JS)/README.md) $(if $(wildcard dist/luxrelay-*.tgz),,.no-npm-package)
 	@mkdir -p $(STAMPS) dist && rm -f dist/luxrelay-*.tgz
 	cd $(JS) && npm pack --silent --ignore-scripts=false --pack-destination '$(CURDIR)/dist'
 	@touch $@

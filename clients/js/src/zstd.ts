@@ -1,32 +1,29 @@
 /**
  * Zstandard for pages, which expand packs and never compress one.
  *
- * The decoder is libzstd as WebAssembly. Where a Content Security Policy forbids that, one in JavaScript takes its
- * place. It writes into a buffer of the same size, but a crafted frame can keep it busy for long.
+ * The decoder is libzstd, translated into JavaScript. So no Content Security Policy forbids it, and unlike the
+ * decoders that are written in JavaScript it stops at the size that a pack states.
  */
 
-import { decompress } from "fzstd";
+let libzstd: typeof import("#libzstd") | undefined;
 
-let decode = (frame: Uint8Array, size: number): Uint8Array => decompress(frame, new Uint8Array(size));
-let loading: Promise<void> | undefined;
-
-async function loadLibzstd(): Promise<void> {
-  const decoder = new (await import("zstddec")).ZSTDDecoder();
-  await decoder.init();
-  decode = (frame, size) => decoder.decode(frame, size);
+/** Resolves once `expand` may be called. */
+export async function loadDecoder(): Promise<void> {
+  libzstd ??= await import("#libzstd");
 }
 
-/** Resolves once `expand` has the best decoder that this page may run. */
-export function loadDecoder(): Promise<void> {
-  return (loading ??= loadLibzstd().catch(() => undefined));
-}
-
-/** Returns up to `size` bytes of the content of a frame; fewer, or undefined, if it is malformed. */
+/** Returns up to `size` bytes of the content of a frame; undefined if it is malformed or has more. */
 export function expand(frame: Uint8Array, size: number): Uint8Array | undefined {
+  // Undefined would turn a pack into a plain payload.
+  if (!libzstd) throw new Error("the decoder is not loaded");
+  const source = libzstd.malloc(frame.length + size);
+  const target = source + frame.length;
   try {
-    return decode(frame, size);
-  } catch {
-    return undefined;
+    new Uint8Array(libzstd.memory.buffer).set(frame, source);
+    const result = libzstd.ZSTD_decompress(target, size, source, frame.length);
+    return libzstd.ZSTD_isError(result) ? undefined : new Uint8Array(libzstd.memory.buffer, target, result).slice();
+  } finally {
+    libzstd.free(source);
   }
 }
 

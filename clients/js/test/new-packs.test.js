@@ -3,10 +3,12 @@ import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 
+import { isOneFrame } from "../dist/blob/body.js";
 import { PACK_BYTES_MAX, packHead, packOf, rowsOf } from "../dist/blob/pack.js";
 import { Inbox } from "../dist/inbox.js";
 import { Client } from "../dist/node.js";
-import { a, direct, keyNumber, numbered, put, signedPack, take, topicOf } from "./support.js";
+import * as pageZstd from "../dist/zstd.js";
+import { a, direct, keyNumber, Network, numbered, openSubscriber, put, signedPack, take, topicOf } from "./support.js";
 
 const line = (n) => JSON.stringify({ order: n, customer: `c${(n * 7919) % 1000}`, status: "shipped" }).padEnd(130);
 const shown = ({ text, id, key, attributes }) => ({ text, id, key, attributes });
@@ -95,21 +97,52 @@ test("the size of a compressed pack is rounded, and no less than a sixteenth of 
   assert.equal(packHead(blob.subarray(0, 49_000)), undefined);
 });
 
-for (const allowsWasm of [true, false]) {
-  test(`the page's bundle reads compressed packs ${allowsWasm ? "with" : "without"} WebAssembly`, async (t) => {
-    const texts = numbered(1000).map((_, n) => line(n));
-    await put(a, signedPack(t, keyNumber(1), 1, texts, 2));
-    const refuse = () => Promise.reject(new WebAssembly.CompileError("the page's policy forbids it"));
-    const { mock } = t.mock.method(WebAssembly, "instantiate", allowsWasm ? undefined : refuse);
-    const page = await import(`../dist/luxrelay.min.js?${allowsWasm}`);
-    const client = new page.Client(page.connect(a.url, a.token, { timeoutMs: 60_000, connectMs: 60_000 }));
-    t.after(() => client.close());
+test("the page's bundle reads compressed packs without WebAssembly", async (t) => {
+  const texts = numbered(1000).map((_, n) => line(n));
+  await put(a, signedPack(t, keyNumber(1), 1, texts, 2));
+  const { mock } = t.mock.method(WebAssembly, "instantiate");
+  const page = await import("../dist/luxrelay.min.js");
+  const client = new page.Client(page.connect(a.url, a.token, { timeoutMs: 60_000, connectMs: 60_000 }));
+  t.after(() => client.close());
 
-    assert.deepEqual(await take(await client.subscribe(topicOf(t)), texts.length), texts);
-    assert.equal((await client.history(topicOf(t))).messages.at(-1).text, texts.at(-1));
-    assert.equal(mock.callCount(), 1);
-  });
-}
+  assert.deepEqual(await take(await client.subscribe(topicOf(t)), texts.length), texts);
+  assert.equal((await client.history(topicOf(t))).messages.at(-1).text, texts.at(-1));
+  assert.equal(mock.callCount(), 0);
+});
+
+test("a page refuses a small frame that would expand to gigabytes", async () => {
+  const size = 200_000;
+  const rawBlock = [8 << 3, 0, 0, ...Array(8).fill(65)];
+  // No literals, and 24,000 sequences of 65,539 bytes. Its tables have one symbol each, so only the lengths take bits.
+  const sequences = [0, 0x80 | (24_000 >> 8), 24_000 & 255, 0x54, 0, 0, 52, ...Array(48_000).fill(0), 1];
+  const last = Buffer.alloc(3);
+  last.writeUIntLE((sequences.length << 3) | 5, 0, 3);
+  const head = Buffer.from("28b52ffda000000000", "hex");
+  head.writeUInt32LE(size, 5);
+  const frame = Uint8Array.from([...head, ...rawBlock, ...last, ...sequences]);
+  assert.ok(isOneFrame(frame, size));
+
+  await pageZstd.loadDecoder();
+
+  assert.equal(pageZstd.expand(frame, size), undefined);
+});
+
+test("a relay sends a subscriber that does not read only so many records, however well they compress", async (t) => {
+  const texts = Array(4096).fill("");
+  const packs = numbered(40).map((_, n) => signedPack(t, keyNumber(1), n + 1, texts, 2));
+  await put(a, ...packs);
+  const network = new Network();
+  let arrivedBytes = 0;
+  network.onFrame = (frame) => ((arrivedBytes += frame.byteLength ?? 0), [frame]);
+  const subscriber = await openSubscriber(t, { relay: network.connect([a]) });
+
+  await take(subscriber, 1);
+  await new Client(direct(a)).history(topicOf(t), { limit: 1 });
+
+  assert.ok(40 * packs[0].payload.length < 2 ** 20, "by their bytes, all would fit the first credit");
+  assert.ok(arrivedBytes < 9 * packs[0].payload.length, `${arrivedBytes / packs[0].payload.length} packs`);
+  await take(subscriber, 40 * 4096 - 1);
+});
 
 test("a subscriber reads ahead by records, not by packs", (t) => {
   const inbox = new Inbox(t.signal);

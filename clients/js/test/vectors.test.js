@@ -190,7 +190,7 @@ test("second signatures and excerpts of format 2", () => {
   }
 });
 
-test("a page's decoders expand what Node's does, and libzstd refuses the same", async () => {
+test("a page's decoder expands what Node's does, and refuses the same", async () => {
   const blobs = casesOf("records").flatMap(({ given }) => (given.blob ? [fromHex(given.blob)] : []));
   const bodies = blobs.map((blob) => packHead(blob)?.body).filter((body) => body?.isCompressed);
   const tablesBy = ({ expand }, some) =>
@@ -202,7 +202,6 @@ test("a page's decoders expand what Node's does, and libzstd refuses the same", 
   const valid = bodies.filter((_, index) => tables[index]);
   assert.ok(valid.length > 1 && valid.length < bodies.length);
 
-  assert.deepEqual(tablesBy(pageZstd, valid), tables.filter(Boolean));
   await pageZstd.loadDecoder();
   assert.deepEqual(tablesBy(pageZstd, bodies), tables);
 });
