@@ -22,11 +22,14 @@ import anyio.lowlevel
 
 from luxrelay.base.foreign import describe_at
 from luxrelay.bus.model.groups import WINDOW_MAX
-from luxrelay.client.core.activity import LOG
+from luxrelay.client.core.activity import LOG, Receiving
 from luxrelay.client.core.groups.job import Job
+from luxrelay.client.core.groups.member import GroupMember
 from luxrelay.client.core.message import DONE, TopicMessage
 from luxrelay.client.core.requests.envelopes import Request
+from luxrelay.client.core.subscriptions.open_pack import RETURNED
 from luxrelay.client.group import Group, milliseconds
+from luxrelay.client.io.forks import THIS_THREAD
 from luxrelay.client.responder import AsyncResponder, Responder
 from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
 from luxrelay.errors import ClientArgumentError, PublishError, RequestFailedError
@@ -34,6 +37,8 @@ from luxrelay.errors import ClientArgumentError, PublishError, RequestFailedErro
 _LOOK_S: Final = 0.1
 """How often a stop is looked for; a signal handler can safely do no more than set a flag."""
 _RECEIVE_S: Final = 0.25
+_BUSY_S: Final = 0.001
+"""How long handlers that never wait may keep other tasks from running."""
 _SLOW_STOP_S: Final = 10.0
 """A stop that waits longer for a handler says so, before a supervisor kills it after 30 s."""
 ABANDONED_MAX: Final = 100
@@ -171,10 +176,12 @@ class JobRules(NamedTuple):
         self.fail_and_log(job, f"the handler ran longer than {self.timeout_s:g} s")
 
 
-class _Attempt(NamedTuple):
-    job: TopicMessage
-    began: float
-    abandon: Callable[[], None]
+type _Abandon = Callable[[], None]
+"""Called by the supervisor at a handler's time limit."""
+
+
+type _TakeReady = Callable[[Receiving], TopicMessage | None]
+"""Returns a job that has arrived, without the checks and the waits of ``receive``."""
 
 
 class _Running:
@@ -185,37 +192,44 @@ class _Running:
     ) -> None:
         self._ack_wait_s, self._rules, self._run = ack_wait_s, rules, run
         self._warn_at: float | None = None
-        self._attempts: dict[int, _Attempt] = {}
+        self._attempts: dict[int, tuple[TopicMessage, float, _Abandon]] = {}
+        """Each with the time at which it began."""
         self._ending = threading.Lock()
         """So that no handler is abandoned after its thread has gone on to the next job."""
         self._reported_at = 0.0
 
-    @contextmanager
-    def job(self, job: TopicMessage, abandon: Callable[[], None]) -> Iterator[None]:
-        """Settle a job by how the block ends, unless the handler or the time limit has.
-
-        At that limit the supervisor calls ``abandon``.
-        """
+    def begin(self, job: TopicMessage, abandon: _Abandon) -> float:
+        """Return the time at which a handler gets a job; `finish` or `fail` must follow."""
         began = time.monotonic()
-        self._attempts[id(job)] = _Attempt(job, began, abandon)
+        self._attempts[id(job)] = job, began, abandon
+        return began
+
+    def finish(self, job: TopicMessage, began: float) -> None:
+        """Acknowledge a job, unless the handler or the time limit has settled it."""
+        is_in_time = time.monotonic() - began < self._rules.timeout_s
+        was_running = self._end(job)
+        if is_in_time:
+            job.ack()
+        elif was_running:  # a blocked event loop has kept the supervisor out
+            self._rules.time_out(job)
+
+    def fail(self, job: TopicMessage, raised: BaseException) -> None:
+        """Fail a job whose handler has raised; raise again what concerns more than the job."""
         try:
-            yield
-        except _NotRunError:
-            raise
-        except MayBeStopError as doubt:
-            self._fail_unless_stopped(job, *doubt.args)
-        except Exception as raised:  # noqa: BLE001 - the application's, and only this job's
+            if isinstance(raised, _NotRunError) or not isinstance(raised, Exception):
+                raise raised
+            if isinstance(raised, MayBeStopError):
+                self._fail_unless_stopped(job, *raised.args)
+                return
             error = _original(raised)
             LOG.error(_FAILED, job.attempt, job.header.content_id.hex(), job.topic, exc_info=error)
             self._rules.fail(job, describe_at(error))  # its text may hold secrets, and is stored
-        else:
-            if time.monotonic() - began < self._rules.timeout_s:
-                job.ack()
-            elif id(job) in self._attempts:  # a blocked event loop has kept the supervisor out
-                self._rules.time_out(job)
         finally:
-            with self._ending:
-                self._attempts.pop(id(job), None)
+            self._end(job)
+
+    def _end(self, job: TopicMessage) -> bool:
+        with self._ending:
+            return self._attempts.pop(id(job), None) is not None
 
     def _fail_unless_stopped(self, job: TopicMessage, error: str, wait_s: float) -> None:
         until = time.monotonic() + wait_s
@@ -237,7 +251,7 @@ class _Running:
                     del self._attempts[id(job)]
                     self._rules.time_out(job)
                     abandon()
-        due = [x.job for x in list(self._attempts.values()) if now - x.began >= every_s]
+        due = [job for job, began, _ in list(self._attempts.values()) if now - began >= every_s]
         if now >= self._reported_at + every_s and due:
             self._reported_at = now
             for job in due:
@@ -251,7 +265,7 @@ class _Running:
             self._warn_at = now + _SLOW_STOP_S
         elif now >= self._warn_at and (attempts := list(self._attempts.values())):
             self._warn_at = math.inf
-            job, began, _ = min(attempts, key=lambda each: each.began)
+            job, began, _ = min(attempts, key=lambda each: each[1])
             LOG.warning(
                 "the worker is stopping, but message %d of %s has been running for %d s; "
                 "a second SIGTERM or Ctrl-C does not wait for it",
@@ -319,6 +333,13 @@ def _never_awaits(handler: Any) -> bool:
     return not (is_lambda or any(map(inspect.iscoroutinefunction, forms)))
 
 
+def _taker(jobs: AsyncSubscriber) -> _TakeReady:
+    member = jobs._reader  # noqa: SLF001
+    assert isinstance(member, GroupMember)
+    member.widen()
+    return member.take_here
+
+
 def checked_group(group: Group | str) -> Group:
     """Return a group; None, which `subscribe` would take for no group, is refused."""
     return group if isinstance(group, Group) else Group(group)
@@ -350,7 +371,9 @@ def _called[Item](handler: Callable[[Item], Any], item: Item, run: WorkerRun) ->
         raise
     except BaseException as error:  # the handler's own: no signal is raised in this thread
         raise _escaped(error, run) from error
-    if inspect.isawaitable(result := _outcome(result)):  # its work would never be done
+    if result is not None and inspect.isawaitable(
+        result := _outcome(result)
+    ):  # its work would never be done
         getattr(result, "close", lambda: None)()
         raise _needs_a_loop()
     return result
@@ -362,12 +385,16 @@ def work(
     """Handle jobs until the run ends."""
     running = _Running(lambda: jobs.ack_wait_s, rules, run)
 
-    def handle(job: TopicMessage) -> None:
-        with running.job(job, partial(threads.replace, threading.current_thread())):
+    def handle(job: TopicMessage, abandon: _Abandon) -> None:
+        began = running.begin(job, abandon)
+        try:
             _called(handler, job, run)
+        except BaseException as error:  # noqa: BLE001 - `fail` raises what is not the job's
+            running.fail(job, error)
+        else:
+            running.finish(job, began)
 
-    threads = _Threads(jobs, handle, run)
-    threads.run(running.supervise)
+    _Threads(jobs, handle, run, _taker(jobs._running)).run(running.supervise)  # noqa: SLF001
 
 
 def serve(
@@ -375,7 +402,7 @@ def serve(
 ) -> None:
     """Answer requests until the run ends."""
 
-    def handle(request: Request) -> None:
+    def handle(request: Request, _: _Abandon) -> None:
         with _reply_may_fail(topic):
             try:
                 answer = _called(handler, request, run)
@@ -402,8 +429,13 @@ class _Threads:
     """The threads of a blocking worker; all methods but `_work` run in the supervising thread."""
 
     def __init__(
-        self, source: Subscriber | Responder, handle: Callable[[Any], None], run: WorkerRun
+        self,
+        source: Subscriber | Responder,
+        handle: Callable[[Any, _Abandon], None],
+        run: WorkerRun,
+        take_ready: _TakeReady = lambda _: None,
     ) -> None:
+        self._take_ready = take_ready
         self._source, self._handle, self._run = source, handle, run
         self._turn = threading.Lock()
         self._active: set[threading.Thread] = set()
@@ -446,13 +478,18 @@ class _Threads:
             time.sleep(look())
 
     def _work(self) -> None:
+        run, thread, token = self._run, threading.current_thread(), THIS_THREAD.token
+        abandon = partial(self.replace, thread)
         try:
-            while threading.current_thread() in self._active:
-                with self._turn:
-                    item = _next(self._source, self._run)
+            while thread in self._active and run.goes_on:
+                # A child that a handler has forked gets the error of ``receive``.
+                item: object = self._take_ready(RETURNED) if THIS_THREAD.token is token else None
+                if item is None:
+                    with self._turn:
+                        item = _next(self._source, run)
                 if item is None:
                     return
-                self._handle(item)
+                self._handle(item, abandon)
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
             self._run.fail(error)
 
@@ -493,11 +530,21 @@ async def work_async(
         )
     running = _Running(lambda: jobs.ack_wait_s, rules, run)
 
-    async def handle(job: TopicMessage) -> None:
-        with anyio.CancelScope() as scope, running.job(job, scope.cancel):
+    async def handle(job: TopicMessage, cancel: _Abandon = lambda: None) -> None:
+        began = running.begin(job, cancel)
+        try:
             await _awaited(handler, job, run)
+        except BaseException as error:  # noqa: BLE001 - `fail` raises what is not the job's
+            running.fail(job, error)
+        else:
+            running.finish(job, began)
 
-    await _in_tasks(jobs, handle, run, running.supervise)
+    async def handle_in_time(job: TopicMessage) -> None:
+        with anyio.CancelScope() as scope:
+            await handle(job, scope.cancel)
+
+    each = handle_in_time if rules.timeout_s < math.inf else handle
+    await _in_tasks(jobs, each, run, running.supervise, _taker(jobs))
 
 
 async def serve_async(
@@ -522,22 +569,34 @@ async def serve_async(
     await _in_tasks(service, handle, run, lambda: _LOOK_S)
 
 
+async def _next_in_turn(
+    source: AsyncSubscriber | AsyncResponder, run: WorkerRun, turn: anyio.Lock
+) -> TopicMessage | Request | None:
+    async with turn:
+        item = None
+        while item is None and run.goes_on and not source._closed:  # noqa: SLF001
+            item = await source.receive(_RECEIVE_S)
+        return item
+
+
 async def _in_tasks(
     source: AsyncSubscriber | AsyncResponder,
     handle: Callable[[Any], Awaitable[None]],
     run: WorkerRun,
     look: Callable[[], float],
+    take_ready: _TakeReady = lambda _: None,
 ) -> None:
-    turn, left = anyio.Lock(), run.concurrency
+    turn, left, busy_until = anyio.Lock(), run.concurrency, 0.0
 
     async def take_and_handle() -> None:
-        nonlocal left
+        nonlocal left, busy_until
         try:
-            while True:
-                async with turn:
-                    item = None
-                    while item is None and run.goes_on and not source._closed:  # noqa: SLF001
-                        item = await source.receive(_RECEIVE_S)
+            while run.goes_on:
+                if time.monotonic() >= busy_until:
+                    await anyio.lowlevel.checkpoint()
+                    busy_until = time.monotonic() + _BUSY_S
+                    continue
+                item = take_ready(RETURNED) or await _next_in_turn(source, run, turn)
                 if item is None or not run.goes_on:
                     return
                 await handle(item)

@@ -658,8 +658,9 @@ def test_invalid_frames_are_refused_by_name(relay: Relay) -> None:
     socket = relay.socket()
     reports: list[dict[str, Any]] = [
         {"ack": ["00"]}, {"ack": ["00" * 32] * 4097}, {"nak": []}, {"release": {"00" * 32: -1}},
-        {"window": 257}, {"id": "1"}, {"more": 1}, {"progress": 1}, {"reject": [1]},
-        {"errors": {"00" * 32: "x" * 201}},
+        {"window": 513}, {"id": "1"}, {"more": 1}, {"progress": 1}, {"reject": [1]},
+        {"errors": {"00" * 32: "x" * 201}}, {"ackRecords": {"00" * 32: "-1"}},
+        {"ackRecords": {"00" * 32: "f" * 1024, "11" * 32: "1"}},
     ]  # fmt: skip
     for report in reports:
         socket.send(type="report", **report)

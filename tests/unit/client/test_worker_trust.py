@@ -124,7 +124,7 @@ async def test_a_record_that_its_pack_lacks_is_a_forgery():
         async def open_stream(self, request):
             stream = await super().open_stream(request)
             news = stream.news
-            stream.news = lambda: [JobDelivered(each.message, 1, 2) for each in news()]
+            stream.news = lambda: [JobDelivered(each.message, 1, [2]) for each in news()]
             return stream
 
     put(relays := [Relay()], message(pack([(b"a", b""), (b"b", b"")])))

@@ -2,10 +2,11 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import record_id
 
 GROUP_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -16,9 +17,11 @@ MEMBER_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 REQUEST_LINE: Final = re.compile(rb"REQ1 ([0-9a-f]{32}) ([0-9]{1,16})\n")
 """Begins the payload of a request: its id, and its deadline in Unix milliseconds."""
 WINDOW_MAX: Final = 256
-"""Most unacknowledged messages of one member."""
+"""Most messages that one member works on; also its largest window at a relay of 0.8.0."""
+WIDE_WINDOW_MAX: Final = 512
+"""The largest window at a relay that offers runs. A group's default limit has room for two."""
 REPORTED_MAX: Final = 4096
-"""Most messages in each list of one `MemberReport`."""
+"""Most messages in each list of one `MemberReport`, and records in its ``ack_records``."""
 ACK_WAIT_MS_MIN: Final = 100
 WAIT_MS_MAX: Final = 86_400_000
 """Longest acknowledgement timeout, and longest delay before a retry."""
@@ -74,6 +77,15 @@ class MemberReport:
     """How many `Gap` and `Missed` it has got on this connection; None if it does not count."""
     records: bool = False
     """From now on, this connection takes the records of a pack as jobs of their own."""
+    ack_records: Mapping[ContentId, int] = field(default_factory=dict)
+    """Like ``ack``: for each of some packs, a number whose bit ``i`` stands for record ``i``."""
+
+    def without_runs(self) -> MemberReport:
+        """Return it for a relay of 0.8.0."""
+        packs = self.ack_records.items()
+        records = (id_of_job(pack_id, x) for pack_id, bits in packs for x in indexes_of(bits))
+        window = self.window and min(self.window, WINDOW_MAX)
+        return replace(self, ack=[*self.ack, *records], ack_records={}, window=window)
 
 
 def id_of_job(content_id: ContentId, record: int | None) -> ContentId:

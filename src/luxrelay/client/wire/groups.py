@@ -1,13 +1,14 @@
 """The frames of a group's member."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Any, Final
 
 from luxrelay.base.parsing.text import clean
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus.model.groups import WINDOW_MAX, Blocked, JoinRequest, MemberReport, id_of_job
+from luxrelay.bus.model.groups import WIDE_WINDOW_MAX, Blocked, JoinRequest, MemberReport, id_of_job
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.client.values import Checks, Message
 from luxrelay.client.wire.events import EventDecoder, GroupEvent, StreamEvent
@@ -31,6 +32,8 @@ class Joined(GroupEvent):
     """Rises with each reset and deletion of the group."""
     records: bool = False
     """The member may say that it takes the records of a pack as jobs."""
+    runs: bool = False
+    """It may report ``ack_records``, and a window of up to `WIDE_WINDOW_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,17 +60,12 @@ class GroupStalled(GroupEvent):
 
 @dataclass(slots=True, eq=False)
 class JobDelivered(GroupEvent):
-    """A message for this member; its blob may have to be fetched."""
+    """A message for this member, or records of it; its blob may have to be fetched."""
 
     message: Message
     attempt: int
-    record: int | None = None
-    """The index of one record of a pack; None for the whole message."""
-
-    @property
-    def content_id(self) -> ContentId:
-        """The id by which it is reported."""
-        return id_of_job(self.message.header.content_id, self.record)
+    records: Sequence[int | None] = _WHOLE
+    """The index of each record that is a job; None for the whole message."""
 
 
 def join_frame(request: JoinRequest) -> dict[str, Any]:
@@ -99,6 +97,7 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
         "sync": sync,
         "records": report.records,
         "ack": [each.hex() for each in report.ack],
+        "ackRecords": {each.hex(): f"{bits:x}" for each, bits in report.ack_records.items()},
         "nak": {each.hex(): delay_ms for each, delay_ms in report.nak.items()},
         "release": {each.hex(): delay_ms for each, delay_ms in report.release.items()},
         "progress": [each.hex() for each in report.progress],
@@ -120,14 +119,16 @@ class GroupDecoder(EventDecoder):
         self._records: dict[ContentId, list[int]] = {}
 
     def _delivered(self, messages: Sequence[Message]) -> Sequence[StreamEvent]:
-        jobs = [
-            JobDelivered(message, 1, record)
-            for message in messages
-            for record in self._records.pop(message.header.content_id, _WHOLE)
-        ]
-        for job in jobs if self._attempts else ():
-            job.attempt = self._attempts.pop(job.content_id, 1)
-        return jobs
+        return [job for message in messages for job in self._jobs_of(message)]
+
+    def _jobs_of(self, message: Message) -> Iterator[JobDelivered]:
+        content_id = message.header.content_id
+        records = self._records.pop(content_id, _WHOLE)
+        if not self._attempts:
+            yield JobDelivered(message, 1, records)
+            return
+        by_attempt = groupby(records, lambda x: self._attempts.pop(id_of_job(content_id, x), 1))
+        yield from (JobDelivered(message, attempt, list(own)) for attempt, own in by_attempt)
 
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         match value["type"]:
@@ -135,8 +136,8 @@ class GroupDecoder(EventDecoder):
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
                 most, generation = int(value["maxAttempts"]), int(value["generation"])
-                records = value.get("records") is True
-                return Joined(*numbers, most, letters, previous, generation, records)
+                offers = value.get("records") is True, value.get("runs") is True
+                return Joined(*numbers, most, letters, previous, generation, *offers)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":
@@ -156,7 +157,9 @@ class GroupDecoder(EventDecoder):
 
 
 def _indexes(values: Sequence[Any]) -> list[int]:
-    if len(values) > WINDOW_MAX or not all(type(x) is int and 0 <= x < RECORDS_MAX for x in values):
+    if len(values) > WIDE_WINDOW_MAX or set(map(type, values)) != {int}:
+        raise ValueError("the indexes of records are too many, or no numbers")
+    if min(values) < 0 or max(values) >= RECORDS_MAX:
         raise ValueError("the indexes of records are out of range")
     return list(values)
 

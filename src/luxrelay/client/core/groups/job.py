@@ -2,15 +2,16 @@
 
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from luxrelay.base.parsing.text import clean
-from luxrelay.bus import ContentId
 from luxrelay.bus.model.groups import ERROR_CHARS_MAX
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.groups.queued import QueuedJob
 from luxrelay.client.core.message import DONE, BoundMessage
 from luxrelay.client.group import milliseconds
+
+_fill: Final = object.__setattr__
 
 
 @dataclass(slots=True, eq=False)
@@ -18,9 +19,12 @@ class Held:
     """A delivery that the application was given."""
 
     delivered: QueuedJob
-    content_id: ContentId
     receiving: Receiving
     settled: bool = False
+
+
+class Lease:
+    """Lives as long as the application refers to a job; many share one."""
 
 
 class _Settler(Protocol):
@@ -42,14 +46,15 @@ class _Settler(Protocol):
 class Job(BoundMessage):
     """Its methods may be called in any thread."""
 
-    __slots__ = ("_held", "_member")
+    __slots__ = ("_held", "_lease", "_member")
     _held: Held
     _member: _Settler
 
-    def belongs_to(self, member: _Settler, held: Held) -> None:
+    def belongs_to(self, member: _Settler, held: Held, lease: Lease) -> None:
         """Name the delivery that it settles."""
-        object.__setattr__(self, "_member", member)
-        object.__setattr__(self, "_held", held)
+        _fill(self, "_member", member)
+        _fill(self, "_held", held)
+        _fill(self, "_lease", lease)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
         """See `TopicMessage.ack`."""

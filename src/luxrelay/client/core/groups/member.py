@@ -22,18 +22,26 @@ acknowledged, so the relay delivers it again.
 
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import repeat
 from typing import Any, Final, NoReturn
-from weakref import WeakValueDictionary
+from weakref import WeakSet, ref
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.crypto.kzg_blob import unverifiable
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import ERROR_CHARS_MAX, WINDOW_MAX, JoinRequest, member_name
+from luxrelay.bus.model.groups import (
+    ERROR_CHARS_MAX,
+    WIDE_WINDOW_MAX,
+    WINDOW_MAX,
+    JoinRequest,
+    id_of_job,
+    member_name,
+)
 from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.client.core.activity import (
     LOG,
@@ -48,17 +56,17 @@ from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.event_log import summarize
 from luxrelay.client.core.firms import RelayMemory
 from luxrelay.client.core.groups.connector import GroupConnector, JoinedStream
-from luxrelay.client.core.groups.job import Held, Job
+from luxrelay.client.core.groups.job import Held, Job, Lease
 from luxrelay.client.core.groups.prefetch import Prefetch
-from luxrelay.client.core.groups.queued import KeptPacks, QueuedJob
+from luxrelay.client.core.groups.queued import JobKey, KeptPacks, QueuedJob
 from luxrelay.client.core.groups.reports import FailedJob, Reports, drain
 from luxrelay.client.core.groups.state import MemberPhase, MemberState
-from luxrelay.client.core.message import TopicMessage
+from luxrelay.client.core.message import MessageSource, TopicMessage
 from luxrelay.client.core.owners.check import OwnerCheck
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.topics import Topics
 from luxrelay.client.group import Group, milliseconds
-from luxrelay.client.values import Event, Reconnected
+from luxrelay.client.values import Event, Message, Reconnected
 from luxrelay.client.wire.events import StreamEvent
 from luxrelay.client.wire.groups import GroupStalled, JobDelivered, Revoked, Saved
 from luxrelay.errors import (
@@ -124,11 +132,18 @@ class GroupMember(Activity):
         self._queue: deque[QueuedJob] = deque()
         self._packs = KeptPacks()
         self._records_per_job = 1
-        self._held: dict[ContentId, Held] = {}
-        self.jobs: WeakValueDictionary[int, Job] = WeakValueDictionary()
-        """Those that the application still refers to."""
-        self.state = MemberState(core.runtime.monotonic)
-        self._prefetch = Prefetch(core.runtime.monotonic)
+        self._is_wide = not in_flight_max
+        self._held: dict[JobKey, Held] = {}
+        self._last_call = Receiving()
+        """The last that has taken a message."""
+        self.jobs = WeakSet[Lease]()
+        """Not empty while the application refers to a job."""
+        self._lease: Callable[[], Lease | None] = lambda: None
+        self._monotonic = core.runtime.monotonic
+        self.state = MemberState()
+        self._prefetch = Prefetch()
+        self._linger_until = math.inf
+        """When the acknowledgements are sent that have come by then."""
         self._reports = Reports()
         self.ack_wait_s = WAIT_S
         """The group's, once it is joined."""
@@ -173,7 +188,7 @@ class GroupMember(Activity):
         state.waiting += 1
         try:
             await self._runtime.sleep(0)
-            if (taken := self._next(receiving)) is None:  # else there is no wait, so no timer
+            if (taken := self._next(receiving, self._monotonic())) is None:  # else no timer
                 self._wake()  # the next payload may have to be fetched
                 taken = await self._wait_for_next(timeout_s, receiving)
             if taken is None:
@@ -183,14 +198,14 @@ class GroupMember(Activity):
             return taken
         finally:
             state.waiting -= 1
-            state.returned()
+            state.returned_at = self._monotonic()
 
     async def _wait_for_next(
         self, timeout_s: float | None, receiving: Receiving
     ) -> TopicMessage | None:
         with self._runtime.timeout(timeout_s):
             while self.state.phase is not MemberPhase.CLOSING and not self.closed:
-                if (taken := self._next(receiving)) is not None:
+                if (taken := self._next(receiving, self._monotonic())) is not None:
                     return taken
                 await self._change()
         return None
@@ -200,15 +215,16 @@ class GroupMember(Activity):
 
     def take_here(self, receiving: Receiving) -> TopicMessage | None:
         """Do as `take` does if a message is ready; None if only the loop can."""
-        if self.state.phase is not MemberPhase.ACTIVE:
+        state, now = self.state, self._monotonic()
+        if state.phase is not MemberPhase.ACTIVE or not self._queue or self._last_call.raised:
             return None
-        if not self._queue or self._unreceived() or self._is_idle():
+        if now - state.returned_at >= state.hold_s(self.ack_wait_s):
             return None
-        self._end_last_message()
-        return self._next(receiving)
+        self._end_last_message(now)
+        return self._next(receiving, now)
 
-    def _next(self, receiving: Receiving) -> TopicMessage | None:
-        if receiving.raised or (self._in_flight_max and len(self._held) >= self._in_flight_max):
+    def _next(self, receiving: Receiving, now: float) -> TopicMessage | None:
+        if receiving.raised or 0 < self._in_flight_max <= len(self._held):
             return None
         try:
             taken = self._queue.popleft()
@@ -217,33 +233,37 @@ class GroupMember(Activity):
         if (source := taken.source) is None:
             self._queue.appendleft(taken)
             return None
-        held = self._held[taken.content_id] = Held(taken, taken.content_id, receiving)
-        self._records_per_job = taken.whole_records or 1
-        self.state.returned()
-        self._prefetch.start()
-        kind = Job if self._in_flight_max else TopicMessage
-        index = taken.turn if taken.record is None else taken.record
-        job = source.message(index, kind, taken.message.late, taken.attempt)
-        if isinstance(job, Job):
-            job.belongs_to(self, held)
-            self.jobs[id(job)] = job
+        self._last_call = receiving
+        held = self._held[taken.key] = Held(taken, receiving)
+        self.state.returned_at = self._prefetch.started_at = now
+        if (index := taken.key[1]) is None:
+            index = taken.turn
+            self._records_per_job = taken.whole_records or 1
+        else:
+            self._records_per_job = 1
+        if not self._in_flight_max:
+            return source.message(index, TopicMessage, taken.message.late, taken.attempt)
+        job = source.message(index, Job, taken.message.late, taken.attempt)
+        job.belongs_to(self, held, self._lease() or self._new_lease())
         return job
+
+    def _new_lease(self) -> Lease:
+        self.jobs.add(lease := Lease())
+        self._lease = ref(lease)
+        return lease
 
     def handled(self) -> None:
         """Note that the application has done with the last message, or at least asks for more."""
         self._requeue_unreceived()
-        self._end_last_message()
-
-    def _unreceived(self) -> list[Held]:
-        return [each for each in list(self._held.values()) if each.receiving.raised]
+        self._end_last_message(self._monotonic())
 
     def _requeue_unreceived(self) -> None:
-        for held in self._unreceived():
-            self._held.pop(held.content_id, None)
+        for held in [each for each in list(self._held.values()) if each.receiving.raised]:
+            self._held.pop(held.delivered.key, None)
             self._queue.appendleft(held.delivered)
 
-    def _end_last_message(self) -> None:
-        self._prefetch.stop()
+    def _end_last_message(self, now: float) -> None:
+        self._prefetch.stop(now)
         if not self._in_flight_max:
             for held in list(self._held.values()):
                 self.finish(held)
@@ -253,21 +273,23 @@ class GroupMember(Activity):
         held.settled = True
         if self.closed:
             LOG.warning("a job of group %s was settled after closing, and runs again", self._name)
-        ours = self._held.get(held.content_id) is held
-        return ours and self._held.pop(held.content_id, None) is not None
+        key = held.delivered.key
+        return self._held.get(key) is held and self._held.pop(key, None) is not None
 
     def finish(self, held: Held) -> None:
         """Acknowledge a delivery; that counts also after its timeout."""
         if held.settled:
             return
-        if held.delivered.turn + 1 < held.delivered.whole_records:
+        job, reports = held.delivered, self._reports
+        if job.key[1] is None and job.turn + 1 < job.whole_records:
             self._queue_next_record(held)
             return
-        reports = self._reports
-        reports.acks.append(held.content_id)  # first, so that a new stream does not release it
+        reports.acks.append(job.key)  # first, so that a new stream does not release it
         self._settle(held)
         # The first starts the wait of `LINGER_S`, and half a window ends it.
-        if self.state.waiting or len(reports.acks) in {1, (reports.window + 1) // 2}:
+        count = len(reports.acks)
+        starts_wait = count == 1 and self._linger_until == math.inf
+        if self.state.waiting or starts_wait or count == (reports.window + 1) // 2:
             self._wake_from_thread()
 
     def _queue_next_record(self, held: Held) -> None:
@@ -277,7 +299,7 @@ class GroupMember(Activity):
         following = replace(held.delivered, turn=held.delivered.turn + 1)
         if (now := self._runtime.monotonic()) >= following.progress_at + self.ack_wait_s / 4:
             following.progress_at = now
-            self._reports.progress[held.content_id] = None
+            self._reports.progress[following.content_id] = None
         self._queue.appendleft(following)
         self._wake_from_thread()
 
@@ -287,19 +309,19 @@ class GroupMember(Activity):
             if held.delivered.whole_records:
                 which = f"record {held.delivered.turn} failed, and no later one of its pack ran"
                 error = f"{which}: {error}"[:ERROR_CHARS_MAX] if error else which
-            self._reports.failures.append(FailedJob(held.content_id, delay_ms, error))
+            self._reports.failures.append(FailedJob(held.delivered.content_id, delay_ms, error))
             self._wake_from_thread()
 
     def release(self, held: Held) -> None:
         """Give a message back without an attempt."""
         if not held.settled and self._settle(held):
-            self._reports.returned.append(held.content_id)
+            self._reports.returned.append(held.delivered.content_id)
             self._wake_from_thread()
 
     def progress(self, held: Held) -> None:
         """Have the timeout of a delivery started again."""
-        if self._held.get(held.content_id) is held:
-            self._reports.progress[held.content_id] = None
+        if self._held.get(held.delivered.key) is held:
+            self._reports.progress[held.delivered.content_id] = None
             self._wake_from_thread()
 
     def progress_of_all(self) -> None:
@@ -324,7 +346,7 @@ class GroupMember(Activity):
         if not self._held:
             hint = "call it once, after receive and instead of ack"
             raise ClientArgumentError("no message is unacknowledged", where="nak", hint=hint)
-        self._prefetch.stop()
+        self._prefetch.stop(self._monotonic())
         for held in list(self._held.values()):
             self.fail(held, delay_ms)
 
@@ -345,8 +367,8 @@ class GroupMember(Activity):
         for held in list(self._held.values()):
             if failed:
                 self.fail(held, 0)
-            elif self._held.pop(held.content_id, None):
-                self._reports.releases[held.content_id] = 0
+            elif self._held.pop(held.delivered.key, None):
+                self._reports.releases[held.delivered.content_id] = 0
         # Only on a connection does the relay learn that a returned job has not failed.
         reports = self._reports
         wait_s = _RESERVED_S if reports.has_unconfirmed_returns else _CLOSE_S
@@ -368,11 +390,8 @@ class GroupMember(Activity):
 
     # The window.
 
-    def _is_idle(self) -> bool:
-        return self.state.is_idle(self.ack_wait_s, has_jobs=bool(self._held))
-
     def _pause_if_idle(self) -> None:
-        if self._is_idle():
+        if self.state.is_idle(self._monotonic(), self.ack_wait_s, has_jobs=bool(self._held)):
             self._pause()
 
     def _pause(self) -> None:
@@ -395,15 +414,23 @@ class GroupMember(Activity):
             return 0
         ahead = self._prefetch.ahead // self._records_per_job
         if self._in_flight_max:
-            ahead = min(self._in_flight_max, len(self._held) + max(ahead, self.state.waiting))
-        return max(1, ahead)
+            ahead = len(self._held) + max(ahead, self.state.waiting)
+        most = self._in_flight_max or WINDOW_MAX
+        if self._prefetch.ahead > most and self._is_wide and self._link and self._link.joined.runs:
+            most = WIDE_WINDOW_MAX
+        return max(1, min(ahead, most))
+
+    def widen(self) -> None:
+        """Fetch beyond ``in_flight_max`` for a fast application that never collects jobs."""
+        self._is_wide = True
 
     # The stream.
 
     def _holding(self) -> list[ContentId]:
         failed = [each.content_id for each in list(self._reports.failures)]
         begun = [each.content_id for each in list(self._queue) if each.turn]
-        return list(dict.fromkeys([*list(self._held), *begun, *failed]))[:WINDOW_MAX]
+        held = [id_of_job(*key) for key in list(self._held)]
+        return list(dict.fromkeys([*held, *begun, *failed]))[:WINDOW_MAX]
 
     async def _run(self) -> None:
         link = await self._connector.connect()
@@ -467,26 +494,30 @@ class GroupMember(Activity):
             return False
         message = self._topics.checked(job.message)
         await self._owners.settle([message], arrived_at)
-        # One that the application has from an earlier delivery is the application's to settle.
-        refused = self._owners.refusal(message)
-        if refused is None or job.content_id in self._held:
+        if (refused := self._owners.refusal(message)) is None:
             return False
-        if len(self._reports.failures) > 2 * WINDOW_MAX:
+        if len(self._reports.failures) > 2 * WIDE_WINDOW_MAX:
             raise ClientRemoteError("more messages than were asked for", where=self._name)
-        error = f"{REFUSED_JOB}{refused.reason}"
-        self._reports.failures.append(FailedJob(job.content_id, None, error))
-        self._on_event(replace(refused, content_id=job.content_id))
+        for key in self._new_keys(job):
+            content_id = id_of_job(*key)
+            error = f"{REFUSED_JOB}{refused.reason}"
+            self._reports.failures.append(FailedJob(content_id, None, error))
+            self._on_event(replace(refused, content_id=content_id))
         return True
+
+    def _new_keys(self, job: JobDelivered) -> list[JobKey]:
+        """Leave out what the application has from an earlier delivery, since it settles both."""
+        keys = zip(repeat(job.message.header.content_id), job.records)
+        return [key for key in keys if key not in self._held]
 
     def _apply(self, event: StreamEvent) -> None:
         if isinstance(event, JobDelivered):
-            if len(self._queue) > 2 * WINDOW_MAX:
+            if len(self._queue) > 2 * WIDE_WINDOW_MAX:
                 raise ClientRemoteError("more messages than were asked for", where=self._name)
-            job = QueuedJob(event.message, event.attempt, event.content_id, event.record)
-            self._supply(job)  # raises here, where the relay can still be left
-            # The application may still have it from an earlier delivery, and settles both.
-            if job.content_id not in self._held:
-                self._queue.append(job)
+            message, attempt = event.message, event.attempt
+            # This raises here, where the relay can still be left.
+            source = self._source_for(message, event.records)
+            self._queue += [QueuedJob(message, attempt, x, source) for x in self._new_keys(event)]
         elif isinstance(event, Saved):
             self._reports.saved(event.report_id)
         elif isinstance(event, Revoked):
@@ -494,35 +525,40 @@ class GroupMember(Activity):
         elif isinstance(event, GroupStalled):
             self._on_event(event.blocked)
 
+    def _source_for(self, message: Message, records: Sequence[int | None]) -> MessageSource | None:
+        topic = self._topics.of(message)
+        return self._packs.source_for(message, records, topic, self._core.bound_network)
+
     def _supply(self, job: QueuedJob) -> None:
-        self._packs.supply(job, self._topics.of(job.message), self._core.bound_network)
+        job.source = self._source_for(job.message, [job.key[1]])
 
     def _revoke(self, ids: frozenset[ContentId] | None) -> None:
         queued = list(drain(self._queue))
         if ids is not None:
             self._queue.extend(x for x in queued if x.content_id not in ids)
-            for content_id in ids:
-                self._held.pop(content_id, None)
+            for key in [each for each in list(self._held) if id_of_job(*each) in ids]:
+                self._held.pop(key, None)
         self._reports.window = 0
 
     async def _write(self, link: JoinedStream) -> NoReturn:
         state, reports = self.state, self._reports
-        reports.stream_began(records=link.joined.records)
-        linger_until = math.inf
+        reports.stream_began(link.joined)
         while True:
-            now = self._runtime.monotonic()
+            now = self._monotonic()
             self._pause_if_idle()
             if self._prefetch.is_too_many(len(self._queue), self._wanted_window()):
                 self._release_queue()
-            linger_until = min(linger_until, now + LINGER_S) if reports.acks else math.inf
-            if self._is_report_due() or linger_until <= now:
-                linger_until = math.inf
-                frame = reports.next_frame(self._wanted_window())
-                await link.stream.send(frame)
+            if self._is_report_due() or (reports.acks and self._linger_until <= now):
+                # More will follow, and this way the first of them need not wake the loop.
+                self._linger_until = now + LINGER_S if reports.acks else math.inf
+                await link.stream.send(reports.next_frame(self._wanted_window()))
                 continue
+            if self._linger_until <= now:
+                self._linger_until = math.inf
+            if reports.acks:  # only after that, or one that has just come could wait for long
+                self._linger_until = min(self._linger_until, now + LINGER_S)
             check_s = state.hold_s(self.ack_wait_s) / 2 if state.wants_messages else math.inf
-            with self._runtime.timeout(min(linger_until - now, check_s)):
-                await self._due.wait()
+            await self._due.wait(min(self._linger_until - now, check_s))
 
     def _is_report_due(self) -> bool:
         state, reports = self.state, self._reports

@@ -3,43 +3,38 @@
 Slow jobs are fetched one at a time, so that other members get the rest, and fast ones in batches.
 """
 
-from collections.abc import Callable
 from typing import Final
 
-from luxrelay.bus.model.groups import WINDOW_MAX
+from luxrelay.bus.model.groups import WIDE_WINDOW_MAX
 from luxrelay.client.core.groups import state
 
 AHEAD_S: Final = 0.05
 """The work that is fetched ahead, in seconds of the application's time."""
-_SAMPLES_MAX: Final = 256
+_SAMPLES_MAX: Final = WIDE_WINDOW_MAX
 """Messages over which the time for one is averaged, so that one pause does not close the window."""
 
 
 class Prefetch:
-    """Estimates the time of a job; ``monotonic`` returns seconds, in any thread."""
+    """Estimates the time of a job; times are monotonic seconds, and any thread may call it."""
 
-    def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic = monotonic
+    def __init__(self) -> None:
         self._mean_s, self._samples = AHEAD_S, 0
-        self._started_at: float | None = None
+        self.started_at: float | None = None
+        """When the application was given its last message, until `stop`."""
 
-    def start(self) -> None:
-        """Note that the application is given a message."""
-        self._started_at = self._monotonic()
-
-    def stop(self) -> None:
+    def stop(self, now: float) -> None:
         """Note that it has done with that, or at least asks for more."""
-        started_at, self._started_at = self._started_at, None
+        started_at, self.started_at = self.started_at, None
         if started_at is not None:
-            self._samples = min(self._samples + 1, _SAMPLES_MAX)
-            took_s = min(self._monotonic() - started_at, state.HOLD_S)
-            self._mean_s += (took_s - self._mean_s) / self._samples
+            if self._samples < _SAMPLES_MAX:
+                self._samples += 1
+            self._mean_s += (min(now - started_at, state.HOLD_S) - self._mean_s) / self._samples
 
     @property
     def ahead(self) -> int:
         """How many messages the application will ask for within `AHEAD_S`."""
         # It grows with the number of samples: one fast job says little about the next.
-        return int(min(WINDOW_MAX, self._samples, self._messages_in(AHEAD_S)))
+        return int(min(WIDE_WINDOW_MAX, self._samples, self._messages_in(AHEAD_S)))
 
     def is_too_many(self, queued: int, window: int) -> bool:
         """Return whether too many jobs are queued, because they have become much slower."""

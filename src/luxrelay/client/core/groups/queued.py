@@ -9,10 +9,10 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 from luxrelay.bus import ContentId
-from luxrelay.bus.model.groups import WINDOW_MAX
+from luxrelay.bus.model.groups import WINDOW_MAX, id_of_job
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.recent_packs import PACKS_KEPT_BYTES, RecentPacks
 from luxrelay.client.core.message import MessageSource
@@ -23,6 +23,9 @@ _KEPT_BYTES_MAX: Final = PACKS_KEPT_BYTES * 4 // 3
 """More than a relay counts on, since excerpts and fetched blobs take room here too."""
 _UNPACKED_MIN: Final = 16
 
+type JobKey = tuple[ContentId, int | None]
+"""A message, and the index of a record of it. Unlike a job's id it costs nothing to make."""
+
 
 @dataclass(slots=True, eq=False)
 class QueuedJob:
@@ -30,10 +33,7 @@ class QueuedJob:
 
     message: Message
     attempt: int
-    content_id: ContentId
-    """The id by which it is reported."""
-    record: int | None = None
-    """The index that the relay has named."""
+    key: JobKey
     source: MessageSource | None = None
     """None until its payload is here."""
     turn: int = 0
@@ -42,10 +42,15 @@ class QueuedJob:
     """When that was last reported, in monotonic seconds."""
 
     @property
+    def content_id(self) -> ContentId:
+        """The id by which it is reported."""
+        return id_of_job(*self.key)
+
+    @property
     def whole_records(self) -> int:
         """How many records it has, if it is a whole pack; else 0."""
         source = self.source
-        return len(source.indexes) if self.record is None and source and source.is_pack else 0
+        return len(source.indexes) if self.key[1] is None and source and source.is_pack else 0
 
 
 class KeptPacks:
@@ -57,22 +62,24 @@ class KeptPacks:
         self._unpacked_max = _UNPACKED_MIN
         """Rows take several times the memory of a blob, so this grows only with the need."""
 
-    def supply(self, job: QueuedJob, topic: str, bound_network: str) -> None:
-        """Set a job's source, unless its payload has to be fetched.
+    def source_for(
+        self, message: Message, records: Sequence[int | None], topic: str, bound_network: str
+    ) -> MessageSource | None:
+        """Return the source of the jobs of one delivery; None if its payload has to be fetched.
 
         Raises:
             ClientRemoteError: the message has no such record.
         """
-        message = job.message
-        if job.record is None:
-            if (payload := message.payload) is not None:
-                job.source = MessageSource(message.header, payload, topic, bound_network)
-            return
+        if records[0] is None:
+            if (payload := message.payload) is None:
+                return None
+            return MessageSource(message.header, payload, topic, bound_network)
         source = self._source_of(message, topic, bound_network)
-        if source is not None and not (source.is_pack and _has(source.indexes, job.record)):
+        indexes = cast("Sequence[int]", records)
+        if source is not None and not (source.is_pack and _has(source.indexes, indexes)):
             where = f"sequence {message.header.seq}"
             raise ClientRemoteError("a job is no record of its message", where=where)
-        job.source = source
+        return source
 
     def _source_of(self, message: Message, topic: str, bound_network: str) -> MessageSource | None:
         header = message.header
@@ -92,9 +99,11 @@ class KeptPacks:
         return source
 
 
-def _has(indexes: Sequence[int], index: int) -> bool:
-    at = bisect_left(indexes, index)
-    return at < len(indexes) and indexes[at] == index
+def _has(indexes: Sequence[int], wanted: Sequence[int]) -> bool:
+    if isinstance(indexes, range):
+        return max(wanted) in indexes
+    places = ((bisect_left(indexes, index), index) for index in wanted)
+    return all(at < len(indexes) and indexes[at] == index for at, index in places)
 
 
 def _content_of(message: Message) -> bytes | Excerpt | None:

@@ -7,14 +7,15 @@ Application threads add to ``acks``, ``failures`` and ``progress``, whose single
 atomic. Everything else is for the loop.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, NamedTuple
 
 from luxrelay.bus import ContentId
-from luxrelay.bus.model.groups import REPORTED_MAX, WINDOW_MAX, MemberReport
-from luxrelay.client.wire.groups import report_frame
+from luxrelay.bus.model.groups import REPORTED_MAX, WIDE_WINDOW_MAX, MemberReport, id_of_job
+from luxrelay.client.core.groups.queued import JobKey
+from luxrelay.client.wire.groups import Joined, report_frame
 
 
 class FailedJob(NamedTuple):
@@ -30,7 +31,7 @@ class Reports:
     """The unsent and unconfirmed reports of one member, over all its streams."""
 
     def __init__(self) -> None:
-        self.acks: deque[ContentId] = deque()
+        self.acks: deque[JobKey] = deque()
         self.failures: deque[FailedJob] = deque()
         self.progress: dict[ContentId, None] = {}
         self.releases: dict[ContentId, int] = {}
@@ -41,15 +42,17 @@ class Reports:
         """The window that was last reported to the relay."""
         self.gaps = 0
         """How many have come on this stream."""
-        self._sent_acks: deque[tuple[int, ContentId]] = deque(maxlen=REPORTED_MAX)
+        self._sent_acks: deque[tuple[int, JobKey]] = deque(maxlen=REPORTED_MAX)
         """Unconfirmed, with the ids of their reports."""
-        self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WINDOW_MAX)
+        self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WIDE_WINDOW_MAX)
         self._last_id = self._saved_id = 0
         self._returned_id = 0
         """Of the last report with returned messages."""
         self._sync = False
         """The next report asks the relay to save at once."""
-        self._asks_for_records = False
+        self._synced_id = 0
+        """Of the last report that has."""
+        self._asks_for_records = self._has_runs = False
 
     @property
     def unconfirmed_acks(self) -> int:
@@ -82,11 +85,12 @@ class Reports:
             while sent and sent[0][0] <= self._saved_id:
                 sent.popleft()
 
-    def stream_began(self, *, records: bool) -> None:
-        """Prepare the first report of a stream; with ``records`` it asks for them as jobs."""
-        self._asks_for_records = records
+    def stream_began(self, joined: Joined) -> None:
+        """Prepare the first report of a stream."""
+        self._asks_for_records = joined.records
+        self._has_runs = joined.runs
         self.releases.clear()  # the relay itself releases what the join has not named
-        self.acks.extendleft(reversed([content_id for _, content_id in drain(self._sent_acks)]))
+        self.acks.extendleft(reversed([key for _, key in drain(self._sent_acks)]))
         self._sync = True
 
     def stream_ended(self) -> None:
@@ -101,14 +105,21 @@ class Reports:
         returned = list(drain(self.returned))
         if acks or rejections or returned or self._sync:
             report_id = self._last_id = self._last_id + 1
-            self._sent_acks.extend((self._last_id, each) for each in acks)
+            self._sent_acks.extend(zip(repeat(self._last_id), acks))
             self._sent_rejections.extend((self._last_id, each) for each in rejections)
+            # A fast member would otherwise forget acknowledgements before they are saved.
+            is_filling = 2 * len(self._sent_acks) >= REPORTED_MAX
+            if self._sync or (is_filling and self.is_saved(self._synced_id)):
+                self._sync = True
+                self._synced_id = self._last_id
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
         if returned:
             self._returned_id = self._last_id
             self.releases |= dict.fromkeys(returned, 0)
+        ids, records = self._named(acks)
         report = MemberReport(
-            ack=acks,
+            ack=ids,
+            ack_records=records,
             release=self.releases,
             window=window,
             gaps=self.gaps,
@@ -122,6 +133,16 @@ class Reports:
         self.releases, self.window, self._sync = {}, window, False
         self._asks_for_records = False
         return frame
+
+    def _named(self, jobs: list[JobKey]) -> tuple[list[ContentId], dict[ContentId, int]]:
+        """Return jobs as the relay takes them: ids, and the records of each pack."""
+        ids, records = [], defaultdict[ContentId, int](int)
+        for content_id, index in jobs:
+            if index is not None and self._has_runs:
+                records[content_id] |= 1 << index
+            else:
+                ids.append(id_of_job(content_id, index))
+        return ids, records
 
 
 def drain[Item](items: deque[Item]) -> Iterator[Item]:

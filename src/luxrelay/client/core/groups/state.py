@@ -23,7 +23,6 @@ In any other state an event changes nothing. Only the loop calls them, so they n
 application thread takes messages itself only while the member is ACTIVE.
 """
 
-from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -41,14 +40,14 @@ class MemberPhase(Enum):
 
 
 class MemberState:
-    """``monotonic`` returns seconds, in any thread."""
+    """Times are monotonic seconds."""
 
-    def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic = monotonic
+    def __init__(self) -> None:
         self.phase = MemberPhase.PAUSED
         self.waiting = 0
         """Calls of ``take`` that have not returned."""
-        self._returned_at = 0.0
+        self.returned_at = 0.0
+        """When a call of the application last returned; any thread may set it."""
 
     @property
     def wants_messages(self) -> bool:
@@ -59,15 +58,11 @@ class MemberState:
         """Return how long messages wait for a busy application; they must not time out here."""
         return min(HOLD_S, ack_wait_s / 2)
 
-    def is_idle(self, ack_wait_s: float, *, has_jobs: bool) -> bool:
+    def is_idle(self, now: float, ack_wait_s: float, *, has_jobs: bool) -> bool:
         """Return whether the application has not asked for so long that the member should pause."""
         polls = self.phase is MemberPhase.POLLING and not has_jobs
         hold_s = ack_wait_s / 2 if polls else self.hold_s(ack_wait_s)
-        return not self.waiting and self._monotonic() - self._returned_at >= hold_s
-
-    def returned(self) -> None:
-        """Note that a call of the application returns now; in any thread."""
-        self._returned_at = self._monotonic()
+        return not self.waiting and now - self.returned_at >= hold_s
 
     def asked(self) -> bool:
         """Note a call of ``take``; return whether that opens the window."""

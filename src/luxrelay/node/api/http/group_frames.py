@@ -3,6 +3,7 @@
 Each report of finished jobs takes 1.2 ms or more of an end user's CPU budget.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final
@@ -20,6 +21,7 @@ from luxrelay.bus.model.groups import (
     MEMBER_NAME,
     REPORTED_MAX,
     WAIT_MS_MAX,
+    WIDE_WINDOW_MAX,
     WINDOW_MAX,
     Blocked,
     JoinRequest,
@@ -29,6 +31,8 @@ from luxrelay.bus.records.announcement import (
     has_new_pack,
     unannounced,
 )
+from luxrelay.bus.records.index_sets import indexes_of
+from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.event_json import json_text, notice_json
 from luxrelay.node.api.http.json_objects import SocketMessage, json_field
@@ -59,6 +63,10 @@ _DELAY: Final = integer(0, WAIT_MS_MAX, f"delays of 0 to {WAIT_MS_MAX} milliseco
 _DELAYS: Final = mapping(_CONTENT_ID, _DELAY, REPORTED_MAX, "content ids")
 _ERROR: Final = string(ERROR_CHARS_MAX, f"texts of {ERROR_CHARS_MAX} characters at most")
 _ERRORS: Final = mapping(_CONTENT_ID, _ERROR, REPORTED_MAX, "content ids")
+_RECORD_SET: Final = matching(
+    re.compile(f"[0-9a-fA-F]{{1,{RECORDS_MAX // 4}}}"), f"1 to {RECORDS_MAX // 4} hex digits"
+).then(lambda digits: int(digits, 16))
+_RECORD_SETS: Final = mapping(_CONTENT_ID, _RECORD_SET, REPORTED_MAX, "content ids")
 _SETTINGS: Final = {
     "ordered": "ordered",
     "by_key": "ordered",
@@ -101,12 +109,13 @@ class ReportMessage(SocketMessage, MemberReport):
     ack: Sequence[ContentId] = json_field(_REPORTED, ())
     nak: Mapping[ContentId, int] = json_field(_DELAYS, {})
     release: Mapping[ContentId, int] = json_field(_DELAYS, {})
-    window: int | None = json_field(integer(0, WINDOW_MAX).or_null(), None)
+    window: int | None = json_field(integer(0, WIDE_WINDOW_MAX).or_null(), None)
     progress: Sequence[ContentId] = json_field(_REPORTED, ())
     reject: Sequence[ContentId] = json_field(_REPORTED, ())
     errors: Mapping[ContentId, str] = json_field(_ERRORS, {})
     gaps: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     records: bool = json_field(BOOLEAN.or_null(False), False)
+    ack_records: Mapping[ContentId, int] = json_field(_RECORD_SETS, {})
     id: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     sync: bool = json_field(BOOLEAN.or_null(False), False)
 
@@ -117,7 +126,9 @@ def apply_report(membership: Member | None, account: CpuAccount, value: dict[str
         raise GatewayError("a report needs a join before it", where="report")
     report = ReportMessage.decode(value, "report")
     named = report.ack, report.nak, report.release, report.progress, report.reject, report.errors
-    account.settle(sum(map(len, named)) * Price.RANGE)
+    if (records := sum(map(int.bit_count, report.ack_records.values()))) > REPORTED_MAX:
+        raise GatewayError(f"expected {REPORTED_MAX} records at most", where="report.ackRecords")
+    account.settle((sum(map(len, named)) + records) * Price.RANGE)
     membership.report(report, report.id, urgent=report.sync)
 
 
@@ -168,6 +179,7 @@ class WebSocketMemberSink:
             "deadLetters": settings.dead_letters or None,
             "countsGaps": True,
             "records": True,
+            "runs": True,
         }
         changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
         if previous := {_SETTINGS[name]: each for name, each in changed}:
@@ -186,21 +198,21 @@ class WebSocketMemberSink:
         values += map(notice_json, output.gaps)
         values += map(notice_json, output.missed)
         values += ({"type": "blocked", **blocked_json(each)} for each in output.blocked)
-        frames = [framed(x) for x in (*map(json_text, values), *self._encode(output.deliveries))]
+        frames = [framed(x) for x in (*map(json_text, values), *self._encode(output))]
         if not frames:
             return
-        self._counters.messages += len(output.deliveries)
+        self._counters.messages += (jobs := output.places)
         self._counters.gaps += len(output.gaps)
         # The group reads for all its members, so each pays for the reading of what it gets.
         size_us = price_of_bytes(sum(map(_bytes_read, output.deliveries)))
-        await self._account.charge(2 * len(output.deliveries) * Price.ROW + size_us)
+        await self._account.charge(2 * jobs * Price.ROW + size_us)
         await self._socket.send_framed(frames, last=True)
 
-    def _encode(self, deliveries: Sequence[Delivery]) -> Iterator[str | bytes]:
+    def _encode(self, output: Output) -> Iterator[str | bytes]:
         if not self._binary:
-            yield from map(self._as_json, deliveries)
+            yield from map(self._as_json, output.singles())
             return
-        for pack, run in groupby(deliveries, _pack_of):
+        for pack, run in groupby(output.deliveries, _pack_of):
             if pack is None:
                 for some in _in_frames(list(run)):
                     yield from _attempts(some)
@@ -208,7 +220,7 @@ class WebSocketMemberSink:
                 continue
             records = list(run)
             named = to_hex(records[0].message.header.content_id)
-            indexes = [each.record for each in records]
+            indexes = [x for each in records for x in indexes_of(each.run) or [each.record]]
             yield from _attempts(records)
             yield json_text({"type": "records", "contentId": named, "indexes": indexes})
             yield self._as_bytes(records[0])
@@ -235,7 +247,8 @@ def _pack_of(delivery: Delivery) -> tuple[bytes, bool] | None:
 
 
 def _attempts(deliveries: Sequence[Delivery]) -> Iterator[str]:
-    if attempts := {to_hex(x.content_id): x.attempt for x in deliveries if x.attempt > 1}:
+    repeats = (single for each in deliveries if each.attempt > 1 for single in each.singles())
+    if attempts := {to_hex(each.content_id): each.attempt for each in repeats}:
         yield json_text({"type": "attempts", "attempts": attempts})
 
 

@@ -73,7 +73,7 @@ async def deliver(sink: MemberSink, member: Member, output: Output, saved_id: in
         await sink.send(output, saved_id)
     except GatewayError as error:
         if error.code == UNANNOUNCED:
-            unsent = dict.fromkeys((each.content_id for each in output.deliveries), 0)
+            unsent = dict.fromkeys((each.content_id for each in output.singles()), 0)
             member.report(MemberReport(release=unsent, window=0))
         raise
 
@@ -133,7 +133,7 @@ class Membership:
                     saved_id = self._unconfirmed.popleft()[1]
                 self._member.awaits_save = bool(self._unconfirmed)
                 output = self._member.drain()
-                if output.is_full or len(output.deliveries) > len(self._member.jobs):
+                if output.is_full or output.places > self._member.places:
                     runner.step()  # they had limited its room
                 self._gaps += [*output.gaps, *output.missed]
                 self._gaps_sent += len(output.gaps) + len(output.missed)

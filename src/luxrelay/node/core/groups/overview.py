@@ -93,7 +93,7 @@ class GroupOverview:
             return self._peers.running(self._key)
         if shared:  # a coordinator that is no peer of this relay does not count them apart
             return max(0, shared.unacknowledged - self._state.unacknowledged)
-        return sum(job.holder is not None for job in self._state.jobs.with_records())
+        return sum(job.places for job in self._state.jobs.with_records() if job.holder)
 
     def has_due_jobs(self, now: float) -> bool:
         """Return whether a job waits for a member; blocks."""

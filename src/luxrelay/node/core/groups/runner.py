@@ -199,7 +199,7 @@ class GroupRunner:
             self.record,
             members=self.members,
             totals=self._state.counts.totals,
-            running=sum(len(member.jobs) for member in self._members),
+            running=sum(member.places for member in self._members),
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
         )
@@ -316,8 +316,8 @@ class GroupRunner:
         else:
             self._handover_until = 0.0
             state.dispatch(now, self._expiry.expired_ms(self._parts.clock_ms()))
-        while state.dispatcher.woken:
-            if (wake := self._members.get(state.dispatcher.woken.pop())) is not None:
+        for member in state.dispatcher.take_woken():
+            if (wake := self._members.get(member)) is not None:
                 wake()
         self._tell_peers()
         self._payloads.wake()

@@ -140,7 +140,13 @@ class GroupMachine:
 
     def report(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         """Apply a member's report."""
-        dispatcher = self.dispatcher
+        dispatcher, packs = self.dispatcher, self.jobs.packs
+        if report.ack or report.ack_records:
+            self.counts.members = len(dispatcher.members)
+        if member.runs or report.ack_records:
+            others = packs.finish_runs(member, report.ack, report.ack_records, now)
+            report = replace(report, ack=others)
+            packs.single_out((*report.nak, *report.reject, *report.release, *report.progress))
         member.takes_records |= report.records
         if member.reservations:
             for content_id in member.reservations.intersection((*report.nak, *report.reject)):
@@ -156,8 +162,6 @@ class GroupMachine:
             if content_id not in member.jobs and self.jobs.is_new(content_id):
                 self.returning.acknowledge(content_id, now)
             self.jobs.finish(content_id, now)
-        if report.ack:
-            self.counts.members = len(dispatcher.members)
         self._take_back(member, report, now)
         for content_id in report.progress:
             if job := member.jobs.get(content_id):
@@ -293,4 +297,4 @@ class GroupMachine:
         jobs, lanes = self.jobs.with_records(), list(self.lanes.values())
         not_read = sum(len(lane.attempts) + lane.on_disk.failed for lane in lanes)
         not_read += sum(len(pack.attempts) for lane in lanes for pack in lane.packs.values())
-        return not_read + sum(bool(job.holder or job.attempts) for job in jobs)
+        return not_read + sum(job.places for job in jobs if job.holder or job.attempts)

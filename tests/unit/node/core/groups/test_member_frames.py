@@ -68,8 +68,9 @@ def test_a_limit_on_a_token_is_never_dropped():
         joining(topic="\ud800"),
         joining(ack_wait_ms=0),
         frames.encode(frames.ReportFrame(1, MemberReport(window=10**6), None, False)),
+        frames.encode(frames.ReportFrame(1, MemberReport(ack_records={b"a": -1}), None, False)),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_a_malformed_frame_is_refused(data):
     with pytest.raises(FrameError):

@@ -10,9 +10,10 @@ import pytest
 
 from luxrelay.bus.model.groups import MemberReport, id_of_job
 from luxrelay.bus.records.excerpt import Excerpt, sign_pack
+from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import pack
 from luxrelay.bus.records.recent_packs import RecentPacks
-from luxrelay.client.core.groups.queued import KeptPacks, QueuedJob
+from luxrelay.client.core.groups.queued import KeptPacks
 from luxrelay.client.values import Message
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.open_packs import BEGUN_WAIT_S
@@ -49,7 +50,16 @@ def join(world, window, holding=(), *, records=True, **more):
 
 
 def got(member):
-    return [(each.message.seq, each.record) for each in member.drain().deliveries]
+    return [(each.message.seq, each.record) for each in member.drain().singles()]
+
+
+def held_by(member):
+    """Return the ids of a member's jobs, also of those in runs."""
+    return [
+        id_of_job(job.message.header.content_id, index)
+        for job in member.jobs.values()
+        for index in indexes_of(job.run) or [job.record]
+    ]
 
 
 def restart(world):
@@ -126,7 +136,7 @@ class Story:
     def step(self, member, choice):
         rng, world = self.rng, self.world
         assert all(member.takes_records or record is None for _, record in got(member))
-        held = rng.sample(list(member.jobs), rng.randint(0, len(member.jobs)))
+        held = rng.sample(held_by(member), rng.randint(0, member.places))
         if choice < 0.6:
             self.end(held, in_order=self.ordered)
             world.report(member, ack=held, window=rng.randint(1, 6))
@@ -160,21 +170,22 @@ class Story:
             self.end([job.content_id], in_order=self.ordered and not is_mixed)
             world.group.dead_lettered(job, world.now, fault="")
         replicate(world, self.peer, records=not is_mixed or rng.random() < 0.5)
-        assert sum(len(each.jobs) for each in self.members) <= 12
+        assert sum(len(held_by(each)) for each in self.members) <= 12
 
     @property
     def lag(self):
         return self.world.group.lag(map(self.world.head, (A, B)))
 
 
-@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(("ordered", "run_min"), [(False, 16), (False, 2), (True, 16)])
 @pytest.mark.parametrize("faults", ["none", "planned", "any"])
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_happens_every_record_is_finished(seed, faults, ordered):
+def test_whatever_happens_every_record_is_finished(seed, faults, ordered, run_min, monkeypatch):
     """Jobs fail, records are erased, and relays restart and take over.
 
     With ``any``, some members take no records, and the peer misses some of their progress.
     """
+    monkeypatch.setattr("luxrelay.node.core.groups.jobs.records.RUN_MIN", run_min)
     story = Story(seed, faults, ordered)
     for number in range(1500):
         if story.lag:
@@ -284,10 +295,10 @@ def test_an_ordered_member_gets_and_unpacks_the_packs_of_many_senders_about_once
         for each in member.drain().deliveries:
             header, blob = each.message.header, each.message.blob
             message = Message(header=header, blob=blob, parent=A, received_at=0, expires_at=0)
-            kept.supply(job := QueuedJob(message, 1, each.content_id, each.record), "/t", "")
-            assert job.source.rows[each.record][0] == b"%d" % each.record
+            source = kept.source_for(message, [each.record], "/t", "")
+            assert source.rows[each.record][0] == b"%d" % each.record
             blobs += blob is not None
-            sources.append(job.source)
+            sources.append(source)
         world.report(member, ack=list(member.jobs))
     assert (len(sources), blobs) == (400, 40)
     assert len(set(map(id, sources))) <= 80

@@ -6,6 +6,8 @@ Source: docs/reference/wire-formats.md.
 """
 
 import json
+from collections.abc import Collection
+from dataclasses import replace
 from typing import Final, NamedTuple, get_args
 
 from luxrelay.base.parsing.text import is_text
@@ -13,12 +15,14 @@ from luxrelay.bus.model.groups import (
     ACK_WAIT_MS_MIN,
     ATTEMPTS_MAX,
     GROUP_NAME,
+    REPORTED_MAX,
     WAIT_MS_MAX,
-    WINDOW_MAX,
+    WIDE_WINDOW_MAX,
     JoinRequest,
     MemberReport,
 )
 from luxrelay.bus.namespace import MAX_PATH_BYTES
+from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.errors import CATALOGUE, FrameError, GatewayError, LuxRelayError
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.groups.coordination.election import GroupRoute
@@ -26,7 +30,9 @@ from luxrelay.node.core.groups.coordination.records import converter
 from luxrelay.node.core.groups.jobs.dispatch import Output
 from luxrelay.node.core.groups.values import GroupActivity, GroupKey, GroupRecord
 
-MEMBERS: Final = "/lux/relay/members/1.2.0"
+MEMBERS: Final = "/lux/relay/members/1.3.0"
+PROTOCOLS: Final = MEMBERS, "/lux/relay/members/1.2.0"
+"""The second is that of 0.8.0, which knows no runs."""
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -168,6 +174,15 @@ def ended_by(number: int, error: LuxRelayError) -> EndFrame:
     return EndFrame(number, error.code, error.what, error.where, error.hint)
 
 
+def without_runs(frame: MemberFrame) -> MemberFrame:
+    """Return a frame for a relay of 0.8.0."""
+    if isinstance(frame, ReportFrame):
+        return frame._replace(report=frame.report.without_runs())
+    if isinstance(frame, OutputFrame):
+        return frame._replace(output=replace(frame.output, deliveries=frame.output.singles()))
+    return frame
+
+
 def encode(frame: MemberFrame) -> bytes:
     """Return the bytes of a frame."""
     name = _NAMES[type(frame)]
@@ -187,14 +202,22 @@ def decode(data: bytes) -> MemberFrame:
     raise FrameError("the frame is malformed or over a limit", where="members of groups")
 
 
+def _are_records(sets: Collection[int]) -> bool:
+    return not any(x >> RECORDS_MAX for x in sets) and sum(map(int.bit_count, sets)) <= REPORTED_MAX
+
+
 def _is_within_limits(frame: MemberFrame) -> bool:
     """Check what would otherwise reach a group's file, or its other peers."""
     if isinstance(frame, ReportFrame):
         report = frame.report
         delays = (*report.nak.values(), *report.release.values())
-        return 0 <= (report.window or 0) <= WINDOW_MAX and all(
-            0 <= x <= WAIT_MS_MAX for x in delays
+        return (
+            0 <= (report.window or 0) <= WIDE_WINDOW_MAX
+            and all(0 <= x <= WAIT_MS_MAX for x in delays)
+            and _are_records(report.ack_records.values())
         )
+    if isinstance(frame, OutputFrame):
+        return _are_records([each.run for each in frame.output.deliveries])
     if isinstance(frame, JoinFrame):
         request = frame.request
         texts = request.topic, request.dead_letters or "", request.member

@@ -2,7 +2,11 @@
 
 A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, the
 expired jobs, or a member. The oldest job of a queue is given out first, also one that has come
-back. A pack goes to `open_packs` instead of a queue, and its records come back as jobs.
+back. A pack waits in `opening` instead, until `open_packs` gives it back whole or as its records.
+Other parts read the fields, and change them only through methods.
+
+*Runs.* Many records that have never been delivered are one job, which shrinks as they are
+acknowledged. Whatever else happens to a record first gives it a job of its own.
 
 *Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
 one that times out goes from member to member at once, so a periodic check would never find it free.
@@ -38,13 +42,14 @@ from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import Blocked
+from luxrelay.bus.records.index_sets import indexes_of
+from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.node.core.groups.jobs.records import (
     Delivery,
     GroupJob,
     JobQueue,
     MemberRecord,
     Output,
-    PackOfJobs,
 )
 from luxrelay.node.core.groups.values import Counts, GroupSettings, LaneKey
 from luxrelay.node.store import StoredMessage
@@ -68,6 +73,7 @@ SMALL_BYTES_MAX: Final = 4096
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Of the larger payloads of one group; beyond it, members fetch them by their commitment."""
 _FAILED_UNREAD_MAX: Final = 4096
+_NAMED_UNREAD_MAX: Final = 8192
 
 __all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
 
@@ -106,11 +112,7 @@ class Dispatcher:
         self._first_expiry_ms = math.inf
         """No queued job expires earlier, so most dispatches need not look at each."""
         self.opening: dict[GroupJob, None] = {}
-        """The packs whose records may be delivered; `OpenPacks` empties it."""
-        self.splits = True
-        """False while packs are delivered whole."""
-        self.holds_begun = True
-        """Meanwhile, whether begun packs wait for a member that takes records."""
+        """The packs that may be delivered."""
         self.blocked: dict[GroupJob, Blocked] = {}
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
@@ -118,13 +120,25 @@ class Dispatcher:
         self._reservations: dict[ContentId, MemberRecord] = {}
         self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
         """Reserved jobs that failed before they were read: the end of each wait, and the error."""
+        self._named_unread = OrderedDict[bytes, None]()
+        """The endings of ids that members have named while the group had no such job."""
         self.failed: list[GroupJob] = []
-        """The jobs that have had a failed attempt here; the driver empties it."""
+        """The jobs that have had a failed attempt here, until `take_failed`."""
         self.coordinates = True
         """False while another relay serves the group, where absent members may have gone on."""
         self.kept_bytes = 0
         self.woken: set[MemberRecord] = set()
-        """The members with new output; the driver empties it."""
+        """The members with new output, until `take_woken`."""
+
+    def take_failed(self) -> list[GroupJob]:
+        """Return and forget `failed`."""
+        failed, self.failed = self.failed, []
+        return failed
+
+    def take_woken(self) -> set[MemberRecord]:
+        """Return and forget `woken`."""
+        woken, self.woken = self.woken, set()
+        return woken
 
     # Jobs.
 
@@ -162,14 +176,35 @@ class Dispatcher:
             job.due = 0.0
             if job.reason:
                 self.dead[job] = None
-            elif job.pack and job.record is None and not self._goes_whole(job.pack):
+            elif job.pack and job.record is None:
                 self.opening[job] = None
             else:
-                self._queue_of(job).add(job)
-                self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
+                self.enqueue(job)
 
-    def _goes_whole(self, pack: PackOfJobs) -> bool:
-        return not (self.splits or pack.job.message.excerpt or (self.holds_begun and pack.is_begun))
+    def enqueue(self, job: GroupJob) -> None:
+        """Have a job wait for a member; a pack is then delivered whole."""
+        self._queue_of(job).add(job)
+        self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
+
+    def take_pack(self) -> GroupJob:
+        """Remove and return one of `opening`."""
+        return self.opening.popitem()[0]
+
+    def reopen(self, pack: GroupJob) -> None:
+        """Put an open pack in `opening` again, because further records may be delivered."""
+        self.opening[pack] = None
+
+    def expire(self, job: GroupJob) -> None:
+        """Have a job that is in no place reported as lost."""
+        self.expired[job] = None
+
+    def withdraw(self, job: GroupJob) -> None:
+        """Remove a delayed job; `add` or `remove` must follow."""
+        del self.delayed[job]
+
+    def postpone_payload(self, job: GroupJob) -> None:
+        """Make a job the last of `lacking`."""
+        self.lacking[job] = self.lacking.pop(job)
 
     def _queue_of(self, job: GroupJob) -> JobQueue:
         if not job.suspect:
@@ -214,6 +249,7 @@ class Dispatcher:
         job.due, job.reserved_for = 0.0, ""
         if (member := job.holder) is not None:
             del member.jobs[job.content_id]
+            member.runs.pop(job, None)
             job.holder, member.active_at, member.isolated = None, now, False
             member.reserved.discard(job.content_id)
             self._forget_if_idle(member)
@@ -240,6 +276,49 @@ class Dispatcher:
         self.expired.clear()
         self.opening.clear()
         self.kept_bytes = 0
+
+    # Runs.
+
+    def shorten(self, run: GroupJob, records: int, now: float) -> None:
+        """Take finished records out of a run."""
+        assert run.pack is not None
+        if not run.pack.shorten(run, records):
+            self._take(run, now)
+        elif run.holder is not None:
+            run.holder.active_at = now
+
+    def divide(self, run: GroupJob, records: int) -> None:
+        """Give some records of a run jobs of their own, which are where the run is."""
+        pack, member = run.pack, run.holder
+        assert pack is not None
+        jobs = list(map(pack.make_job, indexes_of(run.run & records)))
+        is_left = pack.shorten(run, records)
+        if member is None:
+            for job in jobs:
+                self.enqueue(job)
+            if not is_left:
+                self.ready.discard(run)
+                self.expired.pop(run, None)
+            return
+        for job in jobs:
+            job.holder, job.given_at, job.held_since = member, run.given_at, run.held_since
+        if not is_left:
+            del member.jobs[run.content_id], member.runs[run]
+        _sort_jobs(member, [*member.jobs.values(), *jobs])
+
+    def _divide_all(self, runs: Iterable[GroupJob]) -> None:
+        for run in list(runs):
+            self.divide(run, run.run)
+
+    def note_unread(self, content_id: ContentId) -> None:
+        """Learn that a member has named a job that the group does not have."""
+        self._named_unread[content_id[INDEX_BYTES:]] = None
+        if len(self._named_unread) > _NAMED_UNREAD_MAX:
+            self._named_unread.popitem(last=False)
+
+    def was_named(self, pack: GroupJob) -> bool:
+        """Return whether `note_unread` has had a record of a pack, which therefore has no runs."""
+        return pack.content_id[INDEX_BYTES:] in self._named_unread
 
     # Notices.
 
@@ -313,6 +392,7 @@ class Dispatcher:
             if known is None:
                 member.reservations.add(content_id)
                 self._reservations[content_id] = member
+                self.note_unread(content_id)
             elif content_id in member.reserved:
                 member.reserved.remove(content_id)
             elif self._is_free(known):
@@ -334,6 +414,7 @@ class Dispatcher:
 
     def _take_over(self, earlier: MemberRecord, member: MemberRecord, now: float) -> None:
         """Move the jobs of a name to its new connection."""
+        self._divide_all(earlier.runs)
         member.jobs, member.isolated = earlier.jobs, earlier.isolated
         for job in member.jobs.values():
             job.holder = member
@@ -359,9 +440,8 @@ class Dispatcher:
             goes_on = job.resumed and job.content_id not in member.reserved
             job.given_at = min(now, job.given_at + away_s) if goes_on else now
             job.resumed = True
-        jobs = sorted(member.jobs.values(), key=lambda job: job.given_at)
-        member.jobs = OrderedDict((job.content_id, job) for job in jobs)
-        member.active_at = jobs[-1].given_at if jobs else now
+        _sort_jobs(member, member.jobs.values())
+        member.active_at = next(reversed(member.jobs.values())).given_at if member.jobs else now
 
     def set_window(self, member: MemberRecord, window: int, now: float) -> None:
         """Set a member's window; what it has not claimed or settled by now never reached it."""
@@ -410,6 +490,7 @@ class Dispatcher:
         """End a member's connection; without a name it cannot return, and has failed its jobs."""
         if member not in self.members:  # it was replaced
             return
+        self._divide_all(member.runs)
         self._disconnect(member, now)
         if not member.name:
             self._fail_all(member, "disconnect", now)
@@ -431,6 +512,7 @@ class Dispatcher:
 
     def _revoke(self, member: MemberRecord) -> list[GroupJob]:
         self.unreserve(member, member.reservations)
+        self._divide_all(member.runs)
         jobs = list(member.jobs.values())
         for job in jobs:
             job.holder = None
@@ -453,7 +535,7 @@ class Dispatcher:
 
     def _time_out(self, member: MemberRecord, jobs: list[GroupJob], now: float) -> None:
         output, void = member.output, {job.content_id for job in jobs}
-        output.deliveries = [x for x in output.deliveries if x.content_id not in void]
+        output.cancel(void)
         output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-GAPS_MAX:]
         member.window = 0
         self.woken.add(member)
@@ -481,7 +563,7 @@ class Dispatcher:
             for job in list(queue):
                 if job.expires_ms <= expired_ms:
                     queue.discard(job)
-                    self.expired[job] = None
+                    self.expire(job)
                 else:
                     self._first_expiry_ms = min(self._first_expiry_ms, job.expires_ms)
 
@@ -496,17 +578,17 @@ class Dispatcher:
         free = [member for member in self.members if member.room and member not in spared]
         left = held_max - self._held() if free and self.ready else 0
         # Those with the least room come first, so that the others share what they cannot take.
-        for index, member in enumerate(sorted(free, key=lambda x: (x.room, len(x.jobs)))):
+        for index, member in enumerate(sorted(free, key=lambda x: (x.room, x.places))):
             share = -(-min(left, self.ready.count(until)) // (len(free) - index))
             if (count := min(share, member.room)) > 0:
                 left -= self._give(member, self.ready, count, now)
 
     def _held(self) -> int:
-        return sum(len(member.jobs) for member in self.members)
+        return sum(member.places for member in self.members)
 
     def _give_suspects(self, now: float, held_max: int) -> set[MemberRecord]:
         """Give out suspects; return the members that get nothing, so that they run out of jobs."""
-        asking = sorted((x for x in self.members if x.window), key=lambda x: len(x.jobs))
+        asking = sorted((x for x in self.members if x.window), key=lambda x: x.places)
         if any(job.record is not None for job in (*self._suspects, *self._last_attempts)):
             asking = [each for each in asking if each.takes_records]
         places = -(-len(asking) // 2) - sum(x.isolated for x in asking)
@@ -535,10 +617,14 @@ class Dispatcher:
             if not member.takes_records and queue.first().record is not None:
                 break
             job = queue.take()
+            if job.pack and job.places > count - given:
+                for part in job.pack.split(job, count - given):
+                    queue.add(part)
+                continue
             output.add(job)
             self._hold(member, job, now)
             self._counts.redelivered += job.attempts > 0
-            given += 1
+            given += job.places
         if given:
             self.members.move_to_end(member)
             self.woken.add(member)
@@ -553,6 +639,8 @@ class Dispatcher:
         job.held_since, job.resumed = now, False
         job.is_early = job.is_copy = False  # a member may have got it at another relay
         member.jobs[job.content_id] = job
+        if job.run:
+            member.runs[job] = None
         self._drop_payload(job)
         if member.name:
             self._changed(job)
@@ -578,6 +666,7 @@ class Dispatcher:
                 self._fail_all(member, "disconnect", now)
         for member in self.members:
             if member.job_timers:
+                self._divide_all(x for x in member.runs if x.given_at + wait_s <= now)
                 if over := [x for x in member.jobs.values() if x.given_at + wait_s <= now]:
                     self._time_out(member, over, now)
             elif member.jobs and member.active_at + wait_s <= now:
@@ -589,3 +678,8 @@ class Dispatcher:
             self.block(
                 job, "payload", "its payload is neither at this relay nor at a reachable peer"
             )
+
+
+def _sort_jobs(member: MemberRecord, jobs: Iterable[GroupJob]) -> None:
+    by_timer = sorted(jobs, key=lambda job: job.given_at)
+    member.jobs = OrderedDict((job.content_id, job) for job in by_timer)

@@ -354,6 +354,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         if len(self.finished) > FINISHED_MAX:
             self.finished.popitem(last=False)
         if (job := self.get(content_id)) is None:
+            self.dispatcher.note_unread(content_id)
             return
         lane = self.drop(job, now)
         if job.contested:
@@ -424,7 +425,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def _doubt(self, copies: Iterable[GroupJob]) -> None:
         for job in list(copies):
             if job in self.dispatcher.delayed:
-                del self.dispatcher.delayed[job]
+                self.dispatcher.withdraw(job)
                 self.doubted[job] = None
 
     def read_doubted_again(self, now: float) -> None:

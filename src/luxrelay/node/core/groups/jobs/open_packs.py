@@ -3,24 +3,27 @@
 A pack is a job like any other: it holds its slot, has the payload, takes its turn in an ordered
 lane, and waits on disk as one row. But when it could be delivered it is *opened* instead. Its
 records then become jobs, oldest first and only as many as the members have room for; in an ordered
-group one at a time. The pack is finished with its last record, and only then do peers learn that
-its slot is. Whoever ignores the state of a pack therefore repeats records, and skips none.
+group one at a time. Those that need nothing of their own share one job, a *run*. The pack is
+finished with its last record, and only then do peers learn that its slot is. Whoever ignores the
+state of a pack therefore repeats records, and skips none.
 
 While only members ask that take no records, packs are delivered whole. An excerpt cannot be, so it
 is blocked. So is a begun pack, whose finished records would run again, until no member that takes
 records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other records would expire.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from itertools import islice
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.erasure.orders import separable
+from luxrelay.bus.model.groups import id_of_job
+from luxrelay.bus.records.index_sets import bits_of, indexes_of, lowest
 from luxrelay.bus.records.pack import INDEX_BYTES, record_index
 from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
-from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, PackOfJobs
+from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, MemberRecord, PackOfJobs
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job, save_jobs, saved_pack
 from luxrelay.node.core.groups.values import JobId, JobMetadata, SavedJob, SavedPack
 from luxrelay.node.core.groups.waiting.ids import JobIds
@@ -33,7 +36,7 @@ BEGUN_WAIT_S: Final = 60.0
 
 def records_in(message: StoredMessage) -> int:
     """Return a bit for each record that a message has; 0 unless it is a pack or an excerpt."""
-    return _bits(pack_indexes(message))
+    return bits_of(pack_indexes(message))
 
 
 class OpenPacks:
@@ -76,7 +79,11 @@ class OpenPacks:
         self.waiting = JobQueue()
         """The open packs that have further records to make jobs of."""
         self.advanced: dict[PackOfJobs, None] = {}
-        """Those of which records were finished here; the driver empties it."""
+        """Those of which records were finished here, until `take_advanced`."""
+        self._splits = True
+        """False while packs are delivered whole."""
+        self._holds_begun = True
+        """Meanwhile, whether begun packs wait for a member that takes records."""
         self.size_bytes = 0
         self.wake_at: float | None = None
         """When begun packs are delivered whole; `open` is due then."""
@@ -84,14 +91,34 @@ class OpenPacks:
     def __len__(self) -> int:
         return len(self._packs)
 
+    def take_advanced(self) -> Iterable[PackOfJobs]:
+        """Return and forget `advanced`."""
+        advanced, self.advanced = self.advanced, {}
+        return advanced
+
     def records(self) -> list[GroupJob]:
-        """Return the jobs of records; any thread may call it."""
-        return [job for pack in list(self._packs.values()) for job in list(pack.jobs.values())]
+        """Return the jobs and runs of records; any thread may call it."""
+        return [job for pack in list(self._packs.values()) for job in pack.made]
 
     def job_of(self, record_id: ContentId) -> GroupJob | None:
-        """Return the job of a record, if it has one."""
-        found = self._find(record_id)
-        return None if found is None else found[0].jobs.get(found[1])
+        """Return the job of a record, if it has one; a record of a run gets its own."""
+        if (found := self._find(record_id)) is None:
+            return None
+        pack, index = found
+        self._single_out(pack, 1 << index)
+        return pack.jobs.get(index)
+
+    def single_out(self, record_ids: Iterable[ContentId]) -> None:
+        """Give those of some records that are in runs jobs of their own."""
+        records = defaultdict[PackOfJobs, int](int)
+        for pack, index in filter(None, map(self._find, record_ids)):
+            records[pack] |= 1 << index
+        for pack, own in records.items():
+            self._single_out(pack, own)
+
+    def _single_out(self, pack: PackOfJobs, records: int) -> None:
+        for run in [each for each in pack.runs if each.run & records]:
+            self._dispatcher.divide(run, records)
 
     def id_of(self, record_id: ContentId) -> tuple[GroupJob, JobId] | None:
         """Return the pack and the id of an unfinished record that has one."""
@@ -126,7 +153,7 @@ class OpenPacks:
 
     def take_ids(self, pack: PackOfJobs, records: Mapping[int, JobMetadata]) -> None:
         """Take the ids of a pack's records, once `take` has had its payload."""
-        for index in records.keys() & set(_indexes(pack.unfinished)):
+        for index in records.keys() & set(indexes_of(pack.unfinished)):
             pack.ids[index] = self._ids.add_record(records[index])
         self._count_bytes(pack)
 
@@ -147,10 +174,11 @@ class OpenPacks:
 
     def shut(self, pack: PackOfJobs, now: float) -> None:
         """End the jobs of a pack's records, and keep their state."""
-        save_jobs(pack.jobs.values(), pack.attempts, pack.states, self._epoch_ms())
-        for job in pack.jobs.values():
+        save_jobs(pack.made, pack.attempts, pack.states, self._epoch_ms())
+        for job in pack.made:
             self._remove(job, now)
         pack.jobs = {}
+        pack.runs = {}
         pack.unmade = pack.unfinished
         pack.is_open = False
         self.waiting.discard(pack.job)
@@ -162,13 +190,13 @@ class OpenPacks:
 
     def shrink(self, pack: PackOfJobs, excerpt: StoredMessage, now: float) -> None:
         """Put an excerpt in a pack's place; the records that it omits are finished."""
-        for job in (pack.job, *pack.jobs.values()):
+        for job in pack.job.parts:
             job.message = excerpt
         pack.stored = records_in(excerpt)
         self._count_bytes(pack)
-        if not self._dispatcher.splits:
+        if not self._splits:
             self._offer_again(pack, now)
-        self._keep(pack, pack.stored, now)
+        self._end(pack, ~pack.stored, now)
 
     def divide_dead(self, now: float) -> None:
         """Make a dead letter of each record of a pack that has failed whole, if each has a proof.
@@ -180,14 +208,14 @@ class OpenPacks:
             if pack is None or whole.record is not None or not pack.unfinished:
                 continue
             if message.excerpt or (message.blob and separable(message.header, message.blob)):
-                indexes = list(_indexes(pack.unfinished))
+                indexes = indexes_of(pack.unfinished)
                 state = SavedJob(reason=whole.reason, error=whole.error)
                 pack.attempts = dict.fromkeys(indexes, whole.attempts)
                 pack.states = dict.fromkeys(indexes, state)
                 self._dispatcher.remove(whole, now)
                 whole.attempts, whole.reason, pack.is_open = 0, "", True
                 self._changed(whole)
-                self._make(pack, indexes, now)
+                self._make(pack, pack.unfinished, now)
 
     # Opening.
 
@@ -201,33 +229,37 @@ class OpenPacks:
         wanted = min(held_max, sum(member.room for member in dispatcher.members))
         while dispatcher.opening or self.waiting:
             if dispatcher.opening:
-                whole, _ = dispatcher.opening.popitem()
-                assert whole.pack is not None
-                self._begin(whole.pack, now)
+                self._begin(dispatcher.take_pack(), now)
                 continue
             pack = self.waiting.first().pack
             assert pack is not None
             if pack.job.expires_ms <= expired_ms:  # the jobs of its records would only take memory
                 self.waiting.discard(pack.job)
-                dispatcher.expired[pack.job] = None
+                dispatcher.expire(pack.job)
                 continue
             # So many go before every later message, which therefore overtakes no record.
             if (count := wanted - dispatcher.ready.count_up_to(pack.job)) <= 0:
                 return
-            self._make(pack, islice(_indexes(pack.unmade), count), now)
+            self._make(pack, lowest(pack.free, count), now)
+
+    def allow(self, pack: PackOfJobs, records: int, late: int = 0) -> None:
+        """Let records that were `PackOfJobs.held` be delivered, some of them as late."""
+        pack.late |= late
+        pack.held &= ~records
+        if pack.is_open and pack.unmade & records:
+            self._dispatcher.reopen(pack.job)
 
     def _follow_members(self, now: float) -> None:
-        dispatcher = self._dispatcher
-        members = dispatcher.members
+        members = self._dispatcher.members
         splits = any(x.takes_records and (x.window or x.jobs) for x in members)
-        if splits != dispatcher.splits and (splits or any(x.window for x in members)):
-            dispatcher.splits = splits
+        if splits != self._splits and (splits or any(x.window for x in members)):
+            self._splits = splits
             for pack in self._packs.values():
                 self._offer_again(pack, now)
-        if dispatcher.splits or not members or any(x.takes_records for x in members):
-            dispatcher.holds_begun = True
+        if self._splits or not members or any(x.takes_records for x in members):
+            self._holds_begun = True
             self.wake_at = None
-        elif dispatcher.holds_begun:
+        elif self._holds_begun:
             self._wait_for_member(now)
 
     def _wait_for_member(self, now: float) -> None:
@@ -235,7 +267,7 @@ class OpenPacks:
         if self.wake_at is None:
             self.wake_at = now + BEGUN_WAIT_S
         elif self.wake_at <= now:
-            self._dispatcher.holds_begun = False
+            self._holds_begun = False
             self.wake_at = None
             for pack in self._packs.values():
                 if pack.job in self._dispatcher.blocked:
@@ -247,96 +279,140 @@ class OpenPacks:
             self._dispatcher.remove(pack.job, now)
             self._dispatcher.add(pack.job, now)
 
-    def _begin(self, pack: PackOfJobs, now: float) -> None:
-        dispatcher = self._dispatcher
+    def _why_not_whole(self, pack: PackOfJobs) -> str:
+        """Return what keeps a pack from being delivered whole; empty if nothing does."""
+        if self._dispatcher.settings.by_key:
+            return "the records of its pack run in the order of their keys"
+        if pack.job.message.excerpt:
+            return "some records of its pack were erased"
+        is_begun = pack.is_open or (self._holds_begun and pack.is_begun)
+        return "some records of its pack have run" if is_begun else ""
+
+    def _begin(self, whole: GroupJob, now: float) -> None:
+        dispatcher, pack = self._dispatcher, whole.pack
+        assert pack is not None
+        obstacle = self._why_not_whole(pack)
+        if not (self._splits or obstacle):
+            dispatcher.enqueue(whole)
+            return
         pack.is_open = True
         if not pack.unfinished:
-            self._finish(pack.job.content_id, now)
-        elif not dispatcher.splits:
-            what = "were erased" if pack.job.message.excerpt else "have run"
-            detail = f"some records of its pack {what}, and no member takes single records"
-            dispatcher.block(pack.job, "payload", detail)
+            self._finish(whole.content_id, now)
+        elif not self._splits:
+            dispatcher.block(whole, "payload", f"{obstacle}, and no member takes single records")
         elif dispatcher.settings.ordered:
-            self._make(pack, islice(_indexes(pack.unmade), 1), now)
+            self._make(pack, lowest(pack.free, 1), now)
         else:
-            self.waiting.add(pack.job)
+            if whole not in self.waiting:
+                self.waiting.add(whole)
             # Their reservations and delays run from now, however many others go before them.
-            self._make(pack, sorted(pack.attempts.keys() | pack.states.keys()), now)
+            self._make(pack, pack.free & bits_of([*pack.attempts, *pack.states]), now)
 
-    def _make(self, pack: PackOfJobs, indexes: Iterable[int], now: float) -> None:
-        whole, epoch_ms, finished = pack.job, self._epoch_ms(), 0
-        time_ms, name, seq, pack_id = whole.order
-        for index in indexes:
-            pack.unmade &= ~(1 << index)
-            order = time_ms, name, seq, ContentId(pack_id + index.to_bytes(INDEX_BYTES))
-            job = GroupJob(whole.message, order, whole.late, pack=pack, record=index)
-            if job.content_id in self._acknowledged:
-                finished |= 1 << index
-                continue
-            if (record := pack.ids.get(index)) is not None:
-                if record.is_finished:
-                    self._ids.duplicates += 1
-                    finished |= 1 << index
-                    continue
-                self._ids.add(job, record.job_id)
-                job.first_due_ms = record.first_due_ms
-            if pack.attempts or pack.states:
-                attempts = pack.attempts.pop(index, 0)
-                restore_job(job, attempts, pack.states.pop(index, None), now, epoch_ms)
-            pack.jobs[index] = job
+    def _make(self, pack: PackOfJobs, records: int, now: float) -> None:
+        """Offer unmade records, as one run if they need nothing of their own."""
+        single, finished = records, 0
+        if not self._dispatcher.was_named(pack.job):
+            single &= pack.late | bits_of([*pack.attempts, *pack.states, *pack.ids])
+        for job in pack.make(records & ~single):
             self._offer(job, now)
-        if not pack.unmade:
-            self.waiting.discard(whole)
+        for index in indexes_of(single):
+            if id_of_job(pack.job.content_id, index) in self._acknowledged:
+                finished |= 1 << index
+            elif (record := pack.ids.get(index)) is not None and record.is_finished:
+                self._ids.duplicates += 1
+                finished |= 1 << index
+            else:
+                self._offer(self._make_job(pack, index, now), now)
+        if not pack.free:
+            self.waiting.discard(pack.job)
         if finished:
-            self.advanced[pack] = None
-            self._keep(pack, ~finished, now)
+            self._finish_records(pack, finished, now)
+
+    def _make_job(self, pack: PackOfJobs, index: int, now: float) -> GroupJob:
+        job = pack.make_job(index)
+        if (record := pack.ids.get(index)) is not None:
+            self._ids.add(job, record.job_id)
+            job.first_due_ms = record.first_due_ms
+        if pack.attempts or pack.states:
+            attempts = pack.attempts.pop(index, 0)
+            restore_job(job, attempts, pack.states.pop(index, None), now, self._epoch_ms())
+        return job
 
     # The end of records.
+
+    def finish_runs(
+        self,
+        member: MemberRecord,
+        ids: Iterable[ContentId],
+        records: Mapping[ContentId, int],
+        now: float,
+    ) -> list[ContentId]:
+        """End what a member acknowledges of its runs; return the ids of all else that it names."""
+        own = defaultdict[PackOfJobs | None, int](int)
+        for run in member.runs:
+            own[run.pack] |= run.run
+        finished, others = defaultdict[PackOfJobs, int](int), []
+        for each in ids:
+            if own and (found := self._find(each)) and own[found[0]] >> found[1] & 1:
+                finished[found[0]] |= 1 << found[1]
+            else:
+                others.append(each)
+        for pack_id, named in records.items():
+            pack = self._packs.get(pack_id[INDEX_BYTES:])
+            in_runs = named & own[pack] if pack and pack.job.content_id == pack_id else 0
+            if pack and in_runs:
+                finished[pack] |= in_runs
+            others += (id_of_job(pack_id, index) for index in indexes_of(named ^ in_runs))
+        for pack, done in finished.items():
+            self._finish_records(pack, done, now)
+        return others
 
     def finish(self, record_id: ContentId, now: float) -> bool:
         """End a record that was acknowledged or made a dead letter; False for an unknown id."""
         if (found := self._find(record_id)) is None:
             return False
-        pack, index = found
-        self.advanced[pack] = None
-        self._end(pack, index, now)
-        self._go_on(pack, now)
+        self._finish_records(found[0], 1 << found[1], now)
         return True
 
-    def _keep(self, pack: PackOfJobs, unfinished: int, now: float) -> None:
-        for index in _indexes(pack.unfinished & ~unfinished):
-            self._end(pack, index, now)
-        self._go_on(pack, now)
+    def _finish_records(self, pack: PackOfJobs, records: int, now: float) -> None:
+        self.advanced[pack] = None
+        self._end(pack, records, now)
 
-    def _end(self, pack: PackOfJobs, index: int, now: float) -> None:
-        pack.unfinished &= ~(1 << index)
-        if (record := pack.ids.pop(index, None)) is not None:
-            self._ids.remove_record(record)
-        if (job := pack.jobs.pop(index, None)) is not None:
-            self._remove(job, now)
-            return
+    def _end(self, pack: PackOfJobs, records: int, now: float) -> None:
+        records &= pack.unfinished
+        pack.unfinished ^= records
         pack.unmade &= pack.unfinished
-        pack.attempts.pop(index, None)
-        pack.states.pop(index, None)
-        if not pack.unmade:
+        for run in [each for each in pack.runs if each.run & records]:
+            self._dispatcher.shorten(run, records, now)
+        if pack.jobs or pack.attempts or pack.states or pack.ids:
+            for index in indexes_of(records):
+                self._forget(pack, index, now)
+        if not pack.free:
             self.waiting.discard(pack.job)
-
-    def _go_on(self, pack: PackOfJobs, now: float) -> None:
         self._changed(pack.job)
         if not pack.unfinished:
             self._finish(pack.job.content_id, now)
         elif pack.is_open and not pack.jobs and self._dispatcher.settings.ordered:
-            self._dispatcher.opening[pack.job] = None
+            self._dispatcher.reopen(pack.job)
+
+    def _forget(self, pack: PackOfJobs, index: int, now: float) -> None:
+        if (record := pack.ids.pop(index, None)) is not None:
+            self._ids.remove_record(record)
+        if (job := pack.jobs.pop(index, None)) is not None:
+            self._remove(job, now)
+        pack.attempts.pop(index, None)
+        pack.states.pop(index, None)
 
     # Peers.
 
     def merge(self, pack: PackOfJobs, theirs: SavedPack, now: float) -> bool:
         """Take what a peer knows of a pack's records; return whether any of it was news."""
         is_news = bool(pack.unfinished & ~theirs.unfinished)
+        self._single_out(pack, bits_of(theirs.attempts))
         for index, attempts in theirs.attempts.items():
             is_news |= self._merge_failure(pack, index, attempts, theirs.states[index], now)
         if is_news:
-            self._keep(pack, theirs.unfinished, now)
+            self._end(pack, ~theirs.unfinished, now)
         return is_news
 
     def _merge_failure(
@@ -362,17 +438,3 @@ class OpenPacks:
         if job.pack is None or job.record is not None:
             return None
         return saved_pack(job, job.pack, self._epoch_ms())
-
-
-def _bits(indexes: Iterable[int]) -> int:
-    if isinstance(indexes, range):
-        return (1 << indexes.stop) - (1 << indexes.start)
-    return sum(1 << index for index in indexes)
-
-
-def _indexes(bits: int) -> Iterator[int]:
-    """Yield the positions of the set bits, ascending."""
-    while bits:
-        lowest = bits & -bits
-        yield lowest.bit_length() - 1
-        bits ^= lowest

@@ -52,7 +52,7 @@ class PayloadFetcher:
                     await self._supply(job, message)
                     self._due.set()
                 elif job is jobs[0] and job in dispatcher.lacking:
-                    dispatcher.lacking[job] = dispatcher.lacking.pop(job)  # the next one's turn
+                    dispatcher.postpone_payload(job)  # the next one's turn
             with trio.move_on_after(_RETRY_S):
                 await self._due.wait()
             self._fetching = False

@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -12,12 +12,16 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import Blocked, id_of_job
+from luxrelay.bus.records.index_sets import first_index, indexes_of, lowest
+from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.records.recent_packs import RecentPacks
 from luxrelay.node.core.groups.values import JobId, LaneKey, SavedJob
 from luxrelay.node.store import StoredMessage
 
 OUTPUT_BYTES_MAX: Final = 1024 * 1024
 """A member gets no further job while payloads of this size wait to be sent to it."""
+RUN_MIN: Final = 16
+"""Fewer records do not begin a run: a member that takes so few is slow, and reports each anyway."""
 
 Order = tuple[int, NamespaceId, int, ContentId]
 """Timestamp, lane, sequence and content: the order of history. A record's index follows the id."""
@@ -25,7 +29,7 @@ Order = tuple[int, NamespaceId, int, ContentId]
 
 @dataclass(slots=True, eq=False)
 class GroupJob:
-    """A message that was read and is not finished, or a record of one."""
+    """A message that was read and is not finished, a record of one, or a run of its records."""
 
     message: StoredMessage
     order: Order
@@ -72,22 +76,24 @@ class GroupJob:
     pack: PackOfJobs | None = None
     """The pack that it is, or that it is a record of."""
     record: int | None = None
-    """Its index, if it is a record."""
+    """Its index, if it is a record; the lowest of a run."""
+    run: int = 0
+    """The records of a run, as in `PackOfJobs`. No member knows a run's ``content_id``."""
+    may_repeat: bool = False
+    """It may have run without a counted attempt; that of a pack holds for its records."""
     seq: int = field(init=False)
     content_id: ContentId = field(init=False)
 
     def __post_init__(self) -> None:
         _, _, self.seq, self.content_id = self.order
-        if self.record is not None:
+        if self.record is not None and not self.run:
             self.content_id = id_of_job(ContentId(self.content_id[:HASH_BYTES]), self.record)
 
     @property
     def parts(self) -> list[GroupJob]:
         """Itself, and the jobs of its records; any thread may read it."""
         pack = self.pack
-        return (
-            [self] if pack is None or pack.job is not self else [self, *pack.jobs.copy().values()]
-        )
+        return [self] if pack is None or pack.job is not self else [self, *pack.made]
 
     @property
     def is_held(self) -> bool:
@@ -96,9 +102,14 @@ class GroupJob:
 
     @property
     def size(self) -> int:
-        """How many unfinished records it stands for; 1 unless it is a pack."""
+        """How many unfinished records it stands for."""
         pack = self.pack
-        return 1 if pack is None or pack.job is not self else pack.unfinished.bit_count()
+        return self.places if pack is None or pack.job is not self else pack.unfinished.bit_count()
+
+    @property
+    def places(self) -> int:
+        """How much of a window it takes; a pack that is delivered whole takes one."""
+        return self.run.bit_count() or 1
 
     @property
     def since_ms(self) -> int:
@@ -129,17 +140,26 @@ class RecordId:
 
 @dataclass(slots=True, eq=False)
 class PackOfJobs:
-    """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``."""
+    """The records of a job that is a pack; bit ``i`` of a number stands for index ``i``.
+
+    An unfinished record is unmade, has a job, or is in one *run*: a job that stands for many
+    records, none of which has failed or needs anything of its own.
+    """
 
     job: GroupJob
     unfinished: int
     unmade: int = field(init=False)
     """The unfinished ones that have no job."""
+    held: int = 0
+    """Those that get no job until `OpenPacks.allow`."""
+    late: int = 0
+    """Those that are delivered as late, even if the pack is not."""
     stored: int = 0
     """Those that the message has; 0 while its payload is missing."""
     is_open: bool = False
     """Its records are delivered, and the dispatcher does not have the pack itself."""
     jobs: dict[int, GroupJob] = field(default_factory=dict)
+    runs: dict[GroupJob, None] = field(default_factory=dict)
     attempts: dict[int, int] = field(default_factory=dict)
     """Like ``states``, of records that have no job."""
     states: dict[int, SavedJob] = field(default_factory=dict)
@@ -152,7 +172,54 @@ class PackOfJobs:
     @property
     def is_begun(self) -> bool:
         """Whether its message alone would not restore it."""
-        return bool(self.jobs or self.attempts or self.states or self.unfinished != self.stored)
+        return bool(self.attempts or self.states or self.unmade != self.stored)
+
+    @property
+    def free(self) -> int:
+        """The records that may get a job."""
+        return self.unmade & ~self.held
+
+    @property
+    def made(self) -> list[GroupJob]:
+        """The jobs and the runs of its records; any thread may read it."""
+        return [*self.jobs.copy().values(), *self.runs.copy()]
+
+    def make_job(self, index: int) -> GroupJob:
+        """Return the new job of a record."""
+        job = self.jobs[index] = self._new_job(index, 0)
+        self.unmade &= ~(1 << index)
+        return job
+
+    def make(self, records: int) -> list[GroupJob]:
+        """Return a new run of records, or a job for each if they are few."""
+        if records.bit_count() < RUN_MIN:
+            return list(map(self.make_job, indexes_of(records)))
+        self.runs[run := self._new_job(first_index(records), records)] = None
+        self.unmade &= ~records
+        return [run]
+
+    def _new_job(self, index: int, run: int) -> GroupJob:
+        whole = self.job
+        time_ms, name, seq, pack_id = whole.order
+        place = pack_id + index.to_bytes(INDEX_BYTES) + b"run" * bool(run)
+        order = time_ms, name, seq, ContentId(place)
+        late = whole.late or bool(self.late >> index & 1)
+        return GroupJob(whole.message, order, late, pack=self, record=index, run=run)
+
+    def split(self, run: GroupJob, count: int) -> list[GroupJob]:
+        """Replace a run with jobs for its first ``count`` records, and for the others."""
+        del self.runs[run]
+        first = lowest(run.run, count)
+        return [*self.make(first), *self.make(run.run ^ first)]
+
+    def shorten(self, run: GroupJob, records: int) -> bool:
+        """Take records out of a run; return whether it has others."""
+        run.run &= ~records
+        if run.run:
+            run.record = first_index(run.run)
+        else:
+            del self.runs[run]
+        return bool(run.run)
 
     def keep(self, records: int) -> None:
         """Forget all other records of a pack that is not open."""
@@ -168,14 +235,15 @@ def sent_ms(message: StoredMessage) -> int:
 
 
 class JobQueue:
-    """Jobs, the oldest first."""
+    """Jobs, the oldest first; each record of a run counts."""
 
     def __init__(self) -> None:
         self._orders: list[Order] = []
         self._jobs: dict[ContentId, GroupJob] = {}
+        self._runs: dict[GroupJob, None] = {}
 
     def __len__(self) -> int:
-        return len(self._orders)
+        return len(self._orders) + (_further(self._runs) if self._runs else 0)
 
     def __iter__(self) -> Iterator[GroupJob]:
         return iter(self._jobs.values())
@@ -187,11 +255,14 @@ class JobQueue:
         """Add a job that it does not have."""
         self._jobs[job.order[3]] = job
         insort(self._orders, job.order)
+        if job.run:
+            self._runs[job] = None
 
     def discard(self, job: GroupJob) -> None:
         """Remove a job, if it has it."""
         if self._jobs.pop(job.order[3], None) is not None:
             del self._orders[bisect_left(self._orders, job.order)]
+            self._runs.pop(job, None)
 
     def first(self) -> GroupJob:
         """Return the oldest."""
@@ -199,15 +270,27 @@ class JobQueue:
 
     def count_up_to(self, job: GroupJob) -> int:
         """Return how many come before a message, or are records of it."""
-        return bisect_left(self._orders, (*job.order[:3], job.content_id + b"\xff"))
+        return self._count_before((*job.order[:3], ContentId(job.content_id + b"\xff")))
 
     def take(self) -> GroupJob:
         """Remove and return the oldest."""
-        return self._jobs.pop(self._orders.pop(0)[3])
+        job = self._jobs.pop(self._orders.pop(0)[3])
+        self._runs.pop(job, None)
+        return job
 
     def count(self, until: LaneKey | None) -> int:
         """Return how many are not after a timestamp and lane, or with None how many it has."""
-        return len(self) if until is None else bisect_left(self._orders, (*until, MAX_U64 + 1))
+        if until is None:
+            return len(self)
+        return self._count_before((*until, MAX_U64 + 1, ContentId(b"")))
+
+    def _count_before(self, order: Order) -> int:
+        return bisect_left(self._orders, order) + _further(x for x in self._runs if x.order < order)
+
+
+def _further(runs: Iterable[GroupJob]) -> int:
+    """Return the records of some runs beyond one each."""
+    return sum(run.places - 1 for run in runs)
 
 
 class Delivery(NamedTuple):
@@ -218,11 +301,26 @@ class Delivery(NamedTuple):
     late: bool
     record: int | None = None
     """The index of the one record of a pack that is delivered; None for the whole message."""
+    run: int = 0
+    """The records of a run, of which ``record`` is the first."""
 
     @property
     def content_id(self) -> ContentId:
-        """The id by which the member reports it."""
+        """The id by which the member reports it, unless it is a run."""
         return id_of_job(self.message.header.content_id, self.record)
+
+    def singles(self) -> list[Delivery]:
+        """Return itself, or a delivery for each record of a run; the first has the payload."""
+        if not self.run:
+            return [self]
+        first, *others = indexes_of(self.run)
+        bare = _without_content(self.message)
+        rest = (Delivery(bare, self.attempt, self.late, index) for index in others)
+        return [Delivery(self.message, self.attempt, self.late, first), *rest]
+
+
+def _without_content(pack: StoredMessage) -> StoredMessage:
+    return replace(pack, blob=None, excerpt=b"")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -241,6 +339,15 @@ class Output:
     """Of the payloads."""
 
     @property
+    def places(self) -> int:
+        """How many jobs it delivers."""
+        return sum([each.run.bit_count() or 1 for each in self.deliveries])
+
+    def singles(self) -> list[Delivery]:
+        """Return its deliveries with one for each record of a run."""
+        return [single for each in self.deliveries for single in each.singles()]
+
+    @property
     def is_full(self) -> bool:
         """Whether it has to be sent before the member gets more."""
         return self.size_bytes >= OUTPUT_BYTES_MAX
@@ -250,7 +357,18 @@ class Output:
         message = job.message
         if job.record is None or not (self.deliveries and self.deliveries[-1].message is message):
             self.size_bytes += len(message.blob or message.excerpt)
-        self.deliveries.append(Delivery(message, job.attempts + 1, job.late, job.record))
+        may_repeat = (job.pack.job if job.pack else job).may_repeat
+        attempt = max(job.attempts, may_repeat) + 1
+        self.deliveries.append(Delivery(message, attempt, job.late, job.record, job.run))
+
+    def cancel(self, ids: Container[ContentId]) -> None:
+        """Remove some deliveries, before `MemberRecord.drain` has left out any payload."""
+        self.deliveries = [
+            single._replace(message=each.message)
+            for each in self.deliveries
+            for single in each.singles()
+            if single.content_id not in ids
+        ]
 
 
 @dataclass(slots=True, eq=False)
@@ -262,6 +380,8 @@ class MemberRecord:
     window: int = 0
     jobs: OrderedDict[ContentId, GroupJob] = field(default_factory=OrderedDict)
     """The one whose timer started first comes first."""
+    runs: dict[GroupJob, None] = field(default_factory=dict)
+    """Those of its jobs that are runs."""
     reservations: set[ContentId] = field(default_factory=set)
     """What it works on, and the group has not read yet."""
     reserved: set[ContentId] = field(default_factory=set)
@@ -290,9 +410,14 @@ class MemberRecord:
     """False once it has given back a record because it lacked the excerpt that it was sent."""
 
     @property
+    def places(self) -> int:
+        """How many jobs it has; each record of a run counts."""
+        return len(self.jobs) + (_further(self.runs) if self.runs else 0)
+
+    @property
     def room(self) -> int:
         """How many more jobs it may get; none while it does not read what it was sent."""
-        used = max(len(self.jobs), len(self.output.deliveries))
+        used = max(self.places, self.output.places)
         return 0 if self.isolated or self.output.is_full else max(0, self.window - used)
 
     @property
@@ -316,17 +441,15 @@ class MemberRecord:
         """Leave out the blobs and the excerpts that the member has."""
         last = bare = None
         for each in deliveries:
-            message, attempt, late, record = each
-            if record is None:
+            message = each.message
+            if each.record is None:
                 last = None
                 yield each
             elif bare is not None and message is last:
-                yield Delivery(bare, attempt, late, record)
+                yield Delivery(bare, *each[1:])
             else:
-                last, bare = message, replace(message, blob=None, excerpt=b"")
-                yield Delivery(
-                    bare if self._has_content(message) else message, attempt, late, record
-                )
+                last, bare = message, _without_content(message)
+                yield Delivery(bare if self._has_content(message) else message, *each[1:])
 
     def _has_content(self, pack: StoredMessage) -> bool:
         """Return whether it was sent lately; otherwise it counts as sent from now."""

@@ -89,8 +89,8 @@ class PeerMerge:
 
     def take_failures(self) -> list[JobFailure]:
         """Return the attempts that have failed here since the last call, and packs' progress."""
-        jobs, self._dispatcher.failed = self._dispatcher.failed, []
-        advanced, self._jobs.packs.advanced = self._jobs.packs.advanced, {}
+        jobs = self._dispatcher.take_failed()
+        advanced = self._jobs.packs.take_advanced()
         found = [_progress_of(pack) for pack in advanced if pack.job.pack is pack]
         for job in jobs:
             if job.content_id in self._jobs:

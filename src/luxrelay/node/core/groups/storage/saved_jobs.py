@@ -6,6 +6,7 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId
 from luxrelay.bus.model.groups import WAIT_MS_MAX
+from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
 from luxrelay.node.core.groups.values import SavedJob, SavedPack
 
@@ -21,6 +22,9 @@ def save_jobs(
     for job in jobs:
         key = job.seq if job.record is None else job.record
         holder = job.holder.name if job.holder else job.reserved_for
+        if job.run:
+            states |= dict.fromkeys(indexes_of(job.run) if holder else (), SavedJob(0, holder))
+            continue
         if job.attempts:
             attempts[key] = job.attempts
         if holder and not job.suspect:
@@ -47,7 +51,7 @@ def restore_job(
 def saved_pack(job: GroupJob, pack: PackOfJobs, epoch_ms: int) -> SavedPack:
     """Return the durable form of a job's records."""
     attempts, states = dict(pack.attempts), dict(pack.states)
-    save_jobs(pack.jobs.values(), attempts, states, epoch_ms)
+    save_jobs(pack.made, attempts, states, epoch_ms)
     return SavedPack(job.seq, job.content_id, pack.unfinished, attempts, states)
 
 

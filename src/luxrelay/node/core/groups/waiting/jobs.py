@@ -110,7 +110,7 @@ class WaitingJobs:
                 jobs.unload(job, due, now)
                 continue
             for each in own:
-                del dispatcher.delayed[each]  # it must not be delivered while its row is written
+                dispatcher.withdraw(each)  # it must not be delivered while its row is written
             rows.append(jobs.row_of(job, due))
         return rows
 
