@@ -9,6 +9,8 @@ Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 # Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
 from __future__ import annotations
 
+import os
+
 # ruff: noqa: PLC0415
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -768,9 +770,10 @@ class Client(BlockingForm[AsyncClient]):
         a web server's worker for example, publishes with ``timeout_s=10`` unless ``wait_s`` is set.
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
-        inner = self._inner
+        # Without the two calls in the usual case, since each costs a twentieth of a record.
+        inner = self._running if self._pid == os.getpid() else self._inner
+        data = payload if type(payload) is bytes else as_bytes(payload)
         wrapper = inner._wrapper  # noqa: SLF001
-        data = as_bytes(payload)
         wait_s = self._wait_s
         is_outside_block = self._block_pid != self._pid
         if is_outside_block and self._may_serve_requests(wait_s):

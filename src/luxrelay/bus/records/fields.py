@@ -32,6 +32,7 @@ BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
 """Makes an envelope of a cell of format 1."""
 RECORD_KIND: Final = "R"
 DELETION_KIND: Final = "D"
+_EMPTY_CELL: Final = RECORD_KIND + "\0"
 _RECORD_BYTE: Final = RECORD_KIND.encode()
 _SHORT_BYTES: Final = ID_BYTES_MAX
 _FEW_PARTS: Final = ATTRIBUTES_MAX
@@ -77,21 +78,22 @@ def _short_cell(
     """Return the cell of a usual record; None for one that needs all checks, or has no fields."""
     if job_id == "" or key == "":
         return None
+    zeros = 1
     try:
-        parts = [
-            RECORD_KIND if job_id is None else RECORD_KIND + job_id,
-            "" if key is None else key,
-        ]
+        # Adding, unlike formatting, refuses what is no text.
+        text = _EMPTY_CELL if job_id is None else RECORD_KIND + job_id + "\0"
+        if key is not None:
+            text += key
         if attributes is not None:
             if type(attributes) is not dict or not are_own_names(tuple(attributes)):
                 return None
-            for pair in attributes.items():
-                parts += pair
-        cell = "\0".join(parts).encode()
+            text = "\0".join([text, *chain.from_iterable(attributes.items())])
+            zeros += 2 * len(attributes)
+        cell = text.encode()
     except TypeError, UnicodeEncodeError:
         return None
-    is_short = len(RECORD_KIND) + 1 < len(cell) <= _SHORT_BYTES and len(parts) <= _FEW_PARTS
-    return cell if is_short and cell.count(0) == len(parts) - 1 else None
+    is_short = len(_EMPTY_CELL) < len(cell) <= _SHORT_BYTES and zeros < _FEW_PARTS
+    return cell if is_short and cell.count(0) == zeros else None
 
 
 def decode_fields(cell: bytes) -> Fields:

@@ -24,14 +24,6 @@ class SealableList[Item]:
         """Append at an index that `end` returned; False if another item or the seal came first."""
         return self._items.setdefault(index, item) is item
 
-    def append(self, item: Item, count_max: int) -> bool:
-        """Do `end` and `put` in one call; False also if the list has ``count_max`` items."""
-        items = self._items
-        index = len(items)
-        if index >= count_max or (index and items[index - 1] is None):
-            return False
-        return items.setdefault(index, item) is item
-
     def get(self, index: int) -> Item | None:
         """Return the item at an index; None beyond the end."""
         return self._items.get(index)

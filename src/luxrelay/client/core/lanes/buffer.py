@@ -2,14 +2,17 @@
 
 A buffer is used once. The loop takes what it has, which seals it, and gives the lane another with
 the room that is left. A thread that finds it full or sealed makes its call on the loop.
+
+It has no lock, because Ctrl-C or a signal handler's own call could leave one held. Each call draws
+a ticket and fills that place, in one atomic step each. The loop closes the places that are still
+empty, so an item is either taken or refused.
 """
 
 from collections.abc import Callable
-from itertools import chain
-from typing import Final
+from itertools import count
+from typing import Final, cast
 
 from luxrelay.client.core.lanes.run import Sendable
-from luxrelay.client.core.sealable import SealableList
 
 
 class SendBuffer:
@@ -22,7 +25,7 @@ class SendBuffer:
         wake: Has the loop `take` soon; None if it will anyway.
     """
 
-    __slots__ = ("_count_max", "_free_bytes", "_items", "_overhead_bytes", "_wake")
+    __slots__ = ("_count_max", "_free_bytes", "_items", "_overhead_bytes", "_tickets", "_wake")
 
     def __init__(
         self,
@@ -35,17 +38,20 @@ class SendBuffer:
         self._free_bytes = bytes_max
         self._overhead_bytes = overhead_bytes
         self._wake = wake
-        self._items: SealableList[tuple[Sendable]] = SealableList()
+        self._tickets = count()
+        self._items: dict[int, Sendable | None] = {}
 
     def __len__(self) -> int:
-        return self._items.end() or 0
+        return len(self._items)
 
     def put(self, item: Sendable) -> bool:
         """Queue a blob or a record, from any thread; False if the event loop has to."""
         size = len(item[0]) + len(item[1]) if type(item) is tuple else len(item)
         self._free_bytes -= size + self._overhead_bytes
-        # In a tuple of its own, since two threads may send the very same object.
-        if self._free_bytes < 0 or not self._items.append((item,), self._count_max):
+        ticket = next(self._tickets)
+        if self._free_bytes < 0 or ticket >= self._count_max:
+            return False
+        if self._items.setdefault(ticket, item) is None:
             return False
         if (wake := self._wake) is not None:
             wake()
@@ -54,8 +60,14 @@ class SendBuffer:
 
     def take(self) -> list[Sendable]:
         """Refuse all further items, and return those that it has; once, on the event loop."""
-        self._items.seal()
-        return list(chain.from_iterable(self._items.since(0)))
+        count_max = self._count_max
+        self._count_max = 0  # first, so that every later ticket is refused
+        end = min(count_max, next(self._tickets))
+        items = self._items
+        if len(items) == end:
+            return cast("list[Sendable]", list(items.values()))
+        places = map(items.setdefault, range(end))
+        return [each for each in places if each is not None]
 
 
 NO_ROOM: Final = SendBuffer(0, 0)
