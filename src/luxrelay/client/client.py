@@ -597,10 +597,12 @@ class AsyncClient(OpensOnUse):
         self._require_open()
         return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
-    async def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
+    async def _send_records(
+        self, topic: str, payloads: list[bytes], cells: list[bytes] | None
+    ) -> None:
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send_pack(blob, count)
+        await self._lanes.lane(topic).send_records(payloads, cells)
 
     async def _send_queued(
         self,
@@ -789,9 +791,9 @@ class Client(BlockingForm[AsyncClient]):
         if is_outside_block:
             self._secure_queue(self._kept.flush)
 
-    def _send_pack(self, topic: str, blob: bytes, count: int) -> None:
-        """Queue a finished pack of so many records, inside a ``with`` block; raises as `send`."""
-        self._call(self._inner._send_pack, topic, blob, count, publish_s=self._wait_s)  # noqa: SLF001
+    def _send_records(self, topic: str, payloads: list[bytes], cells: list[bytes] | None) -> None:
+        """Queue up to a pack's number of records, inside a ``with`` block; raises as `send`."""
+        self._call(self._inner._send_records, topic, payloads, cells, publish_s=self._wait_s)  # noqa: SLF001
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncClient.flush`."""

@@ -14,14 +14,22 @@ import pytest
 from ports import held_port
 from pyspark import TaskContext, cloudpickle
 from pyspark.sql.datasource import WriterCommitMessage
-from pyspark.sql.types import BinaryType, LongType, MapType, StringType, StructField, StructType
+from pyspark.sql.types import (
+    BinaryType,
+    BooleanType,
+    LongType,
+    MapType,
+    StringType,
+    StructField,
+    StructType,
+)
 from sink_relay import SinkRelay
 
 from luxrelay.archive import task_key
 from luxrelay.bus import SignatureScheme, SigningKey
 from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, wrap
-from luxrelay.bus.records.excerpt import signature_overhead
-from luxrelay.bus.records.pack import PACK_BYTES_MAX, packs, rows_of
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, format_of, rows_of
+from luxrelay.bus.records.record import records_of
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import (
     ArchiveArgumentError,
@@ -189,7 +197,7 @@ def test_packs_of_columns_have_what_single_rows_would_give(relay, topic):
         assert (first, len(first) > 1_000) == (second, True)
 
 
-def test_records_take_no_python_objects_and_fill_their_packs(relay, topic, monkeypatch):
+def test_records_are_not_handled_one_by_one_and_fill_their_packs(relay, topic, monkeypatch):
     monkeypatch.delattr(sink_columns, "MessageContent")
     payloads = [b"%0100d" % n for n in range(4_000)]
     given = pa.table({"payload": payloads}).to_batches(100)
@@ -197,9 +205,8 @@ def test_records_take_no_python_objects_and_fill_their_packs(relay, topic, monke
     Task().run(batch(relay, topic=topic, pack="true"), given)
 
     (blobs,) = relay.lanes(topic).values()
-    room = PACK_BYTES_MAX - signature_overhead(relay.key.scheme)
-    expected = [rows_of(blob) for blob, _ in packs([(x, b"") for x in payloads], room)]
-    assert [rows_of(blob) for blob in blobs] == expected
+    assert [payload for blob in blobs for payload, _ in rows_of(blob)] == payloads
+    assert len(blobs) <= 1 + sum(map(len, payloads)) // (PACK_BYTES_MAX * 0.9)
     assert max(map(len, blobs)) <= PACK_BYTES_MAX
 
 
@@ -361,6 +368,36 @@ def test_columns_that_options_name_become_the_envelope(relay, topic, caplog):
     assert "skipped 5 rows" in caplog.text
 
 
+@pytest.mark.parametrize("count", [2, 600], ids=["plain", "packed"])
+def test_keys_deletions_and_ids_are_sent_in_the_format_that_the_relay_offers(new_node, count):
+    (node := new_node("relay")).sections["node"] |= {"packs": True, "pack_format": 2}
+    relay = SinkRelay(node)
+    columns = schema(payload=BinaryType, id=StringType, Key=StringType, deleted=BooleanType)
+    good = [(b"value %d" % n, f"i{n}", f"é{n % 7}", None) for n in range(count)]
+    good += [(None, None, "gone", True), (b"no key", None, None, False)]
+    bad = [(b"x", None, "k", True), (None, None, "k", False), (b"", None, None, True)]
+    bad += [(b"x", None, key, False) for key in ("", "a\0", "k" * 1025)]
+    given = pa.record_batch([*map(pa.array, zip(*good, *bad, strict=True))], names=columns.names)
+    writer = batch(relay, columns, topic="/feed", idColumn="id", skipInvalidRows="true")
+
+    assert Task().run(writer, [given]).counts.total() == len(bad)
+
+    (blobs,) = relay.lanes("/feed").values()
+    found = [(x.payload, x.id, x.key, x.deleted) for blob in blobs for x in records_of(blob)]
+    assert found == [(payload or b"", x, key, bool(gone)) for payload, x, key, gone in good]
+    assert [*map(format_of, blobs)] == ([2] if count > 2 else [0] * len(good))
+
+
+def test_a_copy_of_attributes_keeps_the_key_and_the_deletion_among_them(relay, topic):
+    columns = schema(payload=BinaryType, more=partial(MapType, StringType(), StringType()))
+    more = pa.array([{"luxrelay.key": "k", "luxrelay.deleted": ""}], pa.map_("string", "string"))
+    given = pa.record_batch({"payload": [b""], "more": more})
+
+    Task().run(batch(relay, columns, topic=topic, attributesColumn="more"), [given])
+
+    assert relay.payloads(topic) == [wrap(b"", MessageEnvelope(key="k", deleted=True))]
+
+
 def test_a_column_id_alone_changes_no_message(relay, topic):
     Task().run(batch(relay, schema(payload=BinaryType, id=StringType), topic=topic), [(b"a", "7")])
     assert relay.payloads(topic) == [b"a"]
@@ -446,7 +483,8 @@ def test_what_a_task_cannot_do_reaches_the_driver_with_its_remedy(relay, topic, 
         ({}, schema(text=StringType), "no column payload"),
         ({}, schema(payload=LongType), "is bigint, not string or binary"),
         ({}, schema(payload=StringType, value=StringType), "select one"),
-        ({}, schema(key=StringType, value=StringType), "no place for the column 'key'"),
+        ({}, schema(headers=StringType, value=StringType), "no place for the column 'headers'"),
+        ({}, schema(key=LongType, value=StringType), "'key' is bigint, not string or binary"),
         ({"topic": None}, schema(topic=BinaryType, payload=StringType), "is binary, not string"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from luxrelay import Client, DeadLetter
-from luxrelay.bus.records.pack import encode_attributes, pack
+from luxrelay.bus.records.fields import encode_fields
 
 from .conftest import PATIENCE_S, ROOM
 from .test_get_started import begin, run
@@ -69,9 +69,9 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
     run, begin, tmp_path, eventually
 ):
     begin(["dev", "--port", "0"], "dev.log", "ready;")
-    blob = pack([(b"a", b""), (b"bad", encode_attributes({"n": "1"})), (b"c", b"")])
+    cells = [b"", encode_fields({"n": "1"}), b""]
     with Client(pack=True) as publisher:
-        publisher._send_pack(ROOM, blob, 3)
+        publisher._send_records(ROOM, [b"a", b"bad", b"c"], cells)
     script = 'x=$(cat); echo "$x $JOB_ATTRIBUTES $JOB_ID" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")

@@ -6,7 +6,6 @@ import pytest
 from releases import run_from, source_of
 
 from luxrelay import Client, connect
-from luxrelay.bus.records.pack import pack
 
 from .test_group_replication import GROUP, TOPIC, WAIT_S, Relays
 
@@ -33,9 +32,8 @@ class Mixed(Relays):
         return Client(connect(self.at(number).gateway, self.token, connect_s=WAIT_S), **more)
 
     def submit_pack(self, numbers):
-        blob = pack([(b"%d" % each, b"") for each in numbers])
         with self.client(NEW, key=self.folder / "sender.pem", replicas=2, pack=True) as client:
-            client._send_pack(TOPIC, blob, len(numbers))
+            client._send_records(TOPIC, [b"%d" % each for each in numbers], None)
 
     def numbers(self, number, count):
         return list(map(int, self.work(number, count)))

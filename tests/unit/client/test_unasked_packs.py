@@ -194,15 +194,15 @@ async def test_a_pack_that_was_signed_ahead_is_cut_again_for_a_lower_limit():
 
 @pytest.mark.parametrize("allows", [True, False])
 @virtual
-async def test_finished_packs_follow_the_same_rule(allows):
-    lanes, rows = await unasked(relay := PackingRelay(allows=allows)), [(x, b"") for x in LINES]
+async def test_runs_of_records_follow_the_same_rule(allows):
+    lanes = await unasked(relay := PackingRelay(allows=allows))
     for first in range(0, 1200, 400):
-        await lanes.lane(TOPIC).send_pack(pack(rows[first : first + 400]), 400)
+        await lanes.lane(TOPIC).send_records(LINES[first : first + 400], None)
     await lanes.flush()
-    await lanes.lane(TOPIC).send_pack(pack(rows[1200:1201]), 1)
+    await lanes.lane(TOPIC).send_records(LINES[1200:1201], None)
     await lanes.flush()
     assert relay.payloads() == LINES[:1201]
-    assert sum(rows_of(each.blob) is not None for each in relay.log) == 3 * allows
+    assert sum(len(rows_of(each.blob) or ()) for each in relay.log) == 1200 * allows
 
 
 @pytest.mark.parametrize("shape", ["with ids", "of uneven size"])

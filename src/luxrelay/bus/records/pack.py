@@ -240,12 +240,7 @@ def pack(rows: Sequence[Row]) -> bytes:
     payloads, attributes = zip(*rows, strict=True)
     cells = payloads + attributes if any(attributes) else payloads
     ends = struct.pack(f">{len(cells)}I", *accumulate(map(len, cells)))
-    return pack_of_cells(len(rows), ends, cells)
-
-
-def pack_of_cells(count: int, ends: bytes, cells: Sequence[bytes | memoryview]) -> bytes:
-    """Return the blob of so many records, from the encoded ends of its cells and their data."""
-    counts = _COUNTS.pack(count, len(ends) // END_BYTES // count)
+    counts = _COUNTS.pack(len(rows), len(cells) // len(rows))
     return b"".join((_HEAD, PACK_MARKERS[0], counts, ends, *cells))
 
 
@@ -253,11 +248,11 @@ def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
     """Yield as few blobs as hold the records, each with its count; a lone one may be larger."""
     columns = (map(len, map(itemgetter(column), rows)) for column in range(2))
     payload_ends, attribute_ends = (list(accumulate(sizes, initial=0)) for sizes in columns)
-    for first, end in cuts(payload_ends, attribute_ends, bytes_max):
+    for first, end in _cuts(payload_ends, attribute_ends, bytes_max):
         yield pack(rows[first:end]), end - first
 
 
-def cuts(
+def _cuts(
     payload_ends: Sequence[int], attribute_ends: Sequence[int], bytes_max: int
 ) -> Iterator[tuple[int, int]]:
     """Yield the first record of each pack and the one after its last.

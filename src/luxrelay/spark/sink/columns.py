@@ -8,7 +8,16 @@ from typing import Final
 
 import numpy as np
 import pyarrow as pa
-from pyspark.sql.types import BinaryType, DataType, MapType, NumericType, StringType, StructType
+import pyarrow.compute as pc
+from pyspark.sql.types import (
+    BinaryType,
+    BooleanType,
+    DataType,
+    MapType,
+    NumericType,
+    StringType,
+    StructType,
+)
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.namespace import MAX_PATH_BYTES
@@ -18,24 +27,18 @@ from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES, TFHECiphertext
 from luxrelay.errors import BusArgumentError
 from luxrelay.spark.sink.envelopes import EnvelopeCells, EnvelopeColumns, envelope_of
 from luxrelay.spark.sink.options import SinkOptions, refusal
-from luxrelay.spark.sink.packs import (
+from luxrelay.spark.sink.publishing import MessageContent
+from luxrelay.spark.sink.records import (
     BYTES,
     RecordColumns,
     by_topic,
-    encoded_attributes,
+    encoded_cells,
     is_utf8,
     lengths,
-    no_attributes,
 )
-from luxrelay.spark.sink.publishing import MessageContent
 from luxrelay.spark.sink.unpublishable import Unpublishable
 from luxrelay.spark.source.tasks.columns import UNWRAPPED
 
-_OF_KAFKA: Final = {
-    "key": "put it into the payload, repartition by it to keep its order, and drop it",
-    "headers": "make it a MAP<STRING, STRING> and name it in attributesColumn, or drop it",
-}
-"""Columns that Kafka's sink writes; ignoring them would lose data without a word."""
 _OF_SOURCE: Final = {
     "attributes": ("attributesColumn", MapType),
     "id": ("idColumn", StringType),
@@ -67,7 +70,9 @@ class Columns:
         """
         envelope = _envelope_columns(schema, options)
         for place, field in enumerate(schema):
-            if place not in envelope and (hint := _OF_KAFKA.get(field.name.lower())):
+            # Kafka's sink writes it, so ignoring it would lose data without a word.
+            if place not in envelope and field.name.lower() == "headers":
+                hint = "make it a MAP<STRING, STRING> and name it in attributesColumn, or drop it"
                 raise refusal(f"a message has no place for the column {field.name!r}", hint)
         _check_unsent(schema, [*envelope])
         payload = _place(schema, ("payload", "value"), (StringType, BinaryType))
@@ -94,24 +99,25 @@ class Columns:
         self, batch: pa.RecordBatch, invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield each stretch of records as a whole, and the rows between them one by one."""
-        (attributes, job_id, delay), done = self.envelope, 0
-        records = RecordColumns(
-            batch.column(self.payload).cast(BYTES),
-            no_attributes(len(batch))
-            if attributes is None
-            else encoded_attributes(batch.column(attributes)),
+        attributes, job_id, delay, key, deleted = (
+            None if place is None else batch.column(place) for place in self.envelope
         )
+        cells = encoded_cells(len(batch), attributes, job_id, key, deleted)
+        records = RecordColumns(self._payloads(batch), cells)
         sizes = [*map(lengths, records)]
         is_record = (np.minimum(*sizes) >= 0) & (sum(sizes) <= PACK_BYTES_MAX)
-        for place in {job_id, self.sidecar} - {None}:
-            is_record &= np.asarray(batch.column(place).is_null())
+        if deleted is not None:
+            is_record &= ~np.asarray(deleted.fill_null(fill_value=False)) | (sizes[0] == 0)
+        if self.sidecar is not None:
+            is_record &= np.asarray(batch.column(self.sidecar).is_null())
         if delay is not None:
-            is_record &= np.asarray(batch.column(delay).cast("f8", safe=False).fill_null(0)) == 0
+            is_record &= np.asarray(delay.cast("f8", safe=False).fill_null(0)) == 0
         if not isinstance(self.topic, str):
             topics = batch.column(self.topic).cast(BYTES)
             is_record &= (lengths(topics) > 0) & (lengths(topics) <= MAX_PATH_BYTES)
             is_record &= is_utf8(topics)
 
+        done = 0
         edges = np.flatnonzero(np.diff(is_record, prepend=False, append=False)).reshape(-1, 2)
         for first, end in edges[edges[:, 1] - edges[:, 0] >= _RECORDS_MIN].tolist():
             if done < first:
@@ -133,15 +139,19 @@ class Columns:
             if topic is None:
                 continue
             if payload is None:
-                invalid.take(topic, "its payload is null", "filter such rows out, or use coalesce")
+                hint = "filter such rows out, use coalesce, or mark deletions in a column deleted"
+                invalid.take(topic, "its payload is null", hint)
                 continue
             try:
                 envelope, size = _envelope(cells, payload)
             except BusArgumentError as error:
-                why = f"its attributes, id or delay cannot be sent: {error.what}"
+                why = f"its attributes, id, key or delay cannot be sent: {error.what}"
                 invalid.take(topic, why, "correct them, or use null")
                 continue
-            if size + len(payload) > MAX_BLOB_BYTES:
+            if envelope and envelope.deleted and payload:
+                hint = "select IF(deleted, NULL, payload), or rename the column deleted"
+                invalid.take(topic, "it is a deletion and has a payload", hint)
+            elif size + len(payload) > MAX_BLOB_BYTES:
                 why = "its payload is larger than 2 MiB" + ", with its envelope" * bool(size)
                 invalid.take(topic, why, "split or compress it")
             elif data is None:
@@ -166,7 +176,16 @@ class Columns:
 
         topics = repeat(self.topic) if isinstance(self.topic, str) else column(self.topic)
         sidecars = repeat(None) if self.sidecar is None else column(self.sidecar)
-        return zip(topics, column(self.payload), sidecars, self.envelope.cells(rows), strict=False)
+        payloads = self._payloads(rows).to_pylist()
+        return zip(topics, payloads, sidecars, self.envelope.cells(rows), strict=False)
+
+    def _payloads(self, rows: pa.RecordBatch) -> pa.Array:
+        """Return the payloads of a batch; a deletion needs none."""
+        payloads = rows.column(self.payload).cast(BYTES)
+        if self.envelope.deleted is None or not payloads.null_count:
+            return payloads
+        is_deletion = rows.column(self.envelope.deleted).fill_null(fill_value=False)
+        return pc.if_else(is_deletion, payloads.fill_null(b""), payloads)
 
 
 def _envelope(cells: EnvelopeCells | None, payload: bytes) -> tuple[MessageEnvelope | None, int]:
@@ -187,7 +206,12 @@ def _envelope_columns(schema: StructType, options: SinkOptions) -> EnvelopeColum
             raise refusal(what, "cast it")
     job_id = _named(schema, "idColumn", options.id_column, StringType)
     delay = _named(schema, "delayColumn", options.delay_column, NumericType)
-    return EnvelopeColumns(attributes, job_id, delay)
+    named = EnvelopeColumns(attributes, job_id, delay)
+    if any(schema[place].name.lower() == "key" for place in named if place is not None):
+        return named
+    if (key := _place(schema, ("key",), (StringType, BinaryType))) is None:
+        return named  # many tables have a column `deleted` of their own
+    return named._replace(key=key, deleted=_place(schema, ("deleted",), (BooleanType,)))
 
 
 def _check_unsent(schema: StructType, sent: Sequence[int | None]) -> None:

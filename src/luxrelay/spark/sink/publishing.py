@@ -12,13 +12,11 @@ from typing import Final, NamedTuple, cast
 from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.records.envelope import MessageEnvelope
-from luxrelay.bus.records.excerpt import signature_overhead
-from luxrelay.bus.records.pack import PACK_BYTES_MAX
 from luxrelay.client import Client, Connection, PublisherConfig
 from luxrelay.client.core.relay_choice import may_retry
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PublishError
 from luxrelay.spark.sink.options import WHERE
-from luxrelay.spark.sink.packs import RecordColumns, packs_of
+from luxrelay.spark.sink.records import RecordColumns, RecordRun, runs_of
 from luxrelay.spark.sink.unpublishable import REMEDY, Unpublishable
 
 CHUNK_ROWS: Final = 16_384
@@ -42,11 +40,6 @@ class MessageContent(NamedTuple):
     ciphertext: TFHECiphertext | None
     envelope: MessageEnvelope | None = None
     envelope_bytes: int = 0
-
-
-class _Pack(NamedTuple):
-    blob: bytes
-    records: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,11 +96,10 @@ def publish(
             long.
 
     """
-    pack_bytes_max = PACK_BYTES_MAX - signature_overhead(sender.key.scheme)
     client = sender.open().__enter__()
     try:
         for topic, rows in _by_topic(messages):
-            waiting = deque(_packed(rows, pack_bytes_max))
+            waiting = deque(_in_runs(rows))
             _past_refusals(partial(_send, client, topic, waiting), invalid, waiting)
         _past_refusals(client.flush, invalid)
     except BaseException:
@@ -117,23 +109,21 @@ def publish(
     client.close()
 
 
-def _packed(
-    rows: Iterable[MessageContent | RecordColumns], bytes_max: int
-) -> Iterator[MessageContent | _Pack]:
+def _in_runs(
+    rows: Iterable[MessageContent | RecordColumns],
+) -> Iterator[MessageContent | RecordRun]:
     for kind, parts in groupby(rows, type):
         if kind is RecordColumns:
-            yield from map(
-                _Pack._make, packs_of(cast("list[RecordColumns]", list(parts)), bytes_max)
-            )
+            yield from runs_of(cast("list[RecordColumns]", list(parts)))
         else:
             yield from cast("Iterator[MessageContent]", parts)
 
 
-def _send(client: Client, topic: str, rows: deque[MessageContent | _Pack]) -> None:
+def _send(client: Client, topic: str, rows: deque[MessageContent | RecordRun]) -> None:
     """Queue rows; after an error, those that are left."""
     while rows:
-        if isinstance(row := rows[0], _Pack):
-            client._send_pack(topic, *row)  # noqa: SLF001  no user has finished packs
+        if isinstance(row := rows[0], RecordRun):
+            client._send_records(topic, *row)  # noqa: SLF001  no user has cells
         elif (envelope := row.envelope) is None:
             client.send(topic, row.payload, ciphertext=row.ciphertext)
         else:
@@ -144,12 +134,16 @@ def _send(client: Client, topic: str, rows: deque[MessageContent | _Pack]) -> No
                 attributes=envelope.attributes,
                 id=envelope.id,
                 delay_s=envelope.delay_ms / 1000,
+                key=envelope.key,
+                deleted=envelope.deleted,
             )
         rows.popleft()
 
 
 def _past_refusals(
-    call: Callable[[], None], invalid: Unpublishable, waiting: Sequence[MessageContent | _Pack] = ()
+    call: Callable[[], None],
+    invalid: Unpublishable,
+    waiting: Sequence[MessageContent | RecordRun] = (),
 ) -> None:
     """Call again after each refusal that is the row's own, where such rows are skipped."""
     while True:
@@ -163,7 +157,7 @@ def _past_refusals(
                 raise
             refused = len(error.payloads)
             if error.withdrawn:  # what was at hand is among them, and is sent again
-                refused -= waiting[0].records if isinstance(waiting[0], _Pack) else 1
+                refused -= len(waiting[0].payloads) if isinstance(waiting[0], RecordRun) else 1
             invalid.take(error.topics[0], _FINAL[error.verdict_code], "", refused)
 
 

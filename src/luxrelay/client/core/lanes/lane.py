@@ -19,7 +19,7 @@ from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.bus.model.pacing import MIN_BYTES_PER_S
 from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import PACK_BYTES_MAX
+from luxrelay.bus.records.pack import PACK_BYTES_MAX, new_pack
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.activity import (
@@ -281,15 +281,11 @@ class PublishLane(Activity):
             self._wake_from_thread = self._runtime.from_any_thread(self._collect)
             self._collect()
 
-    async def send_pack(self, blob: bytes, count: int) -> None:
-        """Queue the records of a finished pack; it stays one if `send` would pack them now."""
+    async def send_records(self, payloads: list[bytes], cells: list[bytes] | None) -> None:
+        """Queue records as `send` would one by one; it keeps the lists."""
         if self._unreported is not None:
-            await self._raise_earlier(blob)
-        if self._sender.packs_unasked and not (self._backlog.packing.is_on and count > 1):
-            await self._queue_records(Run.of_pack(blob) or Run([blob]), None)
-        else:
-            self._sender.note_sent(count, self._runtime.now())
-            await self._queue(blob, None, None, count=count)
+            await self._raise_earlier(new_pack((payloads, cells)))
+        await self._queue_records(Run(payloads, cells), None)
 
     async def _raise_earlier(self, blob: bytes) -> None:
         """Raise for the messages that have failed, and give a blob back with them."""
@@ -402,8 +398,6 @@ class PublishLane(Activity):
         ciphertext: TFHECiphertext | None,
         wait_s: float | None,
         due: float = math.inf,
-        *,
-        count: int = 1,
     ) -> QueuedMessage:
         sender = self._sender
         checked_payload(payload)
@@ -411,7 +405,7 @@ class PublishLane(Activity):
             _check_ciphertext(ciphertext)
         if sender.kzg:
             payload = await self._runtime.compute(partial(attach_proofs, payload))
-        message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext, count=count)
+        message = QueuedMessage(payload, kzg=sender.kzg, ciphertext=ciphertext)
         await self._wait_for_room(message.size_bytes, wait_s, due)
         self._add(message)
         self._wake()
