@@ -24,18 +24,34 @@ def pack_blobs() -> list[bytes]:
     paths = [path for pattern in patterns for path in sorted(_VECTORS.glob(pattern))]
     cases = (case["given"] for path in paths for case in json.loads(path.read_text())["cases"])
     found = [bytes.fromhex(given["blob"][2:]) for given in cases]
-    return [b"plain", *found, wrap(b"text", MessageEnvelope({"a": "1"}))]
+    return [b"plain", *found, wrap(b"text", MessageEnvelope({"a": "1"})), *_keyed_blobs()]
 
 
-def record_rows(given: list[bytes]) -> list[tuple[int, bytes, dict[str, str] | None]]:
-    """Return the index, payload and attributes of their records."""
-    messages = (x for blob in given for x in MessageSource(None, blob, "", "").messages())
-    return [(x.index, x.payload, _with_key(x) or None) for x in messages]
+def _keyed_blobs() -> list[bytes]:
+    """Return keys alone and among attributes, and attributes that are no keys."""
+    blobs = [
+        wrap(b"", MessageEnvelope(attributes, key="é", deleted=deleted))
+        for attributes in ({}, {"a": "1", "b": ""})
+        for deleted in (False, True)
+    ]
+    blobs.append(wrap(b"again", MessageEnvelope(key="k", retry=True)))
+    stand_ins = {"Luxrelay.key": "k", "a": "1"}, {"a": "1", "Luxrelay.deleted": "", "b": "2"}
+    wrong = ({"Luxrelay.deleted": "", "Luxrelay.key": key} for key in ("", "é" * 513))
+    others = (wrap(b"", MessageEnvelope(attributes)) for attributes in (*stand_ins, *wrong))
+    return blobs + [each.replace(b"Luxrelay", b"luxrelay") for each in others]
 
 
-def _with_key(message) -> dict[str, str]:
-    key = {} if message.key is None else {"luxrelay.key": message.key}
-    return {**message.attributes, **key, **({"luxrelay.deleted": ""} if message.deleted else {})}
+def client_messages(given: list[bytes]) -> list:
+    """Return their records as a client gives them."""
+    return [x for blob in given for x in MessageSource(None, blob, "", "").messages()]
+
+
+def record_rows(given: list[bytes]) -> list[tuple]:
+    """Return the index, payload, attributes, id, key and deletion of their records."""
+    return [
+        (x.index, x.payload, dict(x.attributes) or None, x.id, x.key, x.deleted)
+        for x in client_messages(given)
+    ]
 
 
 def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:

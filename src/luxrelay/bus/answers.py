@@ -8,12 +8,15 @@ Source: LP-6421 §2.2; decisions P22, P25.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from luxrelay.base.parsing.text import hex_repr
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
+
+ERASED_RANGES_MAX: Final = 1024
+"""Of one lane's head. Lower ones stay erased, but readers learn only that they were deleted."""
 
 
 class SeqRange(NamedTuple):

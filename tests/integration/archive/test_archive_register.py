@@ -79,11 +79,14 @@ def test_the_view_of_records_reads_packs_as_the_clients_do(spark, tmp_path):
     sql = spark.spark.sql
     try:
         register_tables(spark.spark, archive(tmp_path / "a", pack_blobs()), schema="packs")
-        query = "SELECT index, payload, attributes FROM packs.records WHERE seq > 1 ORDER BY seq, 1"
+        query = """SELECT index, payload, attributes, id, key, deleted FROM packs.records
+            WHERE seq > 1 ORDER BY seq, 1"""
         assert list(map(tuple, sql(query).collect())) == record_rows(pack_blobs())
-        ids = sql("SELECT content_id FROM packs.chat ORDER BY seq, index").collect()
+        query = "SELECT content_id, key_order FROM chat ORDER BY seq, index"
+        ids = sql(query.replace("chat", "packs.chat")).collect()
         page = ArchiveReader(tmp_path / "a").search(limit=10_000)
-        assert [x for (x,) in ids] == [each.place.content_id for each in page.messages]
+        assert [x for x, _ in ids] == [each.place.content_id for each in page.messages]
+        assert [x for _, x in ids] == ArchiveReader(tmp_path / "a").sql(query)[1].to_pylist()
     finally:
         sql("DROP SCHEMA IF EXISTS packs CASCADE")
 

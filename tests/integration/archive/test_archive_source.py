@@ -108,10 +108,10 @@ def test_the_job_and_the_sql_of_the_page_run_as_printed(
     relay = new_relay("one")
     relay.take(*said(1, 2), *said(1, 2, 3, topic=OTHER))
     job, sql = (
-        re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[0]
+        re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[place]
         .replace("127.0.0.1:9641", relay.address)
         .replace("room-checkpoint", str(tmp_path / "checkpoint"))
-        for language in ("python", "sql")
+        for language, place in (("python", 0), ("sql", 1))
     )
     names: dict[str, Any] = {}
 

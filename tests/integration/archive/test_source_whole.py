@@ -122,6 +122,25 @@ def test_a_batch_read_fails_for_an_erasure_while_it_runs_and_warns_of_an_older_o
     assert "erased before they were read" in caplog.text
 
 
+@pytest.mark.parametrize("pack", [0, 1, 2], ids=["earlier", "same", "later"])
+def test_an_older_erasure_of_a_record_excuses_no_other_in_its_lane(topic, pack):
+    packs = [topic.send(b"a", b"b", b"c") for _ in range(3)]
+
+    def erase(message, index):
+        target, until_ms = id_of(message, index), topic.relay.signed_ms
+        orders = [Order(OrderScope.MESSAGE, target, until_ms, slot=id_of(message))]
+        topic.relay.store.eraser.enforce(orders)
+        topic.relay.store.eraser.sweep(orders)
+
+    erase(packs[1], 0)
+    earlier = planned(topic.options)
+    assert texts(rows(*earlier)) == "abcbcabc"
+    erase(packs[pack], 1)
+
+    with pytest.raises(ArchiveError, match=f"of sequence {pack + 1}, .* erased"):
+        rows(*earlier)
+
+
 def test_a_batch_read_passes_a_skipped_number_and_a_withheld_payload(topic, caplog):
     topic.fill(1)
     topic.relay.publish([ROOM], 3)

@@ -19,6 +19,7 @@ from luxrelay.archive.tables.folder import ArchiveFolder
 from luxrelay.archive.tables.scan import BATCH_BYTES, ENGINE_ROWS, rows_that_fit
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.records.body import EXPANSION_MAX
+from luxrelay.bus.records.envelope import MARKER
 
 _UNMEASURED: Final = "luxrelay: a large payload on "
 _REMAINDER_BYTES_MAX: Final = 2 * MAX_BLOB_BYTES
@@ -41,6 +42,8 @@ class BatchSize:
         kept = "coalesce(remainder, blob)" if has_excerpts else "blob"
         blob = f"CASE WHEN {fits} THEN {kept} WHEN {failure} THEN {kept} END"
         more = "" if has_excerpts else ", CAST(NULL AS BIGINT[]) AS omitted"
+        # A remainder lacks the flags of its pack's envelope.
+        more += f", substr(encode(blob, 'hex'), {2 * len(MARKER) + 1}, 2) AS _flags"
         # It cuts off the KZG proofs, which a remainder does not have.
         length = f"CASE WHEN {remainder} IS NULL THEN blob_len ELSE {_REMAINDER_BYTES_MAX} END"
         return f"SELECT * REPLACE ({blob} AS blob, {length} AS blob_len){more} FROM messages"  # noqa: S608  no text of users

@@ -15,7 +15,10 @@ from typing import Final
 from luxrelay.bus.records.envelope import (
     ATTRIBUTES_MAX,
     DELAY_MS_MAX,
+    DELETED_ATTRIBUTE,
     ENVELOPE_BYTES_MAX,
+    KEY_ATTRIBUTE,
+    KEY_BYTES_MAX,
     MARKER,
     PACK_FLAG,
 )
@@ -25,10 +28,11 @@ from luxrelay.bus.records.pack import END_BYTES, ENDS_AT, PACK_MARKERS, RECORDS_
 TOO_FEW_STEPS: Final = "luxrelay: more attributes than steps: "
 _DELAY_AT: Final = len(MARKER) + 2
 _ID_LENGTH_AT: Final = _DELAY_AT + 8
+_RESERVED: Final = f"'{KEY_ATTRIBUTE}', '{DELETED_ATTRIBUTE}'"
 
 
 def in_spark(blob: str, length: str) -> str:
-    """Return a struct of size, attributes, id and delay_s; null for a blob without an envelope."""
+    """Return a struct of size, attributes, id, delay_s, key and deleted; null without envelope."""
 
     def number(at: object, size: int) -> str:
         return f"try_cast(conv(hex(substring(b, {at}, {size})), 16, 10) AS INT)"
@@ -41,6 +45,8 @@ def in_spark(blob: str, length: str) -> str:
     value_size = number(f"s.p + 1 + {name_size}", 2)
     delay = f"try_cast(conv(hex(substring(b, {_DELAY_AT}, 8)), 16, 10) AS BIGINT)"
     empty = "CAST(array() AS ARRAY<STRING>)"
+    key = f"get(s.v, CAST(array_position(s.k, '{KEY_ATTRIBUTE}') AS INT) - 1)"
+    has_key = f"(octet_length({key}) BETWEEN 1 AND {KEY_BYTES_MAX})"
     parsed = f"""aggregate(array_repeat(0, {count}),
         named_struct('p', {_ID_LENGTH_AT + 2} + {id_size}, 'k', {empty}, 'v', {empty}),
         (s, i) -> named_struct('p', s.p + 3 + {name_size} + {value_size},
@@ -52,7 +58,11 @@ def in_spark(blob: str, length: str) -> str:
             AND forall(s.k, x -> x <> '' AND NOT x RLIKE '[^!-<>-~]')
             AND forall(s.v, x -> instr(x, chr(0)) = 0)
             THEN named_struct('size', s.p - 1, 'id', nullif({job_id}, ''),
-                'attributes', CASE WHEN size(s.k) > 0 THEN map_from_arrays(s.k, s.v) END,
+                'attributes', CASE WHEN exists(s.k, x -> x NOT IN ({_RESERVED}))
+                    THEN map_filter(map_from_arrays(s.k, s.v), (x, y) -> x NOT IN ({_RESERVED}))
+                    END,
+                'key', CASE WHEN {has_key} THEN {key} END,
+                'deleted', {has_key} AND array_contains(s.k, '{DELETED_ATTRIBUTE}'),
                 'delay_s', nullif({delay}, 0) / 1000D) END)"""
     head = f"substring({blob}, 1, CAST(least({length}, {ENVELOPE_BYTES_MAX}) AS INT))"
     marked = f"substring({blob}, 1, {len(MARKER)}) = X'{MARKER.hex()}'"
@@ -142,11 +152,30 @@ def in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:
         # The planner copies a column's expression into each filter that it moves down, which grows
         # exponentially over the steps. It moves none past a volatile one.
         f"""{columns}, CASE WHEN {valid} THEN _p - 1 END AS size,
-        CASE WHEN {valid} AND _count > 0 THEN map(_names, _values) END AS attributes,
+        CASE WHEN {valid} THEN _names END AS _names, CASE WHEN {valid} THEN _values END AS _values,
         CASE WHEN {valid} THEN nullif(_id, '') END AS id,
         CASE WHEN {valid} THEN nullif(_delay, 0) / 1000.0 END AS delay_s""",
+        *_taking(f"{columns}, size, id, delay_s", KEY_ATTRIBUTE, "_key"),
+        *_taking(f"{columns}, size, id, delay_s, _key", DELETED_ATTRIBUTE, "_mark"),
+        f"*, octet_length(_key) BETWEEN 1 AND {KEY_BYTES_MAX} AS _has_key",
+        f"""{columns}, size, id, delay_s,
+        CASE WHEN cardinality(_names) > 0 THEN map(_names, _values) END AS attributes,
+        CASE WHEN _has_key THEN _key END AS key, _has_key AND _mark IS NOT NULL AS deleted""",
     ]
     return _chain(table, selections, name)
+
+
+def _taking(columns: str, attribute: str, name: str) -> list[str]:
+    """Return the selections that move an attribute from the arrays into a column of its own."""
+
+    def rest(array: str) -> str:
+        parts = f"array_slice({array}, 1, _at - 1), array_slice({array}, _at + 1, {ATTRIBUTES_MAX})"
+        return f"CASE WHEN _at IS NULL THEN {array} ELSE array_concat({parts}) END AS {array}"
+
+    return [
+        f"*, CAST(array_position(_names, '{attribute}') AS BIGINT) AS _at",
+        f"{columns}, array_element(_values, _at) AS {name}, {rest('_names')}, {rest('_values')}",
+    ]
 
 
 def records_in_delta_rs(table: str, columns: str, name: str, steps: int) -> str:

@@ -182,9 +182,10 @@ def create_views(spark: SparkSession, out: Root) -> None:
     """Make an archive's tables, ``chat`` and ``records`` temporary views of a Spark with Delta.
 
     Both have a row for each record, with ``sent_at`` (TIMESTAMP), ``sender``, ``attributes``,
-    ``date``, ``seq``, ``index``, its own ``content_id``, and ``pack_id``, which is the content id
-    in ``messages``. ``records`` adds ``topic`` and ``payload``. ``chat`` adds ``room``, ``id``,
-    ``delay_s`` and ``text``, null unless the payload is UTF-8. What has no name is shown in hex.
+    ``id``, ``date``, ``seq``, ``index``, its own ``content_id``, and ``pack_id``, which is the
+    content id in ``messages``. ``key``, ``deleted`` and ``key_order`` are as in the Spark source.
+    ``records`` adds ``topic`` and ``payload``. ``chat`` adds ``room``, ``delay_s`` and ``text``,
+    null unless the payload is UTF-8. What has no name is shown in hex.
 
     Raises:
         ArchiveArgumentError: ``out`` is a URI of another scheme than ``s3``.

@@ -25,14 +25,11 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import Gap, Head
+from luxrelay.bus.answers import ERASED_RANGES_MAX, Gap, Head
 from luxrelay.bus.seq_ranges import inside, minus, union, within, without
 from luxrelay.errors import StoreArgumentError
 from luxrelay.node.store.dates import entries, first_after, with_date, with_descent
 from luxrelay.node.store.ranges import HeldRanges
-
-ERASED_RANGES_MAX: Final = 1024
-"""Of one lane. Lower ones stay erased, but readers learn only that they were deleted."""
 
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)

@@ -1,11 +1,10 @@
 """Messages into records, as Arrow batches. No I/O.
 
 A pack has its payloads as Arrow has a column, so Python sees each pack and none of its records.
-For `ENVELOPE_COLUMNS` it also decodes each distinct cell of a pack. A key and the mark of a
-deletion are among the attributes, as in an envelope.
+Only the columns that a read wants are repeated for each record.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
@@ -14,21 +13,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.bus.constants import HASH_BYTES
-from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, unwrap
-from luxrelay.bus.records.pack import RECORDS_MAX, PackHead, is_pack, pack_head
-from luxrelay.spark.rows.remainders import envelope_in
+from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, envelope_of
+from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, PackHead, is_pack, pack_head
+from luxrelay.spark.rows.fields import FIELD_COLUMNS, RETRY, field_columns
 
-ENVELOPE_COLUMNS: Final = pa.schema(
-    [
-        ("attributes", pa.map_(pa.string(), pa.string())),
-        ("id", pa.string()),
-        ("delay_s", pa.float64()),
-    ]
-)
-"""Null where a message has none."""
 INDEX: Final = pa.field("index", pa.int32())
 PACK_ID: Final = pa.field("pack_id", pa.binary())
 """The content id of a record's signed message; that of a plain message is its own."""
+ORDER: Final = pa.field("key_order", pa.binary())
+"""`record_order`. Null without a key, and for a retry: that is an old value with a new date."""
 BATCH_BYTES: Final = 8 * 1024 * 1024
 """A batch of records ends with the pack that reaches this size."""
 _ROW_BYTES: Final = 192
@@ -45,13 +38,15 @@ class _Piece(NamedTuple):
     numbers: np.ndarray
     """Its index plus one; 0 for a plain message."""
     payload: pa.Array
-    envelopes: pa.RecordBatch | None
-    """`ENVELOPE_COLUMNS`, if they are wanted."""
+    cells: pa.Array
+    """That of a plain message is its envelope."""
+    shared: MessageEnvelope = MessageEnvelope()
+    """That of a pack."""
 
     def without(self, indexes: list[int]) -> _Piece:
         kept = ~np.isin(self.numbers - 1, indexes)
-        envelopes = None if self.envelopes is None else self.envelopes.filter(kept)
-        return _Piece(self.messages[kept], self.numbers[kept], self.payload.filter(kept), envelopes)
+        payload, cells = self.payload.filter(kept), self.cells.filter(kept)
+        return _Piece(self.messages[kept], self.numbers[kept], payload, cells, self.shared)
 
 
 def records_of(content_id: Any, blob: Any, omitted: Any) -> pa.ListArray:
@@ -73,7 +68,8 @@ def records_of(content_id: Any, blob: Any, omitted: Any) -> pa.ListArray:
     }
     table = pa.table(columns)
     table = table.append_column("row", pa.array(np.arange(len(table))))
-    parts = [x for rows in table.to_batches() for x in records(opened(rows, with_columns=False))]
+    names = ["row", *_RECORD.names]
+    parts = [x for rows in table.to_batches() for x in records(opened(rows), names)]
     if not parts:
         return pa.array([[]] * len(table), pa.list_(_RECORD))
     found = pa.concat_batches(parts)
@@ -82,8 +78,8 @@ def records_of(content_id: Any, blob: Any, omitted: Any) -> pa.ListArray:
     return pa.ListArray.from_arrays(starts.astype(np.int32), values)
 
 
-def opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
-    """Add the flag ``pack`` and maybe `ENVELOPE_COLUMNS`, and take the others' envelopes off.
+def opened(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Add the flag ``pack``, and move the others' envelopes to the column ``envelope``.
 
     Python sees only the rows that begin like an envelope.
     """
@@ -92,80 +88,61 @@ def opened(rows: pa.RecordBatch, *, with_columns: bool) -> pa.RecordBatch:
     blobs = payloads.filter(marked).to_pylist()
     flags = pa.array(map(is_pack, blobs), pa.bool_())
     packed = pc.replace_with_mask(marked, marked, flags)
-    enveloped = pc.and_not(marked, packed)
-    unwrapped = [*map(unwrap, compress(blobs, pc.invert(flags).to_pylist()))]
-    if unwrapped:
-        bodies = pa.array([body for _, body in unwrapped], payloads.type)
+    envelopes = pa.repeat(b"", len(rows))
+    if plain := [*compress(blobs, pc.invert(flags).to_pylist())]:
+        enveloped = pc.and_not(marked, packed)
+        starts = [*map(envelope_of, plain)]
+        bodies = pa.array(map(bytes.removeprefix, plain, starts, strict=True), payloads.type)
         place = rows.schema.get_field_index("payload")
         rows = rows.set_column(place, "payload", pc.replace_with_mask(payloads, enveloped, bodies))
-    rows = rows.append_column("pack", packed)
-    if not with_columns:
-        return rows
-    envelopes = _envelope_columns([envelope for envelope, _ in unwrapped])
-    places = pc.replace_with_mask(
-        pa.nulls(len(marked), pa.int64()), enveloped, pa.array(range(len(unwrapped)), pa.int64())
-    )
-    for column in ENVELOPE_COLUMNS:
-        rows = rows.append_column(column, envelopes[column.name].take(places))
-    return rows
+        envelopes = pc.replace_with_mask(envelopes, enveloped, pa.array(starts, pa.binary()))
+    return rows.append_column("pack", packed).append_column("envelope", envelopes)
 
 
-def _envelope_columns(envelopes: list[MessageEnvelope | None]) -> pa.RecordBatch:
-    columns = (
-        [(each and list(each.written_attributes.items())) or None for each in envelopes],
-        [each and each.id for each in envelopes],
-        [(each and each.delay_ms / 1000) or None for each in envelopes],
-    )
-    return pa.record_batch(list(columns), schema=ENVELOPE_COLUMNS)
+def records(messages: pa.RecordBatch, names: Collection[str]) -> Iterator[pa.RecordBatch]:
+    """Yield a row for each record of `opened` rows, in their order, except those in ``omitted``.
 
-
-def records(messages: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
-    """Yield a row for each record of `opened` rows, in their order, except those in ``omitted``."""
+    The rows have ``index``, ``payload`` and those of ``names`` that a message or a record has.
+    Unless ``key`` is among these, a key and a deletion are attributes, so that a copy keeps them.
+    """
     pieces, size = list[_Piece](), 0
     for piece in _pieces(messages):
         pieces.append(piece)
-        size += piece.payload.nbytes + _ROW_BYTES * len(piece.payload)
-        size += 0 if piece.envelopes is None else piece.envelopes.nbytes
+        size += piece.payload.nbytes + piece.cells.nbytes + _ROW_BYTES * len(piece.payload)
         if size >= BATCH_BYTES:
-            yield _joined(messages, pieces)
+            yield _joined(messages, pieces, names)
             pieces, size = [], 0
     if pieces:
-        yield _joined(messages, pieces)
+        yield _joined(messages, pieces, names)
 
 
 def _pieces(messages: pa.RecordBatch) -> Iterator[_Piece]:
     payloads, omitted = messages["payload"], messages["omitted"]
-    with_columns = "attributes" in messages.schema.names
 
     def plain(first: int, end: int) -> Iterator[_Piece]:
         if end > first:
-            own = messages.select(ENVELOPE_COLUMNS.names)[first:end] if with_columns else None
             numbers = np.zeros(end - first, _NUMBERS.dtype)
-            yield _Piece(np.arange(first, end), numbers, payloads[first:end], own)
+            envelopes = messages["envelope"][first:end]
+            yield _Piece(np.arange(first, end), numbers, payloads[first:end], envelopes)
 
     done = 0
     for row in pc.indices_nonzero(messages["pack"]).to_pylist():
         yield from plain(done, row)
-        piece = _of_pack(payloads[row].as_py(), row, with_columns=with_columns)
+        piece = _of_pack(payloads[row].as_py(), row)
         yield piece.without(omitted[row].as_py()) if omitted[row].is_valid else piece
         done = row + 1
     yield from plain(done, messages.num_rows)
 
 
-def _of_pack(blob: bytes, row: int, *, with_columns: bool) -> _Piece:
+def _of_pack(blob: bytes, row: int) -> _Piece:
     """Return the records of a blob that begins as a pack; a malformed one is one plain record."""
     if (head := pack_head(blob)) is None or (values := _values(head, blob)) is None:
-        envelope, payload = unwrap(blob)
-        own = _envelope_columns([envelope]) if with_columns else None
-        return _Piece(np.full(1, row), np.zeros(1, _NUMBERS.dtype), pa.array([payload]), own)
-    count, own = head.records, None
-    if with_columns:
-        cells = values[count:] if head.width > 1 else pa.repeat(b"", count)
-        distinct = cells.dictionary_encode()
-        delay_ms = head.envelope.delay_ms
-        envelopes = [envelope_in(cell, delay_ms) for cell in distinct.dictionary.to_pylist()]
-        own = _envelope_columns(envelopes).take(distinct.indices)
-    return _Piece(np.full(count, row), _NUMBERS[:count], values[:count], own)
+        envelope = envelope_of(blob)
+        payload = pa.array([blob.removeprefix(envelope)])
+        return _Piece(np.full(1, row), np.zeros(1, _NUMBERS.dtype), payload, pa.array([envelope]))
+    count = head.records
+    cells = values[count:] if head.width > 1 else pa.repeat(b"", count)
+    return _Piece(np.full(count, row), _NUMBERS[:count], values[:count], cells, head.envelope)
 
 
 def _values(head: PackHead, blob: bytes) -> pa.Array | None:
@@ -183,23 +160,49 @@ def _values(head: PackHead, blob: bytes) -> pa.Array | None:
     return pa.Array.from_buffers(pa.binary(), count, buffers)
 
 
-def _joined(messages: pa.RecordBatch, pieces: list[_Piece]) -> pa.RecordBatch:
-    rows = np.concatenate([each.messages for each in pieces])
+def _joined(
+    messages: pa.RecordBatch, pieces: list[_Piece], names: Collection[str]
+) -> pa.RecordBatch:
+    rows = pa.array(np.concatenate([each.messages for each in pieces]))
     numbers = np.concatenate([each.numbers for each in pieces])
     own = {
         "payload": pa.concat_arrays([each.payload for each in pieces]),
         INDEX.name: pa.array(np.maximum(numbers - 1, 0)),
     }
-    if "attributes" in messages.schema.names:
-        envelopes = pa.concat_batches([each.envelopes for each in pieces])
-        own |= zip(envelopes.schema.names, envelopes.columns, strict=True)
-    left_out = {*own, "pack", "omitted"}
-    result = messages.select([x for x in messages.schema.names if x not in left_out]).take(rows)
-    result = result.rename_columns({"content_id": PACK_ID.name})
-    own["content_id"] = _record_ids(result[PACK_ID.name], numbers)
-    for name, column in own.items():
-        result = result.append_column(name, column)
-    return result
+    if PACK_ID.name in names or "content_id" in names:
+        own[PACK_ID.name] = messages["content_id"].take(rows)
+        own["content_id"] = _record_ids(own[PACK_ID.name], numbers)
+    if any(name in names for name in (*FIELD_COLUMNS.names, ORDER.name)):
+        own |= _fields(pieces, has_key_attributes="attributes" in names and "key" not in names)
+    if ORDER.name in names:
+        counts = pc.and_not(own["key"].is_valid(), own[RETRY.name])
+        own[ORDER.name] = pc.if_else(counts, _orders(messages, rows, own[INDEX.name]), None)
+    repeated = (name for name in messages.schema.names if name in names and name not in own)
+    return pa.record_batch(own | {name: messages[name].take(rows) for name in repeated})
+
+
+def _fields(pieces: list[_Piece], *, has_key_attributes: bool) -> dict[str, pa.Array]:
+    cells = pa.concat_arrays([each.cells for each in pieces])
+    columns = field_columns(cells, has_key_attributes=has_key_attributes)
+    counts = [len(each.cells) for each in pieces]
+    delays_s = np.repeat([each.shared.delay_ms / 1000 for each in pieces], counts)
+    columns["delay_s"] = pc.coalesce(columns["delay_s"], pa.array(delays_s, mask=delays_s == 0))
+    is_retry = np.repeat([each.shared.retry for each in pieces], counts)
+    columns[RETRY.name] = pc.or_(columns[RETRY.name], is_retry)
+    return columns
+
+
+def _orders(messages: pa.RecordBatch, rows: pa.Array, indexes: pa.Array) -> pa.Array:
+    """Return `record_order` of some records, given the row of each one's message."""
+    time, seq = (_big_endian(messages[name], 8) for name in ("timestamp", "seq"))
+    parts = time, messages["namespace"], seq, messages["content_id"]
+    starts = pc.binary_join_element_wise(*parts, b"").take(rows)
+    return pc.binary_join_element_wise(starts, _big_endian(indexes, INDEX_BYTES), b"")
+
+
+def _big_endian(numbers: pa.Array, size: int) -> pa.Array:
+    data = pa.py_buffer(numbers.to_numpy().astype(f">u{size}").tobytes())
+    return pa.Array.from_buffers(pa.binary(size), len(numbers), [None, data]).cast(pa.binary())
 
 
 def _record_ids(pack_ids: pa.Array, numbers: np.ndarray) -> pa.Array:

@@ -27,6 +27,8 @@ from luxrelay.spark.source.checkpoint.formats import parse_offsets
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.offsets import Offsets
 
+ID_WINDOW_MS: Final = 3_600_000
+"""The default of ``gateway.group_id_window_ms``, whose bounds the option has too."""
 RELAYS_MAX: Final = 64
 NAMESPACES_MAX: Final = 10_000
 """Namespaces that may be named one by one; ``all`` has no such bound."""
@@ -54,6 +56,7 @@ _REMOVED: Final = {"topics": "subscribe", "topicPattern": "subscribePattern"}
 _VERIFIED: Final = ("messages", "records")
 _OF_MESSAGES: Final = (
     "boundNetwork", "includeAttributes", "packIdColumn", "owners", "waitForResolved",
+    "includeKey", "uniqueIds",
 )  # fmt: skip
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
@@ -156,6 +159,12 @@ class SourceOptions:
     """The whole offset in ``endingOffsets``."""
     include_attributes: bool = False
     """``includeAttributes``: messages have the columns ``attributes``, ``id`` and ``delay_s``."""
+    include_key: bool = False
+    """``includeKey``: records have the columns ``key``, ``deleted`` and ``key_order``."""
+    unique_ids: Literal["false", "true", "sender"] = "false"
+    """``uniqueIds``: leave out the repeats of an id in its topic, or only those by one sender."""
+    id_window_ms: int = ID_WINDOW_MS
+    """``idWindowMs``: two records with one id are copies if they were signed closer together."""
     token_file: str = ""
     """``tokenFile``: a file with the token for a gateway's gRPC port, read where tasks run."""
     token_variable: str = ""
@@ -288,6 +297,8 @@ def _check_combinations(given: Mapping[str, str]) -> None:
         of_ingest = option == "boundNetwork" and given.get("deliver") == "tasks"
         if given.get("rows") not in _VERIFIED and option.lower() in given and not of_ingest:
             raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
+    if "idwindowms" in given and "uniqueids" not in given:
+        raise _wrong("idWindowMs", given["idwindowms"], "it with uniqueIds")
     if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
         raise _wrong("deliver", "tasks", "it with rows=raw")
     # Kafka takes a regular expression here, which would match no topic and read as "no data". The
@@ -537,6 +548,11 @@ def _size(option: str, value: str) -> dict[str, object]:
     return {"bytes_max": int(found[1]) * 1024 ** " kmgt".index(found[2] or " ")}
 
 
+def _unique_ids(option: str, value: str) -> dict[str, object]:
+    # PySpark spells a bool in either case.
+    return _ChoiceOption("unique_ids", ("true", "false", "sender"))(option, value.lower())
+
+
 def _network(option: str, value: str) -> dict[str, object]:
     if not value:
         raise _wrong(option, value, "the name of a network")
@@ -612,6 +628,9 @@ _TABLE: Final = (
     ("topicColumn", _Flag("topic_column")),
     ("excerptColumn", _Flag("excerpt_column")),
     ("includeAttributes", _Flag("include_attributes")),
+    ("includeKey", _Flag("include_key")),
+    ("uniqueIds", _unique_ids),
+    ("idWindowMs", _Number("id_window_ms", 2_592_000_000, 1_000)),
     ("deliver", _ChoiceOption("deliver", DELIVERIES)),
 )
 _PARSERS: Final = {option.lower(): (option, parser) for option, parser in _TABLE}

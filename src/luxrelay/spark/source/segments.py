@@ -49,7 +49,7 @@ FILES_MAX: Final = 100_000
 """Files in one folder."""
 _OF_ROWS: Final = (
     "rows", "sidecar", "excerptColumn", "includeAttributes", "packIdColumn", "boundNetwork",
-    "deliver", "failOnDataLoss",
+    "includeKey", "deliver", "failOnDataLoss",
 )  # fmt: skip
 """The options that mean what they do for relays."""
 _OPTIONS: Final = "path", "maxFilesPerTrigger", *_OF_ROWS

@@ -143,9 +143,9 @@ def test_the_views_have_the_ids_and_the_delay_of_compressed_packs(tmp_path):
 
     reader = ArchiveReader(archive_of(tmp_path, [compressed(1), without(compressed(2), 0)]))
 
-    found = reader.sql("SELECT text, id, delay_s, attributes FROM chat ORDER BY seq, index")
+    found = reader.sql("SELECT text, id, delay_s, key FROM chat ORDER BY seq, index")
 
-    fields = [("a", None), (None, None), ("c", [("luxrelay.key", "k")])]
+    fields = [("a", None), (None, None), ("c", "k")]
     rows = [(f"{n}" + "." * 2000, x, 2.0, y) for n, (x, y) in enumerate(fields)]
     assert [tuple(row.values()) for row in found.to_pylist()] == rows + rows[1:]
     assert [(x.id, x.key, x.delay_s) for x in reader.search().messages[-1:]] == [("c", "k", 2.0)]

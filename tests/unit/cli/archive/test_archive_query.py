@@ -223,9 +223,9 @@ def test_records_reads_packs_as_a_client_does(tmp_path: Path) -> None:
     messages = [FORGE._forge(NS, seq, blob=blob) for seq, blob in enumerate(given, 1)]
     sql = ArchiveReader(archive_of(tmp_path, messages)).sql
 
-    rows = sql("SELECT index, payload, attributes FROM records ORDER BY seq, index").to_pylist()
+    rows = sql("SELECT index, payload, attributes, id, key, deleted FROM records ORDER BY seq, 1")
 
-    found = [(x["index"], x["payload"], dict(x["attributes"] or ()) or None) for x in rows]
+    found = [tuple(x.values()) for x in rows.to_pylist(maps_as_pydicts="strict")]
     assert found == record_rows(given)
     assert sql("WITH records AS (SELECT 1 AS own) SELECT * FROM records").column_names == ["own"]
 

@@ -19,6 +19,7 @@ from luxrelay.sync.messages import WireMessage
 
 T0 = 1_704_067_200_000
 KEY = SigningKey.generate()
+FIELDS = {"includeAttributes": "true", "includeKey": "true"}
 TOPICS = ("/a", "/b", "/c,d")
 A, B, C = (bytes(LaneSigner(KEY, topic_namespace(name)).namespace_id) for name in TOPICS)
 
@@ -68,14 +69,22 @@ def test_records_are_rows_in_batches_of_bounded_size(relays, monkeypatch) -> Non
     for one in (signer.sign(blob, T0) for blob in pack_blobs()):
         relays.put("a:1", WireMessage(header=one.header, blob=one.blob, received_at=T0))
     monkeypatch.setattr(records, "BATCH_BYTES", 500)
-    made = source(subscribe="/e", rows="records", includeAttributes="true", numPartitions="1")
+    made = source(subscribe="/e", rows="records", numPartitions="1", **FIELDS)
     reader = made.reader(made.schema())
 
     batches = [got for part in reader.partitions() for got in reader.read(part)]
 
     found = [row for batch in batches for row in batch.to_pylist()]
     assert [
-        (x["index"], x["payload"], x["attributes"] and dict(x["attributes"])) for x in found
+        (
+            x["index"],
+            x["payload"],
+            x["attributes"] and dict(x["attributes"]),
+            x["id"],
+            x["key"],
+            x["deleted"],
+        )
+        for x in found
     ] == record_rows(pack_blobs())
     assert len(batches) > 3
     assert len({row["content_id"] for row in found}) == len(found)

@@ -7,11 +7,9 @@ then, and warns of the rest. It fails for a loss where a stream with the same st
 import logging
 import time
 from dataclasses import replace
-from itertools import chain
 from typing import Final
 
 from luxrelay.errors import ArchiveError
-from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.clock import Clock
 from luxrelay.spark.source.ledger.balance import check_balance
@@ -39,6 +37,7 @@ from luxrelay.spark.source.planning.division import (
 )
 from luxrelay.spark.source.planning.evidence import by_heads, facts_of, without_hidden
 from luxrelay.spark.source.planning.period import Period
+from luxrelay.spark.source.planning.repeats import RepeatFinder
 from luxrelay.spark.source.planning.selection import added_at_first
 from luxrelay.spark.source.planning.starts import (
     first_position,
@@ -50,7 +49,7 @@ from luxrelay.spark.source.relays.absence import Coverage, not_served
 from luxrelay.spark.source.relays.arrivals import await_payloads
 from luxrelay.spark.source.relays.coverage import require_copies, require_refilled
 from luxrelay.spark.source.relays.forks import NewForks
-from luxrelay.spark.source.relays.remains import cut_packs
+from luxrelay.spark.source.relays.remains import cut_packs, maybe_cut
 from luxrelay.spark.source.relays.restarts import view_of
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.task_source import Planned
@@ -211,14 +210,8 @@ class _BatchPlanner:
             is_batch=True,
             continued=end.keys() - facts.added if is_given and options.deliver == "rows" else set(),
         )
-        # Unless every relay calls a lane's packs whole, what a task misses may be long gone.
-        heads = chain.from_iterable(survey.stated.values())
-        cut = {bytes(x.namespace_id) for x in heads if x.partly_erased or not survey.tell_horizons}
-        cut |= {view.forks.lanes[alias] for alias in cut & view.forks.lanes.keys()}
-        for task in tasks:
-            lanes = {span.namespace for span in task.spans} - task.continued
-            task.since_ms = dict.fromkeys(lanes & cut, MAX_I64)
-        accept_erased_records(tasks, step, view.forks.lanes)
+        older = (x for x in maybe_cut(survey) if x.namespace.hex() in facts.added or not is_given)
+        accept_erased_records(tasks, step, older)
         if options.deliver == "rows":
             view.contests.poll(survey.heads)
         else:
@@ -226,7 +219,9 @@ class _BatchPlanner:
         offers = [x for each in within(view.contests, spans) for x in each.offers.values()]
         view.owners.refresh(survey.down, options.starting_position.policies)
         whole = with_offers(tasks, survey, offers, [offer.content for offer in offers])
-        return with_policies(whole, view.owners, start.from_ms)
+        whole = with_policies(whole, view.owners, start.from_ms)
+        RepeatFinder(options, view).mark(whole, start, survey)
+        return whole
 
     def _settled(
         self, start: Position, end: Offsets, survey: Survey, facts: Facts, *, is_rest: bool

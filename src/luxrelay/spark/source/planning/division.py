@@ -5,12 +5,13 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import Final
 
+from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.spark.source.checkpoint.position import Content
 from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import Step
-from luxrelay.spark.source.offsets import Span, joined, split
+from luxrelay.spark.source.offsets import Span, beside, joined, split
 from luxrelay.spark.source.options import PARTITIONS_MAX, SourceOptions
 from luxrelay.spark.source.planning.batch_size import average_bytes
 from luxrelay.spark.source.relays.contests import Offer
@@ -19,6 +20,7 @@ from luxrelay.spark.source.relays.owners import OwnerPolicies
 from luxrelay.spark.source.relays.remains import fading
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.task_source import Planned
+from luxrelay.spark.source.tasks.erased_records import CutPacks
 from luxrelay.spark.source.tasks.partitions import RelayPartition, windows_within
 from luxrelay.spark.source.tasks.reading import Window
 from luxrelay.spark.source.tasks.shortfall import Holders
@@ -107,17 +109,20 @@ def _with_whole_starts(
 
 
 def accept_erased_records(
-    tasks: Iterable[RelayPartition], step: Step, lanes: Mapping[bytes, bytes]
+    tasks: Iterable[RelayPartition],
+    step: Step,
+    older: Iterable[Span] = (),
 ) -> None:
-    """Let the tasks pass the erased records that the ledger has judged; ``lanes`` is by alias."""
-    newest: dict[bytes, int] = {}
-    for pack, *_ in step.records:
-        lane = lanes.get(pack.lane, pack.lane)
-        newest[lane] = max(pack.signed_ms, newest.get(lane, 0))
-    for task in tasks:
-        own = newest.keys() & {span.namespace for span in task.spans}
-        dates = {lane: max(newest[lane], task.since_ms.get(lane, 0)) for lane in own}
-        task.since_ms = {**task.since_ms, **dates}
+    """Let the tasks pass the erased records that the ledger has judged, and any of ``older``."""
+    judged = [(each.span, each.pack.erased) for each in step.records]
+    others = beside(older, [span for span, _ in judged])
+    cut: dict[bytes, list[CutPacks]] = {}
+    for (name, first, last), records in [*judged, *((span, RECORDS_MAX) for span in others)]:
+        cut.setdefault(name, []).append(CutPacks(first, last, records))
+    for task in tasks if cut else ():
+        aliases = dict(task.planned.aliases)
+        own = {span.namespace: aliases.get(span.namespace, span.namespace) for span in task.spans}
+        task.cut = {lane: sorted(cut[name]) for lane, name in own.items() if name in cut}
 
 
 def with_real_lanes(task: RelayPartition, lanes: Mapping[bytes, bytes]) -> RelayPartition:

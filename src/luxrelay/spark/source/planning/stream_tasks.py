@@ -41,6 +41,7 @@ from luxrelay.spark.source.planning.division import (
     with_policies,
 )
 from luxrelay.spark.source.planning.evidence import findings_of
+from luxrelay.spark.source.planning.repeats import RepeatFinder
 from luxrelay.spark.source.planning.starts import (
     may_still_come,
     unseen_added,
@@ -80,6 +81,7 @@ class TaskPlanner:
 
     def __init__(self, options: SourceOptions, view: StreamView) -> None:
         self._options, self._view = options, view
+        self._repeats = RepeatFinder(options, view)
 
     def has_tasks(self, start: Position, end: Position, first: frozenset[str] | None) -> bool:
         """Return whether a batch has anything to read, or to enter into an archive's account."""
@@ -160,14 +162,15 @@ class TaskPlanner:
             task.since_ms = {
                 x.namespace: _since_ms(x.namespace.hex(), end, facts) for x in task.spans
             }
-        accept_erased_records(tasks, step, self._view.forks.lanes)
+        accept_erased_records(tasks, step)
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.
         apart = [*start.late, *end.read, *(offer.content for offer in offers)]
         # Fetch the policies again, because an earlier run may have planned this batch.
         self._view.policies(start, end, survey)
         whole = with_offers(tasks, survey, offers, apart)
-        return [*with_policies(whole, self._view.owners, end.from_ms)]
+        self._repeats.mark(with_policies(whole, self._view.owners, end.from_ms), begin, survey)
+        return [*whole]
 
     def _survey_for(self, spans: list[Span], end: Position) -> Survey:
         """Return a survey, with the resting relays if the others lack a part of a batch."""

@@ -8,6 +8,7 @@ from operator import itemgetter
 from typing import Final
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.answers import ERASED_RANGES_MAX
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.seq_ranges import minus, of_seqs, within
 from luxrelay.errors import LuxRelayError
@@ -44,6 +45,17 @@ def cut_packs(options: SourceOptions, survey: Survey, spans: Sequence[Span]) -> 
         if packs := [pack for each in copies if (pack := _cut_pack(slot, each))]:
             found.append(min(packs))
     return sorted(found)
+
+
+def maybe_cut(survey: Survey) -> Iterator[Span]:
+    """Yield the packs that may lack records by now, as far as the heads of any relay tell."""
+    for head in chain.from_iterable(survey.stated.values()):
+        lane, ranges = bytes(head.namespace_id), head.partly_erased
+        yield from (Span(lane, *each) for each in ranges)
+        if not survey.tell_horizons:  # such a relay does not list them
+            yield Span(lane, 1, MAX_I64)
+        elif len(ranges) >= ERASED_RANGES_MAX:
+            yield Span(lane, 1, ranges[0][0])
 
 
 def _whole(lanes: set[str]) -> list[Span]:

@@ -6,7 +6,8 @@ import pyarrow as pa
 
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.jvm_errors import carry
-from luxrelay.spark.rows.records import ENVELOPE_COLUMNS, INDEX, PACK_ID
+from luxrelay.spark.rows.fields import ENVELOPE_COLUMNS, KEY_COLUMNS
+from luxrelay.spark.rows.records import INDEX, ORDER, PACK_ID
 from luxrelay.spark.rows.schema import EXCERPT, RAW
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.owners import REFUSED
@@ -36,6 +37,7 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
     messages += [INDEX] if options.rows == "records" else []
     # Only on request: a further column would fail every stream that writes all of them to Delta.
     messages += [PACK_ID] if options.pack_id else []
+    messages += [*KEY_COLUMNS, ORDER] if options.include_key else []
     messages += [REFUSED] if options.include_refused else []
     return pa.schema([*(messages if options.rows != "raw" else [*raw, *topic, *excerpt]), *late])
 
@@ -81,6 +83,8 @@ def _refusal(column: StructField, types: dict[str, str]) -> tuple[str, str] | No
     name, asked = column.name.lower(), column.dataType.simpleString()
     if name not in types and name in ENVELOPE_COLUMNS.names:
         return "is not a column of the source", "give rows=messages and includeAttributes=true"
+    if name not in types and name in {*KEY_COLUMNS.names, ORDER.name}:
+        return "is not a column of the source", "give includeKey=true"
     if name not in types and name == PACK_ID.name:
         return "is not a column of the source", "give packIdColumn=true"
     if name not in types and name in RAW.names and "payload" in types:

@@ -5,7 +5,8 @@ that sequence at the other relays too, and delivers each record that any of them
 """
 
 import logging
-from collections.abc import Iterator, Mapping
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -23,10 +24,18 @@ _INDEXES_SHOWN: Final = 10
 _COLUMNS: Final = ["content_id", "namespace", "seq", "timestamp", "omitted"]
 
 
+class CutPacks(NamedTuple):
+    """Consecutive packs of a lane, of which the plan accounts for so many erased records each."""
+
+    first: int
+    last: int
+    records: int
+
+
 class _Pack(NamedTuple):
     lane: bytes
     seq: int
-    is_owed: bool
+    accounted: int
     lacking: set[int]
 
 
@@ -40,6 +49,8 @@ class ErasedRecords:
     """By lane: the plan accounts for the erased records of the packs that are dated up to here."""
     topics: Mapping[bytes, str]
     """Names by lane."""
+    cut: Mapping[bytes, Sequence[CutPacks]] = field(default_factory=dict)
+    """By lane, ascending: what the plan accounts for of later packs."""
     _packs: dict[bytes, _Pack] = field(default_factory=dict)
 
     def note(self, delivered: pa.RecordBatch) -> None:
@@ -47,9 +58,16 @@ class ErasedRecords:
         if delivered["omitted"].null_count == len(delivered):
             return
         for row in delivered.select(_COLUMNS).filter(delivered["omitted"].is_valid()).to_pylist():
-            is_owed = row["timestamp"] > self.since_ms.get(row["namespace"], 0)
-            pack = _Pack(row["namespace"], row["seq"], is_owed, set(row["omitted"]))
+            lane, seq = row["namespace"], row["seq"]
+            is_old = row["timestamp"] <= self.since_ms.get(lane, 0)
+            accounted = RECORDS_MAX if is_old else self._accounted(lane, seq)
+            pack = _Pack(lane, seq, accounted, set(row["omitted"]))
             self._packs[row["content_id"]] = pack
+
+    def _accounted(self, lane: bytes, seq: int) -> int:
+        ranges = self.cut.get(lane, ())
+        place = bisect_right(ranges, seq, key=lambda each: each.first) - 1
+        return ranges[place].records if place >= 0 and seq <= ranges[place].last else 0
 
     def found_in(self, copies: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Yield the copies that have lacking records, each with all others marked as omitted."""
@@ -70,12 +88,12 @@ class ErasedRecords:
             ArchiveError: ``archive.data_loss``: the read does not accept that.
 
         """
-        for lane, seq, is_owed, lacking in (x for x in self._packs.values() if x.lacking):
+        for lane, seq, accounted, lacking in (x for x in self._packs.values() if x.lacking):
             indexes = ", ".join(map(str, sorted(lacking)[:_INDEXES_SHOWN]))
             indexes += ", …" if len(lacking) > _INDEXES_SHOWN else ""
             what = f"{len(lacking)} records of sequence {seq}, with the indexes {indexes},"
             where = f"namespace {lane_text(lane, self.topics)}"
-            if self.is_strict and is_owed:
+            if self.is_strict and len(lacking) > accounted:
                 what += " were deleted from the relays before they were read"
                 what += f"; {len(lacking)} were erased, which passErasures accepts"
                 raise ArchiveError(what, where=where, hint=LOSS_HINT, code="archive.data_loss")

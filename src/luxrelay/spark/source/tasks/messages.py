@@ -103,7 +103,6 @@ class _Copies:
 
     def whole(self, raw: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yield the new messages that have their payloads."""
-        options = self._options
         for batch in raw:
             checked = check_batch(batch, self._rules)
             if pc.any(failed := pc.greater(checked["code"], 0)).as_py():
@@ -114,7 +113,7 @@ class _Copies:
                     self._invalid.setdefault((name, seq), {})[relay] = reason
             good = checked.filter(pc.equal(checked["code"], 0))
             good = _decoded(self._screen(good) if self._screen else good)
-            good = opened(good, with_columns=options.include_attributes)
+            good = opened(good)
             whole = good["payload"].is_valid()
             self._bare.append(good.filter(pc.invert(whole)))
             good = only(good, whole)

@@ -27,7 +27,11 @@ from luxrelay.spark.source.relays.owners import (
     await_policies,
 )
 from luxrelay.spark.source.task_source import Planned, deliver, read_ahead
-from luxrelay.spark.source.tasks.erased_records import ErasedRecords, report_dropped_excerpts
+from luxrelay.spark.source.tasks.erased_records import (
+    CutPacks,
+    ErasedRecords,
+    report_dropped_excerpts,
+)
 from luxrelay.spark.source.tasks.late_contents import (
     NewContests,
     without,
@@ -85,10 +89,14 @@ class RelayPartition(InputPartition):
     """Messages that were signed earlier are left out."""
     since_ms: Mapping[bytes, int] = field(default_factory=dict)
     """See `ErasedRecords.since_ms`."""
+    cut: Mapping[bytes, Sequence[CutPacks]] = field(default_factory=dict)
+    """See `ErasedRecords.cut`."""
     continued: frozenset[bytes] = frozenset()
     """Lanes in which a batch read follows a given offset, so that any deletion is a loss."""
     planned_end: Position | None = None
     """In the last task of a batch read without an end: it also reads what has come after this."""
+    repeats: pa.Array | None = None
+    """With ``uniqueIds``: the content ids of the records that are left out."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -181,8 +189,19 @@ def spark_rows(
         if "blob" in names and EXCERPT not in names:
             is_strict = options.fail_on_data_loss and not options.pass_erasures
             report_dropped_excerpts(rows, is_strict=is_strict)
-        for each in [rows] if options.rows == "raw" else records(rows):
+        for each in [rows] if options.rows == "raw" else _records(rows, names, partition.repeats):
             yield _shaped(each, columns, partition)
+
+
+def _records(
+    rows: pa.RecordBatch, names: set[str], repeats: pa.Array | None
+) -> Iterator[pa.RecordBatch]:
+    needed = names | {"parent"} if "topic" in names else names
+    if repeats is None:
+        yield from records(rows, needed)
+        return
+    for each in records(rows, needed | {"content_id"}):
+        yield each.filter(pc.invert(pc.is_in(each["content_id"], repeats)))
 
 
 def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
@@ -205,7 +224,9 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
     for part in split(spans, 1 + sum(span.size for span in spans) // SEQUENCES_AT_ONCE) or [()]:
         raw = RelayTask(task.options, replace(task.partition, spans=part, lenient=lenient)).rows()
         lenient = lenient.difference(span.namespace for span in part)
-        erased = ErasedRecords(is_strict, task.partition.since_ms, task.partition.names)
+        erased = ErasedRecords(
+            is_strict, task.partition.since_ms, task.partition.names, task.partition.cut
+        )
         with carried():
             yield from messages(options, read_ahead(raw), reread, erased, screen)
 
