@@ -322,6 +322,11 @@ _ENTRIES: Final = (
         "Send one of the content types that /openapi.json lists.",
     ),
     ErrorEntry(
+        "gateway.no_table",
+        "The topic does not keep the newest record of each key.",
+        "Set keep_latest = true for it, at every relay.",
+    ),
+    ErrorEntry(
         "gateway.format",
         "The answer has a pack of a format that the reader has not announced.",
         "Upgrade the reader, or read single records from /v1/events.",
@@ -395,6 +400,11 @@ _ENTRIES: Final = (
         "client.refused",
         "The relay refused the call.",
         "The message has the relay's code and reason; `luxrelay doctor --gateway` shows more.",
+    ),
+    ErrorEntry(
+        "client.erased",
+        "An operator has erased the newest record of the key.",
+        "Treat the key as having no value; a new record gives it one again.",
     ),
     ErrorEntry(
         "client.publish",
@@ -845,6 +855,12 @@ class ClientRefusedError(RemoteError):
     """The call failed for want of a connection, which a proxy refused."""
     renewable: bool = False
     """The token was refused, and its function, file or context may have another one later."""
+
+
+class KeyErasedError(RemoteError, KeyError):
+    """An operator has erased the newest record of a key in a table."""
+
+    default_code = "client.erased"
 
 
 class PublishError(RemoteError):

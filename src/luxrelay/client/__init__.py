@@ -55,6 +55,7 @@ if TYPE_CHECKING:
         SubscriberConfig,
         TopicMessage,
     )
+    from luxrelay.client.table import AsyncTable, Change, Table
 
 __all__ = [
     "NO_RETRY",
@@ -62,10 +63,12 @@ __all__ = [
     "AsyncRelayClient",
     "AsyncResponder",
     "AsyncSubscriber",
+    "AsyncTable",
     "Beyond",
     "Block",
     "BlockFilter",
     "Blocked",
+    "Change",
     "Checks",
     "Client",
     "ClientStatus",
@@ -107,6 +110,7 @@ __all__ = [
     "Search",
     "Subscriber",
     "SubscriberConfig",
+    "Table",
     "TopicInfo",
     "TopicMessage",
     "Waiting",
@@ -124,6 +128,9 @@ _HOMES = {
     "subscribe_blocks_async": "blocks",
     "AsyncResponder": "responder",
     "Responder": "responder",
+    "AsyncTable": "table",
+    "Change": "table",
+    "Table": "table",
     "HistoryPage": "core.history",
     "Last": "core.subscriptions.start",
     "Reply": "core.requests.envelopes",

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from luxrelay.client.group import Group
     from luxrelay.client.responder import AsyncResponder, Responder
     from luxrelay.client.subscriber import AsyncSubscriber, Subscriber
+    from luxrelay.client.table import AsyncTable, Table
 
 Relays = Connection | str | Sequence[str] | Tokens | None
 
@@ -305,6 +306,44 @@ class AsyncClient(OpensOnUse):
         """
         self._require_open()
         return await read_history(self._core, topic, limit, before, addresses(senders, "senders"))
+
+    def table(self, topic: str, *, senders: Iterable[bytes | str] | None = None) -> AsyncTable:
+        """Return the newest record of each key, kept current; open it with ``async with``.
+
+        Opening waits until every listed relay that answers has sent its table. Each value is
+        verified, and the newest of any relay counts.
+
+        Args:
+            topic: A content topic with ``keep_latest``.
+            senders: Only the records of these addresses. With them, or with the topic's owner in
+                ``owners``, one honest relay in the list is enough.
+
+        Raises:
+            ClientRefusedError: the topic has no table, or no relay carries it or takes the token.
+            ClientUnreachableError: no relay can be reached. Later outages are waited out.
+        """
+        from luxrelay.client.table import AsyncTable
+
+        return AsyncTable(self, topic, addresses(senders, "senders"))
+
+    async def get(
+        self, topic: str, key: str, *, senders: Iterable[bytes | str] | None = None
+    ) -> TopicMessage | None:
+        """Return the newest record of one key; None if it has none, or is deleted.
+
+        It asks all listed relays. Its arguments and errors are those of `table`.
+
+        Raises:
+            KeyErasedError: an operator has erased that record.
+        """
+        from luxrelay.client.core.tables.lookup import look_up
+
+        self._require_open()
+        return await look_up(self._core, topic, key, addresses(senders, "senders"))
+
+    async def delete(self, topic: str | bytes, key: str) -> Receipt:
+        """Publish the deletion of a key, as `publish` does with ``deleted=True``."""
+        return await self.publish(topic, b"", key=key, deleted=True)
 
     async def request(
         self,
@@ -809,6 +848,22 @@ class Client(BlockingForm[AsyncClient]):
     ) -> HistoryPage:
         """Return the newest messages of all senders; see `AsyncClient.history`."""
         return self._call(partial(self._inner.history, senders=senders), topic, limit, before)
+
+    def table(self, topic: str, *, senders: Iterable[bytes | str] | None = None) -> Table:
+        """Return the newest record of each key, once that is current; see `AsyncClient.table`."""
+        from luxrelay.client.table import Table
+
+        return self._adopt(Table, self._open_inner().table(topic, senders=senders))
+
+    def get(
+        self, topic: str, key: str, *, senders: Iterable[bytes | str] | None = None
+    ) -> TopicMessage | None:
+        """Return the newest record of one key, or None; see `AsyncClient.get`."""
+        return self._call(partial(self._inner.get, senders=senders), topic, key)
+
+    def delete(self, topic: str | bytes, key: str) -> Receipt:
+        """Publish the deletion of a key; see `AsyncClient.delete`."""
+        return self.publish(topic, b"", key=key, deleted=True)
 
     def request(
         self,

@@ -328,6 +328,12 @@ def decode_records(data: bytes, checks: Checks) -> Iterator[Message]:
     yield from messages
 
 
+def encoded_header(data: bytes) -> bytes:
+    """Return the header of the first message of an answer in bytes; nothing is checked."""
+    size = _RECORD.unpack(data[: _RECORD.size].ljust(_RECORD.size))[4]
+    return data[_RECORD.size : _RECORD.size + size]
+
+
 def _unchecked_records(data: bytes, checks: Checks) -> Iterator[Message]:
     position = 0
     while position < len(data):

@@ -29,6 +29,7 @@ from luxrelay.node.cluster.policies import PolicyStreams, policy_problems
 from luxrelay.node.cluster.refill import StartupRefill
 from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
 from luxrelay.node.cluster.seals import SealStreams
+from luxrelay.node.cluster.tables.streams import TableStreams
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.clock import RelayClock, wall_ms
 from luxrelay.node.core.commit.clients import ClientIngest
@@ -45,6 +46,7 @@ from luxrelay.node.core.resolved.keeper import ResolvedKeeper
 from luxrelay.node.core.resolved.notices import LossNotices
 from luxrelay.node.core.rounds import Rounds
 from luxrelay.node.core.seals.service import SealService
+from luxrelay.node.core.tables import TableService
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.core.topics.pack_offer import PackOffer
@@ -66,6 +68,7 @@ from luxrelay.node.health.problems import Health
 from luxrelay.node.health.provider import provider_problems
 from luxrelay.node.health.roles import MissingPayloads, dialling_problems
 from luxrelay.node.health.seals import seal_problems
+from luxrelay.node.health.tables import table_problems
 from luxrelay.node.health.throttling import Throttling
 from luxrelay.node.lifecycle.first_catch_up import FirstCatchUp, startup_barrier_of
 from luxrelay.node.mesh.catch_up.displaced import DisplacedSync
@@ -111,6 +114,7 @@ from luxrelay.node.parts.replicas import replicas_of
 from luxrelay.node.parts.revocations import RevocationParts
 from luxrelay.node.parts.seals import seals_of
 from luxrelay.node.parts.sync_port import reconcile_streams_of, subscriptions_of, sync_server_of
+from luxrelay.node.parts.tables import tables_of
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.store import RelayStore
 
@@ -157,6 +161,8 @@ class Parts:
     losses: LossNotices
     seals: SealService
     seal_streams: SealStreams
+    tables: TableService
+    table_streams: TableStreams
     consortium: MemberTable | None
     onward: OnwardGossip
     network: NetworkHealth
@@ -288,6 +294,7 @@ def assemble(
         repairer=repairer,
     )
     eraser, erasure_streams = erasure_of(base, feed, refill, ingest, links.partners)
+    tables, table_streams = tables_of(base, checks.fitness, refill)
 
     parts = Parts(
         identity=identity,
@@ -324,6 +331,8 @@ def assemble(
         seals=seals,
         erasure_orders=order_lookup_of(base, eraser),
         seal_streams=seal_streams,
+        tables=tables,
+        table_streams=table_streams,
         consortium=consortium_of(base, links),
         feed=feed,
         peer_heads=peer_heads,
@@ -397,6 +406,8 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         partial(filling_problems, parts.store, parts.hosted),
         partial(lane_problems, parts.store),
         partial(seal_problems, parts.store, parts.names, parts.clock_ms),
+        partial(table_problems, parts.store, parts.clock_ms),
+        parts.table_streams.problems,
         partial(parts.links.problems, parts.load.is_high),
         partial(pattern_problems, base),
         partial(withheld_pack_problems, base),

@@ -74,6 +74,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         names=node.names,
         resolved=node.resolved.time,
         seals=node.seals,
+        tables=node.tables,
         erasure_orders=node.erasure_orders.find,
         partners=PartnerOutlook(node.resolved.time, node.store) if node.consortium else None,
         losses=node.losses if node.consortium else None,

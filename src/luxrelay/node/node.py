@@ -407,6 +407,7 @@ class Node:
             parts.revocations.listen()
             parts.erasure_streams.listen()
             parts.seal_streams.listen()
+            parts.table_streams.listen()
             async with trio.open_nursery() as nursery:
                 with named("gossip", "listen"):
                     self._gossip = tuple(await nursery.start(parts.host.run))
@@ -425,7 +426,8 @@ class Node:
                     parts.driver.subscribe(topic)
                 # The ports for readers open after this, so they serve nothing that was erased.
                 # An archive or a partner may have that even if the store is empty.
-                if parts.store.lanes or self._config.gateway.archive or parts.membership.closed:
+                has_data = parts.store.lanes or parts.store.tables
+                if has_data or self._config.gateway.archive or parts.membership.closed:
                     await parts.revocations.wait_if_restored()
                     await parts.erasure_streams.wait_for_peers()
                 ready.started(None)

@@ -43,6 +43,8 @@ COPY_MARKERS: Final = LETTER_MARKER, *RETRY_MARKERS
 LETTER_BYTES_READ: Final = 256 * 1024
 """The beginning of a payload in which the lines of dead letters are looked for."""
 _TAG: Final = b"luxrelay/erasure/1"
+_KEY_TAG: Final = b"luxrelay/key"
+"""Follows the hash of a key in a target, and the id of its topic in a slot."""
 
 Subject = MsgHeader | Original
 """What an order is compared with."""
@@ -52,7 +54,7 @@ class OrderScope(StrEnum):
     """What the target of an order is."""
 
     MESSAGE = "message"
-    """A content id, the id of a record, or the message id of a slot."""
+    """A content id, the id of a record, the message id of a slot, or a key of a table."""
     LANE = "lane"
     """One namespace, without lanes below it."""
     TOPIC = "topic"
@@ -75,6 +77,20 @@ class Order(NamedTuple):
     """The message id of a message that is named by its content id. It erases nothing, but lets a
     relay that never had the message check that a hole is this one. For a record it is the content
     id of its pack, by which a relay finds that."""
+
+    @classmethod
+    def of_key(cls, topic: bytes, key_hash: bytes, until_ms: int) -> Order:
+        """Return the order for a key of a topic's table; it covers no message of the log.
+
+        It has no scope of its own, so that relays and archives of 0.8.0 keep it and pass it on.
+        """
+        return cls(OrderScope.MESSAGE, key_hash + _KEY_TAG, until_ms, slot=topic + _KEY_TAG)
+
+    @property
+    def names_key(self) -> bool:
+        """Whether it is an order `of_key`."""
+        is_tagged = self.target.endswith(_KEY_TAG) and self.slot.endswith(_KEY_TAG)
+        return is_tagged and self.scope is OrderScope.MESSAGE
 
     @property
     def pack_id(self) -> bytes:
@@ -144,6 +160,8 @@ class Erasures:
         """Each `Order.slot`."""
         self.unplaced: set[bytes] = set()
         """The ids that orders name without a slot; each may be a record's."""
+        self.keys: dict[bytes, dict[bytes, int]] = {}
+        """The latest time of each key of a table, by its topic and its hash."""
         self._related: dict[bytes, tuple[bytes, ...]] = {}
         """The targets of scope MESSAGE by the bytes that a pack's id shares with its records'."""
         self._senders_until_ms = -1
@@ -165,6 +183,9 @@ class Erasures:
                 self.dated_until_ms = max(self.dated_until_ms, order.until_ms)
             if order.scope is OrderScope.SENDER:
                 self._senders_until_ms = max(self._senders_until_ms, order.until_ms)
+            if order.names_key:
+                keys = self.keys.setdefault(order.slot.removesuffix(_KEY_TAG), {})
+                keys[order.target.removesuffix(_KEY_TAG)] = targets[order.target]
             if order.slot:
                 self.slots.add(order.slot)
             elif order.scope is OrderScope.MESSAGE:
@@ -176,6 +197,7 @@ class Erasures:
         other = Erasures(orders)
         self.until_ms, self._related = other.until_ms, other._related
         self.slots, self.unplaced = other.slots, other.unplaced
+        self.keys = other.keys
         self._ids, self._lanes, self._topics, self._senders = self.until_ms.values()
         self._senders_until_ms = other._senders_until_ms
         self.count += 1

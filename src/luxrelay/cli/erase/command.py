@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from luxrelay.base.os import fs
-from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
+from luxrelay.bus import NamespaceId, SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES, HASH_BYTES, LIVE_TOLERANCE_MS
 from luxrelay.bus.erasure.erase_keys import (
     NOT_KEPT,
@@ -21,6 +21,7 @@ from luxrelay.bus.erasure.erase_keys import (
 from luxrelay.bus.erasure.orders import ORDERS_MAX, Order, OrderScope
 from luxrelay.cli.erase.confirmations import wait_for_confirmations
 from luxrelay.cli.erase.preview import ErasePreview, preview_of
+from luxrelay.cli.erase.record_keys import preview_of_keys
 from luxrelay.cli.erase.retire import keys_in, review_of
 from luxrelay.cli.node.repair import require_owner
 from luxrelay.cli.options.arguments import (
@@ -76,8 +77,8 @@ def register(actions: SubParsers) -> None:
     parser = add_command(
         actions,
         "erase",
-        "permanently delete a message, a sender's or a topic's messages at a relay and its peers; "
-        "without one of these, show which relays have erased all that was ordered",
+        "permanently delete a message, or the messages of a sender, a topic or a key, at a relay "
+        "and its peers; without one of these, show which relays have erased all that was ordered",
         "luxrelay node erase --config relay.toml --key erase.key --message ID",
         _run,
     )
@@ -96,6 +97,13 @@ def register(actions: SubParsers) -> None:
         metavar="HEX",
         help="a key field that node.erase_keys no longer lists: keep the orders that it has "
         "signed so far, and no others",
+    )
+    parser.add_argument(
+        "--record-key",
+        action="append",
+        default=[],
+        metavar="KEY",
+        help="with one --topic: only the records with this key, also in its table; repeatable",
     )
     parser.add_argument(
         "--drop",
@@ -205,9 +213,15 @@ def _erasing(
     scope, targets = _targets(arguments)
     if arguments.whole_pack:
         _require_one_pack(arguments, scope, targets)
-    if not targets:
+    if arguments.record_key:
+        if scope is not OrderScope.TOPIC or len(targets) != 1:
+            raise UsageError("--record-key needs exactly one --topic", where="--record-key")
+        scope, topic = OrderScope.MESSAGE, NamespaceId(next(iter(targets)))
+        preview, targets = preview_of_keys(config, topic, set(arguments.record_key), relay.now_ms)
+    elif targets:
+        preview = preview_of(config, scope, targets, relay.now_ms)
+    else:
         return _Request()
-    preview = preview_of(config, scope, targets, relay.now_ms)
     if arguments.whole_pack and preview.packs:
         targets = {preview.packs.get(each, each): text for each, text in targets.items()}
         preview = preview_of(config, scope, targets, relay.now_ms)

@@ -1,8 +1,9 @@
 """The orders for a request of `node erase`, and what they delete at this relay."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -32,7 +33,8 @@ from luxrelay.node.folder import STORE_FOLDER, topic_names
 from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.store import RelayStore
 from luxrelay.node.store.durability.folder import MARKER
-from luxrelay.node.store.erasure.search import ErasedMessage
+from luxrelay.node.store.erasure.search import ErasedMessage, reached
+from luxrelay.node.store.tables.copying import entry_rows
 
 SINGLE_ORDERS_MAX: Final = 10_000
 """Orders for single messages that one command adds; a relay keeps them for ever.
@@ -111,11 +113,12 @@ def preview_of(
     with RelayStore.open_read_only(folder, store_config_of(config), now_ms=clock_ms()) as store:
         search = _Search(scope, targets, clock_ms())
         names, configured = store.topic_rows.read(), topic_names(config.data_dir)
-        for each in store.eraser.find(Order(scope, target, UNTIL_MAX_MS) for target in targets):
+        orders = [Order(scope, target, UNTIL_MAX_MS) for target in targets]
+        for each, read in stored_messages(store, orders):
             header, topic = each.header, each.parent
             may_be_copy = each.named is not header or scope is OrderScope.MESSAGE
             is_read = header.blob_len <= _PACK_BYTES_MAX or may_be_copy
-            blob = (is_read and store.get_blob(header.blob_commitment)) or b""
+            blob = read() if is_read else b""
             rows = _records(header, blob, each.excerpt)
             if each.rest is None and not each.is_uncut:
                 search.take(each, blob, len(rows))
@@ -131,6 +134,30 @@ def preview_of(
         preview = search.finished()
         preview.lookalikes = search.lookalikes(store)
     return preview
+
+
+def stored_messages(
+    store: RelayStore, orders: Sequence[Order]
+) -> Iterator[tuple[ErasedMessage, Callable[[], bytes]]]:
+    """Yield what orders reach in the log or only in a table, each with what reads its blob."""
+
+    def blob_of(header: MsgHeader) -> bytes:
+        return store.get_blob(header.blob_commitment) or b""
+
+    for each in store.eraser.find(orders):
+        yield each, partial(blob_of, each.header)
+    erasures = Erasures(orders)
+    for topic_table in store.tables:
+        for number, row in entry_rows(topic_table):
+            header, topic = MsgHeader.decode(row.header), topic_table.topic
+            is_named = erasures.covers(header, topic) or erasures.records_of(header.content_id)
+            if is_named and not store.has(header.content_id):
+                content = topic_table.content(number)
+                blob, excerpt = (b"", content) if row.is_excerpt else (content, b"")
+                for each in reached(erasures, header, topic, blob, excerpt):
+                    # An archive may have the records that the table has dropped.
+                    found = each._replace(rest=content) if each.rest == b"" else each
+                    yield found, partial(bytes, blob)
 
 
 def _records(header: MsgHeader, blob: bytes, excerpt: bytes) -> dict[int, Row]:

@@ -11,6 +11,7 @@ from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
 from luxrelay.bus import NamespaceId
 from luxrelay.cli.node.store_import import export_line, register_import, state_lines
+from luxrelay.cli.node.store_tables import table_lines
 from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
@@ -309,6 +310,7 @@ def _export(arguments: argparse.Namespace) -> int:
             for shown in _lane_json(store, name, topics, with_state=arguments.with_state):
                 yield export_line(shown)
                 count += 1
+        yield from map(export_line, table_lines(store, chosen, with_state=arguments.with_state))
         for entry in state_lines(store, chosen, topics) if arguments.with_state else ():
             yield export_line(entry)
 

@@ -40,6 +40,7 @@ from luxrelay.bus.erasure.orders import omitted_by
 from luxrelay.bus.files.statements import NUMBER_PREFIX
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.rules.validity import UNKNOWN_POLICY, PolicyHistory, judge, judge_fee
+from luxrelay.cli.node.store_tables import TABLE_LINES, ImportedTables
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.process.input import stdin_chunks
 from luxrelay.cli.process.output import ProgressDisplay, print_json, printable
@@ -145,6 +146,7 @@ def _import(arguments: argparse.Namespace) -> int:
         store = stack.enter_context(RelayStore.open(folder, tool_config(), now_ms=now_ms))
         store.eraser.enforce(orders)
         state = ImportedState(store, believed=arguments.with_state)
+        tables = ImportedTables(store, arguments.bound, now_ms, believed=arguments.with_state)
         names: list[object] = []
         found = proven(
             chain([first], lines),
@@ -152,7 +154,7 @@ def _import(arguments: argparse.Namespace) -> int:
             refused,
             now_ms,
             arguments.bound,
-            state=state.take,
+            state=lambda line: (tables if line["state"] in TABLE_LINES else state).take(line),
             named=names.append,
             histories=read_histories(arguments.folder, now_ms),
             expiry=partial(_expiry, arguments, now_ms),
@@ -165,6 +167,7 @@ def _import(arguments: argparse.Namespace) -> int:
             if not why and PutOutcome.FULL in results:
                 why = store.why_full(batch[results.index(PutOutcome.FULL)])
             progress.update(f"{outcomes.total():,} messages read")
+        tables.write()
         state.write()
     progress.close()
     print(complete_folder(arguments.folder), state.summary(), sep="\n", file=sys.stderr)

@@ -23,6 +23,7 @@ from luxrelay.bus.policies.policy_file import DOCUMENTS_MAX
 from luxrelay.bus.policies.policy_json import policy_from_json
 from luxrelay.bus.policies.policy_pages import PAGES_MAX
 from luxrelay.bus.rules.validity import stays_open
+from luxrelay.bus.tables.page import TablePage
 from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
@@ -34,8 +35,10 @@ from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.policy.relay import print_versions
 from luxrelay.client import Checks, Query, RelayClient
+from luxrelay.client.values import decode_records
+from luxrelay.client.wire import tables
 from luxrelay.client.wire.lanes import policy_page
-from luxrelay.errors import ClientRemoteError, PolicyError, UsageError
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, PolicyError, UsageError
 
 
 def register(actions: SubParsers) -> None:
@@ -206,6 +209,10 @@ def _closing(
                     break
             elif header.policy_hash != policy_hash and not _is_retired(header, known):
                 held[header.content_id] = header.timestamp
+    for header in table_headers(client, name):
+        is_closed = not stays_open(header, policy) and header.policy_hash != policy_hash
+        if is_closed and not _is_retired(header, known):
+            held[header.content_id] = header.timestamp
     losers = (content_id for _, content_id in displaced(client, lanes - staying))
     return dict.fromkeys(losers, math.inf) | held, staying
 
@@ -230,6 +237,20 @@ def displaced(client: RelayClient, lanes: Container[bytes]) -> Iterator[tuple[in
                 return
         except (LookupError, TypeError, ValueError) as error:
             raise ClientRemoteError("the answer is no list", where="/v1/displaced") from error
+
+
+def table_headers(client: RelayClient, topic: NamespaceId) -> Iterator[MsgHeader]:
+    """Yield the messages of a topic's table, if it has one; the log may have lost them."""
+    page = TablePage(more=True)
+    while page.more:
+        try:
+            page = client.call(tables.page(topic, page.cursor, 0, all_senders=True))
+        except ClientRefusedError as error:
+            if error.status in {404, 409}:  # also a relay of 0.8.0
+                return
+            raise
+        for entry in page.entries:
+            yield from (each.header for each in decode_records(entry.message, client.checks))
 
 
 def _is_free(policy: NamespacePolicy) -> bool:

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from luxrelay.bus import MsgHeader, NamespaceId, lane
 from luxrelay.bus.proofs.id_list import entry_of
-from luxrelay.cli.policy.close import displaced
+from luxrelay.cli.policy.close import displaced, table_headers
 from luxrelay.client import Query, RelayClient
 
 
@@ -20,6 +20,8 @@ class KeyMessages:
         self._clients, self._topic, self.address = list(relays.values()), topic, address
         self._others: set[NamespaceId] = set()
         """The lanes of other keys."""
+        self._last_in_tables = 0
+        """Relays forget a lane whose messages have expired, whereas a table keeps some."""
         self.key_field = b""
         """Empty until a message of the key has been seen."""
 
@@ -34,7 +36,7 @@ class KeyMessages:
         if self.key_field:
             name = lane(self._topic, self.key_field)
             found += [each.head(name).latest_seq for each in self._clients]
-        return found
+        return [*found, self._last_in_tables]
 
     def _find_lane(self, client: RelayClient) -> None:
         for name in (each.namespace_id for each in client.heads(self._topic)):
@@ -56,11 +58,22 @@ class KeyMessages:
 
     def entries(self) -> Iterator[bytes]:
         """Yield the entries of the key's list, ascending; call `last_seqs` first."""
+        in_tables = self._in_tables()
         if not self.key_field:
             return
         own = lane(self._topic, self.key_field)
         stored = (self._stored(x, name) for x in self._clients for name in (own, self._topic))
-        yield from (entry for entry, _ in groupby(merge(self._losers(own), *stored)))
+        yield from (entry for entry, _ in groupby(merge(self._losers(own), in_tables, *stored)))
+
+    def _in_tables(self) -> list[bytes]:
+        found = []
+        for client in self._clients:
+            for header in table_headers(client, self._topic):
+                if header.sender_address == self.address:
+                    self.key_field = header.sender_pub_key
+                    self._last_in_tables = max(self._last_in_tables, header.seq)
+                    found.append(entry_of(header.seq, header.content_id))
+        return sorted(found)
 
     def _losers(self, name: NamespaceId) -> list[bytes]:
         return sorted(entry_of(*each) for x in self._clients for each in displaced(x, {name}))

@@ -320,12 +320,12 @@ class ClientCore[Port: LaneRelay]:
             self._reported = error.what, now
             LOG.warning("%s; trying again", "; ".join(filter(None, (error.what, error.where))))
 
-    def report_incomplete(self, reason: str) -> None:
-        """Log that history may lack messages; once while the reason stays the same."""
+    def report_incomplete(self, reason: str, what: str = "history") -> None:
+        """Log that history or a table may lack messages; once while the reason stays the same."""
         (known, at), now = self._incomplete, self.runtime.now()
         self._incomplete = reason, now
         if reason != known or now - at > WAIT_S:
-            LOG.warning("history may lack messages; %s", reason)
+            LOG.warning("%s may lack messages; %s", what, reason)
 
     def pause_s(self, failures: int) -> float:
         """Return the pause after so many failures in a row."""

@@ -12,6 +12,7 @@ from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.model.topics import ChangedLanes
 from luxrelay.bus.policies.policy_pages import PolicyPage
 from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
+from luxrelay.bus.tables.page import TablePage
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.calls import Query
 from luxrelay.client.values import Checks, Outgoing, Page
@@ -318,6 +319,14 @@ class ReadRelay(LaneRelay, Probe, Protocol):
 
     async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
         """Return signed versions and closures of a topic's policy, not verified."""
+
+    async def table_page(
+        self, topic: str, cursor: str, *, all_senders: bool, waits: bool
+    ) -> TablePage:
+        """Return a part of a topic's table, not verified; it ``waits`` a while for a change."""
+
+    async def table_key(self, topic: str, key: str, *, all_senders: bool) -> TablePage:
+        """Return what a topic's table has of one key, not verified."""
 
     async def blob(self, commitment: bytes) -> bytes:
         """Return a payload, not verified."""

@@ -11,10 +11,11 @@ from typing import Final, Self
 
 import anyio
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.policies.policy_pages import PolicyPage
+from luxrelay.bus.tables.page import TablePage
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client import calls
 from luxrelay.client.calls import Call, Query
@@ -35,7 +36,7 @@ from luxrelay.client.http import LINES_MAX, AsyncRelayClient
 from luxrelay.client.io.probe import HttpProbe
 from luxrelay.client.io.waiting import LateError
 from luxrelay.client.values import Checks, CountedQuota, Outgoing, Page
-from luxrelay.client.wire import directory, lanes
+from luxrelay.client.wire import directory, lanes, tables
 from luxrelay.client.wire.release import require_release
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, ReplicationError
 
@@ -208,6 +209,24 @@ class HttpRelay(HttpProbe):
     async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
         """Get signed documents."""
         return await self._call(lanes.policy_page(topic, cursor))
+
+    async def table_page(
+        self, topic: str, cursor: str, *, all_senders: bool, waits: bool
+    ) -> TablePage:
+        """Get ``/v1/table``. It takes no slot, or a few open tables would have them all."""
+        await self._require_within_limits()
+        stall = self._shared._stall  # noqa: SLF001  nothing shows meanwhile that the relay lives
+        limit_s = min(self._shared._timeout_s, stall.seconds() if stall else math.inf)  # noqa: SLF001
+        wait_s = limit_s / 2 if waits else 0
+        call = tables.page(self._table_of(topic), cursor, wait_s, all_senders=all_senders)
+        return await self._client.call(call)
+
+    async def table_key(self, topic: str, key: str, *, all_senders: bool) -> TablePage:
+        """Get ``/v1/table/key``."""
+        return await self._call(tables.key(self._table_of(topic), key, all_senders=all_senders))
+
+    def _table_of(self, topic: str) -> str | NamespaceId:
+        return topic_namespace(topic) if self._credentials.withholds else topic
 
     async def blob(self, commitment: bytes) -> bytes:
         """Get a blob."""

@@ -28,6 +28,7 @@ from luxrelay.node.api.http.routes import public_routes
 from luxrelay.node.api.http.server import GatewayPort
 from luxrelay.node.api.http.stream_counters import StreamCounters
 from luxrelay.node.api.http.streams import Streams
+from luxrelay.node.api.http.table_routes import table_routes
 from luxrelay.node.api.ports import named
 from luxrelay.node.api.tls import GatewayTls
 from luxrelay.node.core.access.auth import Scope
@@ -117,7 +118,7 @@ class GatewayService:
         version = str(relay.parts.info.get("version", ""))
         groups = GroupRoutes(relay)
         public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
-        public += [*directory_routes(relay), *period_routes(relay)]
+        public += [*directory_routes(relay), *period_routes(relay), *table_routes(relay)]
         blocks = BlockRoutes(relay, self._streams)
         public += [blocks.public(), *dashboard.routes()]
         public.append(document_route(public, "LuxRelay gateway", version))

@@ -46,7 +46,7 @@ class NamespaceTable:
     of the path, a last `**` the rest. Such topics have the default open policy and no gossip mesh,
     and travel between relays that list each other in gossip.peers, and to the members of a
     consortium if they are shared. A topic's own table comes first.
-    Of the other keys, compress, packs, quota_bytes, ttl_ms and when_full apply."""
+    Of the other keys, compress, keep_latest, packs, quota_bytes, ttl_ms and when_full apply."""
     policy_hash: str = setting(
         "",
         key="namespace.policy_hash",
@@ -73,6 +73,9 @@ class NamespaceTable:
     compress: bool | str = setting("", key="namespace.compress", check=_boolean_or_empty)
     """true or false: whether senders compress their packs. The size of a compressed pack says
     something about its records. If empty, a matching pattern decides, else they do."""
+    keep_latest: bool | str = setting("", key="namespace.keep_latest", check=_boolean_or_empty)
+    """true or false: whether the newest record of each key outlives the time to live, in the
+    topic's table. If empty, a matching pattern decides, else it does not."""
     headers_only: bool = setting(False, key="namespace.headers_only")
     """Receive headers from headers/global instead of the namespace's own topic, and fetch a payload
     when a reader requests it; for validators and indexers (LP-6420 §2.2)."""
@@ -138,6 +141,8 @@ class NamespaceEntry:
     """Whether senders may pack unasked; None if the table does not say."""
     compress: bool | None = field(default=None, compare=False)
     """Whether they may compress; None likewise."""
+    keep_latest: bool | None = field(default=None, compare=False)
+    """Whether it has a table; None likewise."""
 
 
 def namespaces_of(
@@ -217,11 +222,15 @@ def _completed(
 
 def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
     choice = WhenFull(table.when_full) if table.when_full else None
-    packing = _chosen(table.packs), _chosen(table.compress)
-    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, *packing)
-    others = replace(table, compress="", packs="", ttl_ms=0, quota_bytes=0, when_full="")
+    flags = _chosen(table.packs), _chosen(table.compress), _chosen(table.keep_latest)
+    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, *flags)
+    others = replace(
+        table, compress="", keep_latest="", packs="", ttl_ms=0, quota_bytes=0, when_full=""
+    )
     if others != NamespaceTable(pattern=rule.text):
-        what = "a pattern takes only compress, packs, ttl_ms, quota_bytes and when_full"
+        what = (
+            "a pattern takes only compress, keep_latest, packs, ttl_ms, quota_bytes and when_full"
+        )
         hint = "a topic with a policy, a queue or a thin_ratio needs a table of its own"
         raise ConfigError(what, where=where, hint=hint)
     try:
@@ -259,6 +268,9 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
     if table.queue_groups and (not topic or table.thin_ratio or table.when_full == WhenFull.EVICT):
         hint = "groups name their topic by content_topic, and thinning or eviction deletes jobs"
         raise ConfigError("this namespace cannot be a queue", where=where, hint=hint)
+    if table.keep_latest is True and (not topic or table.headers_only):
+        hint = "give its content_topic, and leave out headers_only"
+        raise ConfigError("this namespace cannot have a table", where=where, hint=hint)
     if table.policy_file and table.policy_hash:
         raise ConfigError(
             "policy_file and policy_hash exclude each other",
@@ -281,4 +293,5 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
         packs=_chosen(table.packs),
         compress=_chosen(table.compress),
+        keep_latest=_chosen(table.keep_latest),
     )

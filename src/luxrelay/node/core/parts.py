@@ -25,6 +25,7 @@ from luxrelay.node.core.resolved.outlook import PartnerOutlook
 from luxrelay.node.core.resolved.service import ResolvedTime
 from luxrelay.node.core.seals.service import SealService
 from luxrelay.node.core.subscriptions.values import InOrder
+from luxrelay.node.core.tables import TableService
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.core.topics.pack_offer import PackOffer
@@ -110,6 +111,7 @@ class RelayParts:
     group_peers: GroupPeers | None = None
     resolved: ResolvedTime | None = None
     seals: SealService | None = None
+    tables: TableService | None = None
     erasure_orders: Callable[[OrderQuery], list[bytes]] = lambda _: []
     """Returns the lines of signed orders; blocks."""
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)

@@ -97,6 +97,8 @@ class Background:
                     ("refill", parts.refill.keep),
                     ("policies loop", parts.policy_streams.keep),
                     ("links", parts.links.keep),
+                    ("tables", parts.tables.keep),
+                    ("tables of peers", parts.table_streams.keep),
                     ("resolved time", parts.resolved.keep),
                     ("loss notices", parts.losses.keep),
                     ("onward gossip", parts.onward.keep),

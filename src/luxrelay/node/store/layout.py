@@ -71,6 +71,7 @@ slice-counted         no rows                                exists while every 
 slice-letters         see `erasure.letters`
 slice-forgotten       see `luxrelay.node.store.forgotten_list`
 slice-runs            see `sealing.table`
+tables                see `tables.rows`
 ====================  =====================================  =================================
 
 *Deviations*: the message key has the whole content id, where P5 has an 8-byte prefix of the digest.
@@ -116,6 +117,7 @@ COUNTED: Final = "slice-counted"
 LETTERS: Final = "slice-copies"
 FORGOTTEN_LIST: Final = "slice-forgotten"
 RUNS: Final = "slice-runs"
+TABLES: Final = "tables"
 
 HEADERS: Final = b"h"
 TIMES: Final = b"t"

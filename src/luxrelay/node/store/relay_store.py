@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from hashlib import sha3_256
-from itertools import islice
+from itertools import compress, islice
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -61,6 +62,8 @@ from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.routes import LaneRoute, Provenance
 from luxrelay.node.store.sealing.records import SealRecords
 from luxrelay.node.store.stats import StoreStats
+from luxrelay.node.store.tables.intake import TableIntake
+from luxrelay.node.store.tables.tables import TopicTables
 from luxrelay.node.store.topic_rows import TopicRows, read_names
 from luxrelay.node.store.writing.batch import new_row
 from luxrelay.node.store.writing.eviction import IsRetried
@@ -70,7 +73,7 @@ from luxrelay.node.store.writing.writer import StoreWriter
 class RelayStore(StoreReading):
     """Stores messages by namespace and sequence, with the indexes to find and expire them."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  one line for each part
         self,
         folder: Folder,
         database: Database,
@@ -114,6 +117,8 @@ class RelayStore(StoreReading):
             self._complete_tables()
         self._save_absence(self._horizons.unsaved_return())
         self.documents = Documents(database, self._gate)
+        self.tables = self._open_tables()
+        self.table_intake = TableIntake(self.tables)
         self._deliveries = DeliveryRecords(
             database, self._gate, config, lambda: self._ledger, self._read_row
         )
@@ -146,7 +151,19 @@ class RelayStore(StoreReading):
         self._rate_lock = threading.Lock()
         self._deleting = threading.Lock()
         """Keeps `expire` from dropping a table that is being rewritten."""
-        self.eraser = StoreEraser(self._gate, lambda: (self._ledger, self._writer), self._deleting)
+        self.eraser = StoreEraser(
+            self._gate, lambda: (self._ledger, self._writer), self._deleting, self.tables
+        )
+
+    def _open_tables(self) -> TopicTables:
+        return TopicTables(
+            self._database,
+            self._gate,
+            self.config,
+            lambda: (self._ledger, self._writer.erasures),
+            opening=self.cursor_key + layout.u64(self._opened_at),
+            read_only=self._read_only,
+        )
 
     def _complete_tables(self) -> None:
         """Build what a store may lack beside its messages."""
@@ -195,7 +212,7 @@ class RelayStore(StoreReading):
 
     def _sync_high_water(self) -> None:
         """Sync what a mark records, where nothing else does; or it would report a loss."""
-        if self.config.durability is Durability.OS or self.topic_rows.unsynced:
+        if self.config.durability is Durability.OS or self.topic_rows.unsynced or self.tables:
             with self._gate.passage():
                 self._durable.sync()
 
@@ -209,6 +226,7 @@ class RelayStore(StoreReading):
 
     def _attach_again(self) -> None:
         self._attach()
+        self.tables.load()
         self._seals.begin_pending()  # any later, and a message could be stored without a run
 
     def _attach(self, found: Mapping[int, MerkleTree] | None = None) -> None:
@@ -373,7 +391,13 @@ class RelayStore(StoreReading):
         require_ms("now_ms", now_ms)
         self._recovery.try_again()
         with self._gate.passage():
-            outcomes = self._writer.put(messages, now_ms, provenance)
+            if self.tables.in_use:
+                put = partial(self._writer.put, now_ms=now_ms, provenance=provenance)
+                outcomes = self.table_intake.put(messages, now_ms, put)
+            else:
+                outcomes = self._writer.put(messages, now_ms, provenance)
+                if self.tables.in_use:  # the first table has begun to read the log meanwhile
+                    self.table_intake.note_missed(messages, outcomes)
             self._make_durable()
         return outcomes
 
@@ -412,6 +436,7 @@ class RelayStore(StoreReading):
         self._recovery.try_again()
         with self._gate.passage():
             kept = self._writer.keep_losers(messages, now_ms)
+            self.table_intake.add_displaced(list(compress(messages, kept)))
             self._make_durable()
         return kept
 
@@ -438,7 +463,8 @@ class RelayStore(StoreReading):
 
     def why_full(self, message: IncomingMessage) -> str:
         """Explain which limit made a message FULL, with the numbers."""
-        return self._ledger.why_full(*self._demand(message))
+        of_table = self.table_intake.why_full(message.parent)
+        return of_table or self._ledger.why_full(*self._demand(message))
 
     def never_fits(self, message: IncomingMessage) -> bool:
         """Return whether a message is FULL by its size alone, so that waiting does not help."""
@@ -459,7 +485,8 @@ class RelayStore(StoreReading):
         require_ms("now_ms", now_ms)
         self._recovery.try_again()
         with self._gate.passage():
-            outcomes = self._writer.put(messages, now_ms)
+            put = partial(self._writer.put, now_ms=now_ms)
+            outcomes = self.table_intake.put(messages, now_ms, put)
             self._touch()
             return PutReceipt(outcomes, self._durable, self._durable.ticket())
 

@@ -102,6 +102,15 @@ class RocksTable:
             raise _ours(error, self._path) from error
         return value
 
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return what `get` does for each key, in one call of RocksDB."""
+        rows = self.rows
+        try:
+            values: list[bytes | None] = rows.get(keys)  # type: ignore[arg-type,assignment]
+        except Exception as error:
+            raise _ours(error, self._path) from error
+        return values
+
     def scan(self, start: bytes, stop: bytes, kind: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Yield rows from ``start`` to below ``stop`` (empty: to the end), as of the first row.
 

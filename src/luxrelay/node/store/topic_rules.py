@@ -47,6 +47,7 @@ class TopicRule(NamedTuple):
     when_full: WhenFull | None = None
     packs: bool | None = None
     compress: bool | None = None
+    keep_latest: bool | None = None
 
     @property
     def account(self) -> NamespaceId:

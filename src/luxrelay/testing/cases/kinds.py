@@ -20,6 +20,7 @@ from luxrelay.testing.cases import (
     records,
     sidecars,
     storage,
+    tables,
     validity,
 )
 from luxrelay.testing.cases.case import VectorKind
@@ -42,6 +43,7 @@ KINDS: Final[dict[str, VectorKind]] = {
     "rateproof": rate_proofs,
     "sidecar": sidecars,
     "storage": storage,
+    "tables": tables,
     "validity": validity,
 }
 """Folder name to module."""

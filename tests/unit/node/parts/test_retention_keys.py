@@ -68,7 +68,7 @@ def test_a_prefix_applies_to_the_topics_of_a_pattern_and_a_listed_topic_keeps_it
         ('pattern = "/fleet/device-*"', "whole part"),
         (
             'pattern = "/fleet/*"\ncontent_topic = "/a"',
-            "only compress, packs, ttl_ms, quota_bytes and",
+            "only compress, keep_latest, packs, ttl_ms, quota_bytes and",
         ),
         ('pattern = "/fleet/*"\npolicy_file = "a"', "a table of its own"),
         ('pattern = "/fleet/*"\nttl_ms = 60', "below a second"),

@@ -26,6 +26,7 @@ STATUS: Final = {
     "gateway.format": 406,
     "gateway.timeout": 408,
     "gateway.conflict": 409,
+    "gateway.no_table": 409,
     "gateway.size": 413,
     "gateway.media": 415,
     "gateway.range": 416,

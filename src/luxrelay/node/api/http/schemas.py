@@ -48,6 +48,27 @@ def ref(name: str) -> Schema:
 _REPLICATED: Final = {"storageReceipts": list_of(ref("StorageReceipt")), "relays": list_of(_TEXT)}
 """The further members of the answer to a request for replicas."""
 
+_TABLE_PAGE: Final = {
+    "entries": list_of(_object({"message": _TEXT, "records": _TEXT})),
+    "erased": list_of(_object({"keyHash": _TEXT, "order": _TEXT})),
+    "cursor": _TEXT,
+    "restart": _FLAG,
+    "more": _FLAG,
+    "incomplete": _TEXT,
+    "firm": _TEXT,
+}
+_TABLE_VALUE: Final = _object(
+    {
+        "key": _TEXT,
+        "payload": _TEXT,
+        "attributes": {"type": "object", "additionalProperties": _TEXT},
+        "id": {"type": ["string", "null"]},
+        "deleted": _FLAG,
+        "sender": bytes_in_hex(20),
+        "timestamp": _U64,
+    }
+)
+
 _HEADER: Final = {
     "version": _COUNT,
     "flags": _COUNT,
@@ -243,6 +264,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "lacksErased": _FLAG,
         }
     ),
+    "TablePage": _object(_TABLE_PAGE),
+    "TableKey": _object({**_TABLE_PAGE, "value": {"oneOf": [_TABLE_VALUE, {"type": "null"}]}}),
     "PossibleLoss": _object(
         {"source": _TEXT, "topic": _TEXT, "sinceMs": _U64, "untilMs": _U64, "reason": _TEXT}
     ),

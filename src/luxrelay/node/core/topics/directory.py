@@ -1,9 +1,9 @@
 """`TopicDirectory`: the names of a relay's topics.
 
 A topic's id is the hash of its name, so a name is taken from anybody. It stays while the topic is
-configured or the store lists a head of it. A head outlives its messages, and only by the name does
-a reader of a pattern find it, and learn what has expired unread. All names are in memory, and
-their rows in the store.
+configured or the store has a head or a table of it. A head outlives its messages, and only by the
+name does a reader of a pattern find it, and learn what has expired unread. All names are in memory,
+and their rows in the store.
 
 The directory has no limit of its own that could refuse a topic: a name that comes with messages is
 always taken, and dropped at once if none of them is stored. Only the names that peers send ahead
@@ -229,9 +229,10 @@ class TopicDirectory:
         return new
 
     def _forget(self, topics: Iterable[NamespaceId]) -> None:
-        """Forget those of some names that have no head and are not configured."""
+        """Forget those of some names that have no head or table, and are not configured."""
         configured = self._configured()
-        gone = [x for x in topics if x not in configured and not self._has_head(x)]
+        kept = configured, self._store.tables
+        gone = [x for x in topics if not (any(x in each for each in kept) or self._has_head(x))]
         if not gone:
             return
         self._save({}, gone)

@@ -19,6 +19,7 @@ from luxrelay.node.store.erasure.search import ErasedMessage, ErasedSearch
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.slices import Slice
+from luxrelay.node.store.tables.tables import TopicTables
 from luxrelay.node.store.writing.writer import StoreWriter
 
 
@@ -29,6 +30,7 @@ class StoreEraser:
         gate: The store's.
         parts: Returns the store's ledger and writer, which a failed write replaces.
         deleting: Keeps tables from being dropped.
+        tables: The topics' tables.
 
     """
 
@@ -37,8 +39,10 @@ class StoreEraser:
         gate: CallBarrier,
         parts: Callable[[], tuple[Ledger, StoreWriter]],
         deleting: threading.Lock,
+        tables: TopicTables,
     ) -> None:
         self._gate, self._parts, self._deleting = gate, parts, deleting
+        self._tables = tables
         self.orders = parts()[1].erasures
         """What is enforced; reading it takes no lock."""
         self.changes = 0
@@ -83,6 +87,8 @@ class StoreEraser:
                 self._require(writer).erase([x.key for x in page if x.rest is None])
                 writer.erase_records([x.key for x in page if x.rest is not None])
             count += len(page)
+        # After the log, from which a table may be reading.
+        self._tables.erase(erasures)
         # Last, because a message may lose its slot meanwhile.
         losers = [each.header.content_id for each in search.displaced() if not each.is_uncut]
         with self._gate.passage():
@@ -112,6 +118,8 @@ class StoreEraser:
             files.rewrite(database, meta, overwritten=ledger.displaced.count > 0)
             if layout.FORGOTTEN_LIST in database.names:
                 files.rewrite(database, database.table(layout.FORGOTTEN_LIST))
+            if self._tables:
+                files.rewrite(database, database.table(layout.TABLES), overwritten=True)
         for each in ledger.slices.live:
             with self._gate.passage(), self._deleting:
                 if each in ledger.slices.live:

@@ -47,6 +47,18 @@ class ErasedMessage(NamedTuple):
         return layout.slot_key(self.header.namespace_id, self.header.seq) + self.header.content_id
 
 
+def reached(
+    erasures: Erasures, header: MsgHeader, parent: NamespaceId, blob: bytes | None, excerpt: bytes
+) -> Iterator[ErasedMessage]:
+    """Yield a message if orders cover it, or name records of it."""
+    if named := erasures.covered(header, parent, blob):
+        yield ErasedMessage(header, parent, *named, excerpt=excerpt)
+    elif (rest := erasures.rest_of(header, blob, excerpt)) is not None:
+        yield ErasedMessage(header, parent, header, parent, rest, excerpt)
+    elif erasures.cannot_cut(header, blob):
+        yield ErasedMessage(header, parent, header, parent, is_uncut=True)
+
+
 class ErasedSearch:
     """One search; its methods raise `StoreError`."""
 
@@ -82,17 +94,9 @@ class ErasedSearch:
                 row = read_row(self._slices.database, entry)
             if row is not None:
                 message = row.message
-                yield from self._reached(message.header, row.parent, message.blob, message.excerpt)
-
-    def _reached(
-        self, header: MsgHeader, parent: NamespaceId, blob: bytes | None, excerpt: bytes
-    ) -> Iterator[ErasedMessage]:
-        if named := self._erasures.covered(header, parent, blob):
-            yield ErasedMessage(header, parent, *named, excerpt=excerpt)
-        elif (rest := self._erasures.rest_of(header, blob, excerpt)) is not None:
-            yield ErasedMessage(header, parent, header, parent, rest, excerpt)
-        elif self._erasures.cannot_cut(header, blob):
-            yield ErasedMessage(header, parent, header, parent, is_uncut=True)
+                yield from reached(
+                    self._erasures, message.header, row.parent, message.blob, message.excerpt
+                )
 
     @cached_property
     def _ids(self) -> set[bytes]:
@@ -213,5 +217,5 @@ class ErasedSearch:
                 is_letter = key[: layout.SLOT_BYTES] in letters
                 is_read = is_letter or self._erasures.records_of(header.content_id)
                 payload = self._letters.payload(row) if is_read else None
-                found += self._reached(header, parent, payload, row.excerpt)
+                found += reached(self._erasures, header, parent, payload, row.excerpt)
         return found, rows[-1][0] + b"\x00" if len(rows) == PAGE_ROWS else b""

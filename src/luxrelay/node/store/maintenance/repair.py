@@ -47,6 +47,7 @@ from luxrelay.node.store.messages import IncomingMessage
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.released import salvage_ranges
 from luxrelay.node.store.rocks import Database, RocksTable, rebuild
+from luxrelay.node.store.tables.salvage import salvage_tables
 from luxrelay.node.store.writing.batch import PendingWrite
 from luxrelay.node.store.writing.releasing import ReleaseWrite
 
@@ -187,6 +188,7 @@ def _fill(database: Database, fresh: Database, config: RelayStoreConfig, result:
     _restore_heads(database, fresh, ledger, config, states)
     result.messages = ledger.messages
     _copy_documents(database, fresh)
+    result.damaged += salvage_tables(database, fresh)
 
 
 def _states(database: Database) -> dict[NamespaceId, NamespaceState]:

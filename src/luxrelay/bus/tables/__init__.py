@@ -1,0 +1,1 @@
+"""The table of a topic: the newest record of each key, as relays and readers merge it."""

@@ -1,0 +1,88 @@
+"""`TablePage`: a part of a relay's table, as readers get it. No I/O.
+
+Source: docs/reference/http.md.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from luxrelay.base.parsing.wire import from_hex
+from luxrelay.bus.records.pack import RECORDS_MAX
+from luxrelay.bus.tables.keyed import KEY_HASH_BYTES, ORDER_BYTES
+
+
+class PageEntry(NamedTuple):
+    """A signed message, of which some records count."""
+
+    message: bytes
+    """In the binary layout of the gateway's pages; not verified."""
+    records: int
+    """Has a bit for each record that counts."""
+
+
+class ErasedKey(NamedTuple):
+    """A relay's word that the records of a key are erased, up to an order."""
+
+    key_hash: bytes
+    order: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TablePage:
+    """What has changed in one relay's table after a cursor."""
+
+    entries: Sequence[PageEntry] = ()
+    erased: Sequence[ErasedKey] = ()
+    cursor: str = ""
+    """For the next page at the same relay."""
+    restart: bool = False
+    """The relay has withdrawn its earlier pages, and this one begins the table again."""
+    more: bool = False
+    """The pages up to this one are not the whole table."""
+    incomplete: str = ""
+    """Why the relay may lack records that its peers have."""
+    firm: str = ""
+    """The relay's member of a consortium."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the answer of the gateway."""
+        return {
+            "entries": [
+                {"message": b64encode(x.message).decode(), "records": f"{x.records:x}"}
+                for x in self.entries
+            ],
+            "erased": [{"keyHash": x.key_hash.hex(), "order": x.order.hex()} for x in self.erased],
+            "cursor": self.cursor,
+            "restart": self.restart,
+            "more": self.more,
+            "incomplete": self.incomplete,
+            "firm": self.firm,
+        }
+
+    @classmethod
+    def of_json(cls, value: Mapping[str, Any]) -> TablePage:
+        """Undo `to_json`; a malformed page raises the built-in error that it causes."""
+        return cls(
+            entries=[
+                PageEntry(b64decode(x["message"], validate=True), parse_bitmap(x["records"]))
+                for x in value["entries"]
+            ],
+            erased=[
+                ErasedKey(from_hex(x["keyHash"], KEY_HASH_BYTES), from_hex(x["order"], ORDER_BYTES))
+                for x in value["erased"]
+            ],
+            cursor=str(value["cursor"]),
+            restart=value["restart"] is True,
+            more=value["more"] is True,
+            incomplete=str(value["incomplete"]),
+            firm=str(value["firm"]),
+        )
+
+
+def parse_bitmap(text: str) -> int:
+    """Return the bits of a pack's records from hex digits; raises `ValueError`."""
+    if 4 * len(text) > RECORDS_MAX or (bitmap := int(text, 16)) < 0:
+        raise ValueError("these are not the records of a message")
+    return bitmap

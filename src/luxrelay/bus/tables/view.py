@@ -1,0 +1,218 @@
+"""`TableMerge`: a reader's table, made of what each of its relays says. No I/O.
+
+Theory of operation
+-------------------
+*Each relay has a view*, in which the newest record of a key wins. The table has the newest over all
+views. Records are signed, so a relay can only withhold them, and one honest relay makes up for it.
+*An erasure is a relay's word*, so it clears only that relay's view. It also hides the copies of
+relays that cannot take back their own: one that does not answer, and a partner, which obeys other
+orders. A partner's word hides nothing else.
+*A relay may withdraw its pages*, when a record has turned out to be refused or a repeat. Its former
+view counts until the new one is whole, so that no key falls back meanwhile.
+*A key is crowded* if as many unwanted senders as a relay keeps have newer records than any wanted
+one. Honest relays may then have dropped the wanted record, so its value is not known.
+*Does not know*: signatures, senders, policies and clocks. The caller leaves out what fails those.
+
+Source: docs/reference/http.md.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from luxrelay.bus.records.pack import INDEX_BYTES
+from luxrelay.bus.tables.keyed import SENDERS_MAX, key_hash
+
+UNSIGNED_MAX: Final = 4_194_304
+"""Erased keys of one view, and keys of unwanted senders: a lying relay can make up both."""
+
+type Version[Source] = tuple[bytes, int, bool, Source]
+"""The order of a message without an index, the record's index, whether it is a deletion, and what
+the caller makes its value from."""
+
+
+@dataclass(slots=True, eq=False)
+class _View[Source]:
+    relay: int
+    records: dict[str, Version[Source]] = field(default_factory=dict)
+    floors: dict[bytes, bytes] = field(default_factory=dict)
+    """By the hash of a key, the order up to which it is erased."""
+
+
+def _order(version: Version[object]) -> bytes:
+    return version[0] + version[1].to_bytes(INDEX_BYTES)
+
+
+class TableMerge[Source]:
+    """A relay is its place in the reader's list.
+
+    Args:
+        topic: The topic's id.
+        relays: How many are listed.
+    """
+
+    def __init__(self, topic: bytes, relays: int) -> None:
+        self._topic = topic
+        self._views = [_View[Source](relay) for relay in range(relays)]
+        self._former: dict[int, _View[Source]] = {}
+        self._firms: dict[int, str] = {}
+        self._silent: set[int] = set()
+        self._keys: dict[bytes, str] | None = None
+        """By hash; it is built at the first erasure, since most tables have none."""
+        self.values: dict[str, Version[Source]] = {}
+        """The newest record of each key, unless that is a deletion."""
+        self._deletions: dict[str, Version[Source]] = {}
+        self._unwanted: dict[str, dict[bytes, bytes]] = {}
+        """The orders of the newest records of unwanted senders, by key and sender."""
+        self._full: set[str] = set()
+        """Those of the keys that have `SENDERS_MAX`."""
+        self.changed: OrderedDict[str, None] | None = None
+        """Once the caller has set it: the keys whose values have changed, which it takes out."""
+
+    def add(self, relay: int, records: Mapping[str, Version[Source]]) -> bool:
+        """Take records that a relay has shown; return whether they add a key to its view."""
+        own = self._views[relay].records
+        known = len(own)
+        for key, version in records.items():
+            held = own.setdefault(key, version)
+            if held is not version and held[:2] < version[:2]:
+                own[key] = version
+        if self._keys is not None:
+            self._keys.update((key_hash(self._topic, key), key) for key in records)
+            self._settle(records)
+            return len(own) > known
+        for key, version in records.items():
+            shown = self.values.get(key) or self._deletions.get(key)
+            if shown is None or (shown is not version and shown[:2] < version[:2]):
+                self._set(key, version)
+        return len(own) > known
+
+    def add_unwanted(self, sender: bytes, records: Mapping[str, Version[Source]]) -> None:
+        """Note records of a sender that the reader does not admit."""
+        for key, version in records.items():
+            if key in self._unwanted or len(self._unwanted) < UNSIGNED_MAX:
+                orders = self._unwanted.setdefault(key, {})
+                newest = {**orders, sender: max(_order(version), orders.get(sender, b""))}
+                if len(newest) > SENDERS_MAX:
+                    del newest[min(newest, key=newest.__getitem__)]
+                self._unwanted[key] = newest
+                if len(newest) == SENDERS_MAX:
+                    self._full.add(key)
+
+    def is_crowded(self, key: str) -> bool:
+        """Return whether unwanted senders may have pushed a key's record out of the relays."""
+        if key not in self._full:
+            return False
+        shown = self.values.get(key) or self._deletions.get(key)
+        return shown is None or _order(shown) < min(self._unwanted[key].values())
+
+    def first_crowded(self) -> str | None:
+        """Return a key that `is_crowded`."""
+        return next(filter(self.is_crowded, self._full.copy()), None)
+
+    def remove(self, is_refused: Callable[[Source], bool]) -> None:
+        """Take records out of all views, because the reader no longer admits their senders."""
+        for view in self._all_views():
+            keys = [key for key, version in view.records.items() if is_refused(version[3])]
+            for key in keys:
+                del view.records[key]
+            self._settle(keys)
+
+    def erase(self, relay: int, name: bytes, order: bytes) -> None:
+        """Take a relay's word that the key with a hash is erased up to an order."""
+        if self._keys is None:
+            known = (key for view in self._all_views() for key in view.records)
+            self._keys = {key_hash(self._topic, key): key for key in known}
+        floors = self._views[relay].floors
+        if name in floors or len(floors) < UNSIGNED_MAX:
+            floors[name] = max(order, floors.get(name, b""))
+        if (key := self._keys.get(name)) is not None:
+            self._settle([key])
+
+    def restart(self, relay: int) -> None:
+        """Begin a relay's view again."""
+        unfinished = self._views[relay]
+        self._views[relay] = _View(relay)
+        if self._former.setdefault(relay, unfinished) is not unfinished:
+            former = self._former[relay]
+            former.records |= unfinished.records
+            former.floors |= unfinished.floors
+            self._settle(unfinished.records)
+
+    def complete(self, relay: int) -> None:
+        """Note that a relay's view is whole."""
+        if (former := self._former.pop(relay, None)) is not None:
+            own = self._views[relay].records
+            self._settle([key for key, held in former.records.items() if own.get(key) is not held])
+            self._settle_erased(former.floors)
+
+    def answered(self, relay: int, firm: str) -> None:
+        """Note that a relay has answered, and its member of a consortium."""
+        if relay in self._silent or self._firms.get(relay) != firm:
+            self._silent.discard(relay)
+            self._firms[relay] = firm
+            self._settle_erased()
+
+    def failed(self, relay: int) -> None:
+        """Note that a relay does not answer."""
+        if relay not in self._silent:
+            self._silent.add(relay)
+            self._settle_erased()
+
+    def is_erased(self, key: str) -> bool:
+        """Return whether a key has been erased, and has had no record since."""
+        if self._keys is None or key in self.values or key in self._deletions:
+            return False
+        name = key_hash(self._topic, key)
+        return any(name in view.floors for view in self._all_views())
+
+    def _all_views(self) -> list[_View[Source]]:
+        return [*self._views, *self._former.values()]
+
+    def _is_partner(self, relay: int) -> bool:
+        firm = self._firms.get(relay)
+        return bool(firm) and firm != self._firms[min(self._firms)]
+
+    def _hides(self, eraser: int, holder: int) -> bool:
+        if eraser == holder:
+            return True
+        cannot_take_back = holder in self._silent or self._is_partner(holder)
+        return cannot_take_back and not self._is_partner(eraser)
+
+    def _settle_erased(self, further: Iterable[bytes] = ()) -> None:
+        if keys := self._keys:
+            names = set(further).union(*(view.floors for view in self._all_views()))
+            self._settle([keys[name] for name in sorted(names) if name in keys])
+
+    def _settle(self, keys: Collection[str]) -> None:
+        """Find the values of some keys again."""
+        views = self._all_views()
+        for key in keys:
+            name = b"" if self._keys is None else key_hash(self._topic, key)
+            floors = [(view.relay, view.floors[name]) for view in views if name in view.floors]
+            shown = [
+                version
+                for view in views
+                if (version := view.records.get(key))
+                and not any(
+                    _order(version) <= floor and self._hides(eraser, view.relay)
+                    for eraser, floor in floors
+                )
+            ]
+            self._set(key, max(shown, key=_order, default=None))
+
+    def _set(self, key: str, version: Version[Source] | None) -> None:
+        before = self.values.get(key)
+        if version is None or version[2]:
+            self.values.pop(key, None)
+        else:
+            self.values[key] = version
+        if version is not None and version[2]:
+            self._deletions[key] = version
+        elif self._deletions:
+            self._deletions.pop(key, None)
+        if self.changed is not None:
+            after = self.values.get(key)
+            if (before and before[:2]) != (after and after[:2]):
+                self.changed[key] = None

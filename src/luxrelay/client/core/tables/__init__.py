@@ -1,0 +1,1 @@
+"""Reads the table of a topic from all listed relays."""

@@ -1,0 +1,54 @@
+"""What a reader of a table says when it lacks a value."""
+
+from collections.abc import Collection, Mapping
+
+from luxrelay.bus.tables.view import TableMerge
+from luxrelay.client.core.message import TopicMessage
+from luxrelay.client.core.relay_choice import may_retry
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, KeyErasedError, LuxRelayError
+
+
+def telling_fault(faults: Collection[LuxRelayError]) -> LuxRelayError:
+    """Return the one to raise when all relays have failed; a refusal says more than an outage."""
+
+    def rank(fault: LuxRelayError) -> tuple[bool, bool, bool]:
+        if not isinstance(fault, ClientRefusedError):
+            return False, False, False
+        return fault.problem.get("code") == "gateway.no_table", may_retry(fault), True
+
+    return max(faults, key=rank)
+
+
+def doubt_of(said: Collection[str], absent: Mapping[str, str], *, needs_all: bool) -> str:
+    """Return why a table may lack records; empty if there is no such reason.
+
+    Args:
+        said: What each relay that has answered says of itself.
+        absent: Why each other one has not, by its address.
+        needs_all: The reader trusts no relay, so the absent one may be the only honest one.
+    """
+    if said and all(said):
+        return f"the best relay says: {next(iter(said))}"
+    if absent and (needs_all or not said):
+        place, why = next(iter(absent.items()))
+        return f"{place} has not sent its table: {why}"
+    return ""
+
+
+def crowded(topic: str, key: str) -> ClientRemoteError:
+    """Return the error for a key whose wanted record the relays may have dropped."""
+    return ClientRemoteError(
+        f"other senders have overwritten the key {key!r:.100}, so its value is not known",
+        where=topic,
+        hint="limit the topic's writers with a policy, and publish the value again",
+    )
+
+
+def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMessage | None:
+    """Return a key's newest record, or None; raise if it is erased, or not known."""
+    if merge.is_erased(key):
+        raise KeyErasedError(f"the key {key!r:.100} is erased", where=topic)
+    if merge.is_crowded(key):
+        raise crowded(topic, key)
+    version = merge.values.get(key)
+    return None if version is None else version[3]

@@ -1,0 +1,1 @@
+"""How relays compare their tables, and fetch what they lack."""

@@ -1,0 +1,139 @@
+"""`TableCopies`: what a relay gives its peers of its tables, and what it takes of theirs.
+
+Every entry is verified. A partner's must also pass today's policy, since its dates prove nothing.
+Marks have no signature, so they pass only within a cluster: each firm erases for itself.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import Any, Final
+
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace, verify_headers
+from luxrelay.errors import FrameError
+from luxrelay.node.cluster.tables import wire
+from luxrelay.node.core.membership import PeerMembership
+from luxrelay.node.core.tables import TableSettings
+from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.store import RelayStore
+from luxrelay.node.store.tables import feed
+from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
+
+_LISTED_MAX: Final = 1024
+
+
+class TableCopies:
+    """Its methods block unless they say otherwise, and raise `LuxRelayError`.
+
+    Args:
+        store: Has the tables.
+        settings: Which topics have one.
+        names: Learns the name of a topic whose log has expired.
+        membership: Says what a peer may have.
+        admits_now: Whether a topic's policy admits a message that an unlisted peer brings.
+        bound_network: What signatures are bound to; empty for none.
+        clock_ms: Unix milliseconds.
+    """
+
+    def __init__(
+        self,
+        store: RelayStore,
+        settings: TableSettings,
+        *,
+        names: TopicDirectory,
+        membership: PeerMembership,
+        admits_now: Callable[[NamespaceId, MsgHeader], bool],
+        bound_network: str,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._tables = store.tables
+        self._intake = store.table_intake
+        self._settings = settings
+        self._names = names
+        self._membership = membership
+        self._admits_now = admits_now
+        self._bound_network = bound_network
+        self._clock_ms = clock_ms
+
+    # Giving.
+
+    def answer(self, peer: bytes, request: Any) -> dict[str, Any]:
+        """Return the answer to a peer's request; a private topic is like an empty one."""
+        match request:
+            case {"since": int(revision)}:
+                return self._changed(peer, revision)
+            case {"topic": str(name), "cursor": str(cursor)}:
+                return wire.listing_json(self._listing(peer, name, bytes.fromhex(cursor)))
+            case {"topic": str(name), "numbers": list(numbers)}:
+                if (table := self._given(peer, name)) is None:
+                    return wire.entries_json([], len(numbers))
+                with self._tables.gate.passage():
+                    return wire.entries_json(*feed.read_entries(table, list(map(int, numbers))))
+        raise FrameError("the frame is malformed", where="a request for a table")
+
+    def _given(self, peer: bytes, name: str) -> TopicTable | None:
+        may_have = self._settings.is_kept(name) and self._membership.may_have(peer, name)
+        table = self._tables.find(topic_namespace(name)) if may_have else None
+        return None if table is None or table.state.off_ms else table
+
+    def _changed(self, peer: bytes, revision: int) -> dict[str, Any]:
+        revisions = [(each.revision, each.state.name) for each in self._tables]
+        changed = sorted(x for x in revisions if x[0] > revision and self._given(peer, x[1]))
+        listed = changed[:_LISTED_MAX]
+        return {
+            "tables": [name for _, name in listed],
+            "revision": listed[-1][0] if listed else revision,
+            "more": len(changed) > len(listed),
+        }
+
+    def _listing(self, peer: bytes, name: str, cursor: bytes) -> feed.FeedPage:
+        if (table := self._given(peer, name)) is None:
+            return feed.FeedPage()
+        with self._tables.gate.passage():
+            is_current = self._tables.advance(table, self._clock_ms())
+            page = feed.read_feed(table, cursor, all_senders=True, contents=False)
+        page.more |= not is_current
+        if self._membership.is_partner(peer):
+            page.marks = []
+        return page
+
+    # Taking.
+
+    def wants(self, peer: bytes, name: str) -> bool:
+        """Return whether this relay takes a peer's table of a topic; it does not block."""
+        firm = self._membership.firm_of(peer)
+        is_allowed = peer in self._membership.cluster or self._membership.shares_with(firm, name)
+        return is_allowed and self._settings.is_kept(name)
+
+    def epoch_of(self, name: str) -> bytes:
+        """Return a value that changes when peers must be asked again; it does not block."""
+        table = self._tables.find(topic_namespace(name))
+        return b"" if table is None else table.epoch
+
+    def lacking(self, peer: bytes, name: str, listing: wire.Listing) -> list[int]:
+        """Take a page's marks, and return the numbers of the entries that have to be fetched."""
+        if not (listing.entries or listing.marks):
+            return []
+        tables, now_ms = self._tables, self._clock_ms()
+        with tables.gate.passage():
+            table = tables.open(topic_namespace(name), name)
+            has_log = tables.advance(table, now_ms)
+            if listing.marks and peer in self._membership.cluster:
+                tables.mark(table, listing.marks, now_ms)
+            lacking = [x for x in listing.entries if not feed.keeps(table, x.content_id, x.records)]
+            # What the log has whole was folded, and newer records have replaced it since.
+            numbers = [
+                x.number for x in lacking if not (has_log and tables.is_logged(x.content_id))
+            ]
+        self._names.learn([name])
+        return numbers
+
+    def take(self, peer: bytes, name: str, entries: Sequence[TableEntry]) -> None:
+        """Add a peer's entries; raises `FrameError` for one that its sender has not signed."""
+        topic = topic_namespace(name)
+        signed = verify_headers([each.header for each in entries], self._bound_network)
+        if not (all(signed) and all(each.is_intact(topic) for each in entries)):
+            raise FrameError("its sender has not signed an entry", where=f"the table of {name}")
+        if peer not in self._membership.cluster:
+            entries = list(compress(entries, [self._admits_now(topic, x.header) for x in entries]))
+        with self._tables.gate.passage():
+            self._intake.add(self._tables.open(topic, name), entries, self._clock_ms())

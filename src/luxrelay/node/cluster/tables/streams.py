@@ -1,0 +1,252 @@
+"""`TableStreams`: follows the feeds of the peers' tables, and serves this relay's.
+
+New messages come by the link, and enter a table from the log. The feeds bring what the log cannot:
+records that have expired there, and marks. A relay lists a peer's entries, and fetches only those
+that it has neither in its table nor in its log. It keeps no cursor on disk, so each start compares
+everything.
+"""
+
+import json
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from luxrelay.base.limits.cost import Payer, Price, price_of_bytes
+from luxrelay.base.limits.metering import PAYER
+from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
+from luxrelay.base.parsing.text import parse_json
+from luxrelay.bus.topics.patterns import is_name
+from luxrelay.errors import FrameError, StoreError
+from luxrelay.gossip import PeerId
+from luxrelay.node.cluster.refill import Attempt
+from luxrelay.node.cluster.tables import wire
+from luxrelay.node.cluster.tables.copies import TableCopies
+from luxrelay.node.core.fitness.assessment import Problem
+from luxrelay.node.core.limits.work import WorkerPool
+from luxrelay.node.core.membership import PeerMembership
+from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.net.host import RelayHost
+from luxrelay.node.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
+from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
+from luxrelay.node.store.tables.tables import TABLES_MAX
+
+_POLL_S: Final = 1.0
+_RELIST_S: Final = 30.0
+"""Then all tables are listed again, since a topic may have become shared, or got its setting."""
+_ANSWER_S: Final = 120.0
+_LOOK_S: Final = 0.05
+
+
+@dataclass(slots=True)
+class _Followed:
+    """One table of a peer."""
+
+    cursor: str = ""
+    epoch: bytes = b""
+    """Of this relay's table, when the cursor was empty."""
+    is_due: bool = True
+
+
+@dataclass(slots=True)
+class _Peer:
+    tables: dict[str, _Followed] = field(default_factory=dict)
+    compared: tuple[str, ...] | None = None
+    """The settings under which all its tables were last read to their ends."""
+    declines: bool = False
+    fault: str = ""
+    """Why this relay cannot store its entries."""
+
+
+class TableStreams:
+    """Both sides of the protocol; on the loop.
+
+    Args:
+        host: Has the connections.
+        copies: Reads and writes the tables.
+        membership: Lists the peers.
+        meter: A partner pays for the work that it causes.
+        patterns: Returns the names and patterns of the topics with a table.
+        partners_wait_s: How long a start waits for partners, who could go on for ever.
+    """
+
+    def __init__(
+        self,
+        host: RelayHost,
+        copies: TableCopies,
+        *,
+        membership: PeerMembership,
+        meter: PeerMeter,
+        patterns: Callable[[], tuple[str, ...]],
+        partners_wait_s: float,
+    ) -> None:
+        self._host = host
+        self._copies = copies
+        self._membership = membership
+        self._meter = meter
+        self._patterns = patterns
+        self._partners_wait_s = partners_wait_s
+        self._partners_until = math.inf
+        self._work = WorkerPool(2, 0, meter)
+        self._inbound = InboundStreams()
+        self._peers: dict[PeerId, _Peer] = {}
+        self._has_progressed = False
+
+    def _listed(self) -> set[PeerId]:
+        peers = self._membership.cluster | self._membership.partners.keys()
+        return set(map(PeerId, peers)) - {self._host.peer_id}
+
+    def listen(self) -> None:
+        """Accept streams."""
+        self._host.handle(wire.TABLES, self._serve, partners=True)
+
+    async def keep(self) -> None:
+        """Follow the peers while any topic has the setting, until cancelled."""
+        scopes: dict[PeerId, trio.CancelScope] = {}
+        async with trio.open_nursery() as nursery:
+            while True:
+                wanted = self._listed() if self._patterns() else set()
+                for peer in scopes.keys() - wanted:
+                    scopes.pop(peer).cancel()
+                    del self._peers[peer]
+                for peer in wanted - scopes.keys():
+                    scopes[peer] = trio.CancelScope()
+                    self._peers[peer] = _Peer()
+                    nursery.start_soon(self._follow, peer, self._peers[peer], scopes[peer])
+                await trio.sleep(_POLL_S)
+
+    async def attempt(self) -> Attempt:
+        """Say whose tables have not been read to their ends; a step of the refill."""
+        if not (patterns := self._patterns()):
+            return Attempt()
+        await trio.sleep(_LOOK_S)
+        now = trio.current_time()
+        self._partners_until = min(self._partners_until, now + self._partners_wait_s)
+        peers = {each: self._peers.get(each) or _Peer() for each in self._listed()}
+        left = sorted(
+            peer_text(peer)
+            for peer, state in peers.items()
+            if not (state.declines or state.compared == patterns)
+            and (
+                peer in self._membership.cluster
+                or (now < self._partners_until and self._host.is_connected(peer))
+            )
+        )
+        progressed, self._has_progressed = self._has_progressed, False
+        if not left:
+            return Attempt()
+        unserved = all(each.compared is None for each in peers.values())
+        return Attempt(f"the tables of {left[0]} are not compared", progressed, unserved=unserved)
+
+    def problems(self) -> Iterator[Problem]:
+        """Warn of entries that this relay cannot store; any thread."""
+        for peer, state in self._peers.copy().items():
+            if state.fault:
+                text = f"a table lacks records of {peer_text(peer)}: {state.fault}"
+                yield Problem("tables", text, "make room; the relay tries again", failing=False)
+
+    # Following.
+
+    async def _follow(self, peer: PeerId, state: _Peer, scope: trio.CancelScope) -> None:
+        def ended(obstacle: Obstacle | None) -> None:
+            state.declines = obstacle is not None
+
+        with scope:
+            talk = partial(self._talk, state)
+            await OutboundStream(self._host, peer, [wire.TABLES], talk, ended=ended).keep()
+
+    async def _talk(self, state: _Peer, stream: RelayStream) -> Obstacle:
+        revision, relist_at = 0, 0.0
+        while True:
+            patterns = self._patterns()
+            if trio.current_time() >= relist_at or patterns != state.compared:
+                revision, relist_at = 0, trio.current_time() + _RELIST_S
+            try:
+                if (listed := await self._list(stream, state, revision)) is None:
+                    return Obstacle.REFUSED
+                revision = listed
+                await self._compare_all(stream, state)
+            except wire.MALFORMED as error:
+                raise FrameError("the frame is malformed", where="a peer's table") from error
+            state.compared = patterns
+            await trio.sleep(_POLL_S)
+
+    async def _call(self, stream: RelayStream, **request: object) -> Any:
+        payer = await self._paid_by(stream.peer)
+        with trio.fail_after(_ANSWER_S):
+            await stream.send_all(encode_frame(json.dumps(request).encode()))
+            frame = await read_frame(stream, wire.ANSWER_BYTES_MAX)
+        self._meter.settle(payer, price_of_bytes(len(frame)))
+        return parse_json(frame)
+
+    async def _list(self, stream: RelayStream, state: _Peer, revision: int) -> int | None:
+        """Note which tables have changed; return the peer's revision, or None if it refuses."""
+        while (answer := await self._call(stream, since=revision)) != json.loads(wire.REFUSED):
+            for name in answer["tables"]:
+                has_room = name in state.tables or len(state.tables) < TABLES_MAX
+                if has_room and is_name(name) and self._copies.wants(stream.peer, name):
+                    state.tables.setdefault(name, _Followed()).is_due = True
+            revision = int(answer["revision"])
+            if answer["more"] is not True:
+                return revision
+        return None
+
+    async def _compare_all(self, stream: RelayStream, state: _Peer) -> None:
+        fault = ""
+        for name, followed in list(state.tables.items()):
+            if not self._copies.wants(stream.peer, name):
+                del state.tables[name]
+                continue
+            try:
+                await self._compare(stream, name, followed)
+            except StoreError as error:  # the other tables may have room
+                fault = f"{name}: {error.what}"
+        state.fault = fault
+
+    async def _compare(self, stream: RelayStream, name: str, followed: _Followed) -> None:
+        copies, peer = self._copies, stream.peer
+        while followed.is_due or followed.epoch != copies.epoch_of(name):
+            if followed.epoch != (epoch := copies.epoch_of(name)):
+                followed.cursor, followed.epoch, followed.is_due = "", epoch, True
+            listing = wire.listing_of(await self._call(stream, topic=name, cursor=followed.cursor))
+            numbers = await self._work.wait_and_run(partial(copies.lacking, peer, name, listing))
+            while numbers:
+                answer = await self._call(stream, topic=name, numbers=numbers)
+                entries, looked = wire.entries_of(answer)
+                await self._work.wait_and_run(partial(copies.take, peer, name, entries))
+                numbers = numbers[looked:]
+            followed.cursor, followed.is_due = listing.cursor, listing.more
+            self._has_progressed |= listing.more and peer in self._membership.cluster
+
+    # Serving.
+
+    async def _serve(self, stream: RelayStream) -> None:
+        peer = stream.peer
+        if peer not in self._listed():
+            await refuse(stream, wire.REFUSED)
+            return
+        with self._inbound.serving(stream):
+            while peer in self._listed():
+                frame = await read_frame(stream, wire.REQUEST_BYTES_MAX)
+                payer = await self._paid_by(peer)
+                answer = await self._work.wait_and_run(partial(self._answer, peer, frame))
+                self._meter.settle(payer, price_of_bytes(len(answer)))
+                with trio.fail_after(_ANSWER_S):
+                    await stream.send_all(encode_frame(answer))
+
+    def _answer(self, peer: PeerId, frame: bytes) -> bytes:
+        try:
+            return json.dumps(self._copies.answer(peer, parse_json(frame))).encode()
+        except (*wire.MALFORMED, OverflowError) as error:
+            raise FrameError("the frame is malformed", where="a request for a table") from error
+
+    async def _paid_by(self, peer: PeerId) -> Payer:
+        """Wait for a peer's CPU budget, and have a partner pay for the work of this task."""
+        payer = peer_payer(peer, self._host.remote_host(peer))
+        while wait_s := self._meter.take(payer, Price.CALL):  # noqa: ASYNC110  time refills it
+            await trio.sleep(wait_s)
+        PAYER.set(payer if self._membership.is_partner(peer) else None)
+        return payer

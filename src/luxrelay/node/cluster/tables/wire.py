@@ -1,0 +1,108 @@
+"""The frames by which a relay reads a peer's tables. Each request gets one answer; both are JSON.
+
+=========================  ====================================================================
+request                    answer
+=========================  ====================================================================
+``since``: a revision      ``tables``: the names of those that have changed after it;
+                           ``revision``; ``more``
+``topic``, ``cursor``      ``entries``: number, content id and records of each; ``marks``;
+                           ``cursor``; ``more``
+``topic``, ``numbers``     ``entries``: header, content, whether that is an excerpt, and
+                           records; ``looked``: how many of the numbers that answers
+=========================  ====================================================================
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from luxrelay.base.parsing.wire import from_hex
+from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.tables.keyed import KEY_HASH_BYTES, ORDER_BYTES
+from luxrelay.bus.tables.page import parse_bitmap
+from luxrelay.errors import HeaderError
+from luxrelay.node.store.tables.feed import FeedEntry, FeedPage
+from luxrelay.node.store.tables.rows import KeyMarks
+from luxrelay.node.store.tables.topic_table import TableEntry
+
+TABLES: Final = "/lux/relay/tables/1.0.0"
+REQUEST_BYTES_MAX: Final = 64 * 1024
+ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
+"""A page and the largest message, in base64."""
+REFUSED: Final = b'"refused"'
+MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError, HeaderError)
+"""What the readers here raise."""
+
+
+class ListedEntry(NamedTuple):
+    """An entry of a peer's feed, without its message."""
+
+    number: int
+    content_id: ContentId
+    records: int
+
+
+class Listing(NamedTuple):
+    """A page of a peer's feed."""
+
+    entries: Sequence[ListedEntry]
+    marks: Sequence[tuple[bytes, KeyMarks]]
+    cursor: str
+    more: bool
+
+
+def listing_json(page: FeedPage) -> dict[str, Any]:
+    """Return the answer that `listing_of` reads."""
+    return {
+        "entries": [
+            [x.number, MsgHeader.decode(x.header).content_id.hex(), f"{x.records:x}"]
+            for x in page.entries
+        ],
+        "marks": [
+            [name.hex(), marks.floor.hex(), [each.hex() for each in marks.repeats]]
+            for name, marks in page.marks
+        ],
+        "cursor": page.cursor.hex(),
+        "more": page.more,
+    }
+
+
+def listing_of(answer: Any) -> Listing:
+    """Return a page of a feed."""
+    entries = [
+        ListedEntry(int(number), ContentId(from_hex(name, HASH_BYTES)), parse_bitmap(records))
+        for number, name, records in answer["entries"]
+    ]
+    marks = [
+        (from_hex(name, KEY_HASH_BYTES), KeyMarks(_order(floor), tuple(map(_order, repeats))))
+        for name, floor, repeats in answer["marks"]
+    ]
+    return Listing(entries, marks, str(answer["cursor"]), answer["more"] is True)
+
+
+def _order(text: str) -> bytes:
+    return from_hex(text, ORDER_BYTES) if text else b""
+
+
+def entries_json(entries: Sequence[FeedEntry], looked: int) -> dict[str, Any]:
+    """Return the answer that `entries_of` reads."""
+    listed = [
+        [x.header.hex(), b64encode(x.content).decode(), x.is_excerpt, f"{x.records:x}"]
+        for x in entries
+    ]
+    return {"entries": listed, "looked": looked}
+
+
+def entries_of(answer: Any) -> tuple[list[TableEntry], int]:
+    """Return entries, not verified, and how many of the numbers they answer."""
+    entries = [
+        TableEntry(
+            MsgHeader.decode(from_hex(header)),
+            b64decode(content, validate=True),
+            is_excerpt is True,
+            parse_bitmap(records),
+        )
+        for header, content, is_excerpt, records in answer["entries"]
+    ]
+    return entries, max(1, int(answer["looked"]))

@@ -1,0 +1,232 @@
+"""`TableIntake`: copies messages from a put into their tables, and keeps those within their room.
+
+*A table never evicts*, since nothing would bring a key back. A full one refuses new keys. Its keys
+can still change while it is less than a quarter above its limit, and can always be deleted. What
+another relay has acknowledged is taken up to twice the limit, as relays fill at different times.
+*The log and the table are two writes.* An intent row before them makes the next opening read the
+log again if the second is missing.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Container, Sequence
+from typing import Final, NamedTuple
+
+from luxrelay.bus import NamespaceId
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.stored_records import stated_records
+from luxrelay.bus.tables.keyed import key_hash, keyed_records
+from luxrelay.errors import StoreError
+from luxrelay.node.store import layout
+from luxrelay.node.store.messages import IncomingMessage, PeerMessage, PutOutcome
+from luxrelay.node.store.tables import rows
+from luxrelay.node.store.tables.rows import KeyRow
+from luxrelay.node.store.tables.tables import TOO_MANY, WAITING_BYTES_MAX, TopicTables, entries_of
+from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
+
+STORE_PERCENT: Final = 25
+"""Of ``max_storage_bytes``, and on top of it: the room of all tables."""
+_CHANGES_PERCENT: Final = 125
+_REPLICATED_PERCENT: Final = 200
+_CUTS_WHEN_FULL: Final = 4
+
+type _Put = Callable[[Sequence[IncomingMessage]], list[PutOutcome]]
+
+
+class TableRoom(NamedTuple):
+    """The tighter of a table's two limits."""
+
+    size_bytes: int
+    limit_bytes: int
+    setting: str
+
+    def exceeds(self, percent: int = 100) -> bool:
+        """Return whether a share of the limit is used up."""
+        return 100 * self.size_bytes >= percent * self.limit_bytes
+
+
+class TableIntake:
+    """Any thread may call it, within the store's gate unless a method reads no disk."""
+
+    def __init__(self, tables: TopicTables) -> None:
+        self._tables = tables
+        self._sizes: Counter[NamespaceId | None] | None = None
+        """At least those of each account, and under None of all. They are counted again only when
+        a limit seems to be reached."""
+
+    def put(self, messages: Sequence[IncomingMessage], now_ms: int, put: _Put) -> list[PutOutcome]:
+        """Have ``put`` write messages to the log, unless their tables are full."""
+        tables = self._tables
+        kept, homeless = self._tables_of(messages)
+        if not (kept or homeless):
+            outcomes = put(messages)
+            self.note_missed(messages, outcomes)
+            return outcomes
+        with tables.appending:
+            refused = self._refused(kept, messages, now_ms)
+            refused.update(at for at, each in enumerate(messages) if each.parent in homeless)
+            taken = [each for at, each in enumerate(messages) if at not in refused]
+            intents = tables.database.batch()
+            for topic, table in kept.items():
+                times = (each.header.timestamp for each in messages if each.parent == topic)
+                intents.put(layout.TABLES, table.key(rows.INTENT), min(times).to_bytes(8))
+            tables.database.write(intents)
+            outcomes = put(taken) if taken else []
+            stored = [x for x, outcome in zip(taken, outcomes, strict=True) if _is_in(x, outcome)]
+            for topic, table in kept.items():
+                self._append(table, self._entries([x for x in stored if x.parent == topic]))
+        self.note_missed(taken, outcomes, kept)
+        for table in kept.values():
+            tables.fold(table, now_ms, WAITING_BYTES_MAX)
+        others = iter(outcomes)
+        return [PutOutcome.FULL if at in refused else next(others) for at in range(len(messages))]
+
+    def add_displaced(self, messages: Sequence[IncomingMessage]) -> None:
+        """Copy messages that were kept although they have lost their slots."""
+        for topic, table in self._tables_of(messages)[0].items():
+            with self._tables.appending:
+                self._append(table, entries_of([x for x in messages if x.parent == topic]))
+
+    def add(self, table: TopicTable, entries: Sequence[TableEntry], now_ms: int) -> None:
+        """Take verified entries of another relay; raises `StoreError` if there is no room."""
+        with self._tables.appending:
+            if (room := self._exact_room(table, 0, now_ms)).exceeds(_REPLICATED_PERCENT):
+                raise StoreError(_why(room), where=table.state.name, code="store.full")
+            self._append(table, entries)
+        self._tables.fold(table, now_ms, WAITING_BYTES_MAX)
+
+    def _tables_of(
+        self, messages: Sequence[IncomingMessage]
+    ) -> tuple[dict[NamespaceId, TopicTable], set[NamespaceId]]:
+        """Return the tables of some messages, and the topics for whose tables there is no room."""
+        tables, kept, homeless = self._tables, {}, set()
+        for topic in {each.parent for each in messages}:
+            if name := tables.rules.name_if_kept(topic):
+                if tables.has_room_for(topic):
+                    kept[topic] = tables.open(topic, name)
+                else:
+                    homeless.add(topic)
+        return kept, homeless
+
+    def note_missed(
+        self,
+        messages: Sequence[IncomingMessage],
+        outcomes: Sequence[PutOutcome],
+        kept: Container[NamespaceId] = (),
+    ) -> None:
+        """Note the first message that has passed a table by, as its topic lacked the setting."""
+        for each, outcome in zip(messages, outcomes, strict=True):
+            table = None if each.parent in kept else self._tables.find(each.parent)
+            if table and not table.state.missed and _is_in(each, outcome) and entries_of([each]):
+                self._tables.note_off(table, each.received_at, each.header.content_id)
+
+    def _entries(self, stored: Sequence[IncomingMessage]) -> list[TableEntry]:
+        # The log completes a bare header if it has the same blob with another message.
+        bare = [x.header.content_id for x in stored if x.blob is None and not x.excerpt]
+        return entries_of(stored) + self._tables.logged(bare)
+
+    def _append(self, table: TopicTable, entries: Sequence[TableEntry]) -> None:
+        batch = self._tables.database.batch()
+        batch.delete(layout.TABLES, table.key(rows.INTENT))
+        added_bytes = table.append(entries, batch)
+        if self._sizes is not None:
+            self._sizes.update(
+                {None: added_bytes, self._tables.account_of(table.topic): added_bytes}
+            )
+        if entries:
+            self._tables.note_change(table)
+
+    # Room.
+
+    def count_again(self) -> None:
+        """Take the sizes from the tables; reads no disk."""
+        sizes = Counter[NamespaceId | None]()
+        for table in self._tables:
+            size_bytes = table.state.size_bytes + table.waiting_bytes
+            sizes.update({None: size_bytes, self._tables.account_of(table.topic): size_bytes})
+        self._sizes = sizes
+
+    def room(self, topic: NamespaceId) -> TableRoom:
+        """Return at least how full a topic's table is; reads no disk."""
+        if self._sizes is None:
+            self.count_again()
+        tables, sizes = self._tables, self._sizes or Counter()
+        all_bytes = tables.config.max_storage_bytes * STORE_PERCENT // 100
+        return max(
+            TableRoom(sizes[tables.account_of(topic)], tables.quota_of(topic), "its quota_bytes"),
+            TableRoom(sizes[None], all_bytes, "store.max_storage_bytes"),
+            key=lambda each: each.size_bytes / max(1, each.limit_bytes),
+        )
+
+    def why_full(self, topic: NamespaceId) -> str:
+        """Explain why a table refuses new keys; empty if it does not. Reads no disk."""
+        if not self._tables.rules.name_if_kept(topic):
+            return ""
+        if not self._tables.has_room_for(topic):
+            return TOO_MANY
+        return _why(room) if (room := self.room(topic)).exceeds() else ""
+
+    def _exact_room(self, table: TopicTable, more_bytes: int, now_ms: int) -> TableRoom:
+        """Return the room, exactly if so many more bytes may fill it."""
+        room = self.room(table.topic)
+        if room.size_bytes + more_bytes < room.limit_bytes:
+            return room
+        self.count_again()
+        if (room := self.room(table.topic)).size_bytes + more_bytes < room.limit_bytes:
+            return room
+        self._tables.fold(table, now_ms)
+        for _ in range(_CUTS_WHEN_FULL):
+            if not self._tables.cut(table, now_ms):
+                break
+        self.count_again()
+        return self.room(table.topic)
+
+    def _refused(
+        self, kept: dict[NamespaceId, TopicTable], messages: Sequence[IncomingMessage], now_ms: int
+    ) -> set[int]:
+        """Return the positions of the messages for which their tables have no room."""
+        refused: set[int] = set()
+        for topic, table in kept.items():
+            own = {at: each for at, each in enumerate(messages) if each.parent == topic}
+            sizes = list(map(_most_bytes, own.values()))
+            room = first_room = self._exact_room(table, sum(sizes), now_ms)
+            stopped: set[NamespaceId] = set()
+            for (at, message), size_bytes in zip(own.items(), sizes, strict=True):
+                lane = message.header.namespace_id
+                # A later message of the lane would leave a hole.
+                if lane in stopped or (room.exceeds() and not _fits(table, message, room)):
+                    refused.add(at)
+                    stopped.add(lane)
+                elif not first_room.exceeds():
+                    room = room._replace(size_bytes=room.size_bytes + size_bytes)
+        return refused
+
+
+def _is_in(message: IncomingMessage, outcome: PutOutcome) -> bool:
+    """Return whether the log has a message, in its slot or as a displaced one."""
+    if outcome is PutOutcome.LOST_SLOT:
+        return isinstance(message, PeerMessage)
+    return outcome in {PutOutcome.STORED, PutOutcome.DUPLICATE}
+
+
+def _most_bytes(message: IncomingMessage) -> int:
+    records = stated_records(message.header, message.blob, message.excerpt)
+    return len(message.blob or message.excerpt) + rows.KEY_BYTES * records
+
+
+def _fits(table: TopicTable, message: IncomingMessage, room: TableRoom) -> bool:
+    """Return whether a full table takes a message."""
+    if message.replicated and not room.exceeds(_REPLICATED_PERCENT):
+        return True
+    content = Excerpt.decode(message.header, message.excerpt) if message.excerpt else message.blob
+    records = keyed_records(content or b"")
+    found = table.get_many(rows.KEYS, [key_hash(table.topic, each[1]) for each in records])
+    if not all(each and KeyRow.decode(each).slots for each in found):
+        return False
+    return not room.exceeds(_CHANGES_PERCENT) or all(each[3] for each in records)
+
+
+def _why(room: TableRoom) -> str:
+    return (
+        f"the topic's table is full: it has {room.size_bytes:,} of {room.limit_bytes:,} bytes; "
+        f"delete keys, or raise {room.setting}"
+    )

@@ -1,0 +1,123 @@
+"""`RepeatFinder`: which records repeat the id of an earlier record of their key.
+
+A record is a repeat if one with the same key and id is dated up to a window before it, and has the
+same sender or the same payload. By the id alone, any writer could void another's next record. The
+rule depends only on the set of records, so all relays agree, whichever of the two came first.
+
+Time is cut into windows. A row has the *uses* of an id in one: the first, and the last few.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from typing import Final
+from zlib import crc32
+
+from luxrelay.bus.tables.keyed import ORDER_BYTES, KeyedRecord, order_ms
+from luxrelay.node.store import layout
+from luxrelay.node.store.rocks import RowBatch
+from luxrelay.node.store.tables import rows
+from luxrelay.node.store.tables.entry import OpenEntry
+from luxrelay.node.store.tables.rows import TableState
+from luxrelay.node.store.tables.topic_table import TopicTable
+
+WINDOWS_MAX: Final = 1024
+_HASH_BYTES: Final = 16
+_LAST_USES: Final = 7
+_SENDER: Final = slice(ORDER_BYTES, ORDER_BYTES + 8)
+_PAYLOAD: Final = slice(_SENDER.stop, _SENDER.stop + 4)
+_USE_BYTES: Final = _PAYLOAD.stop
+
+
+class RepeatFinder:
+    """Of one write.
+
+    Args:
+        table: Has the rows.
+        window_ms: For how long an id counts.
+        oldest_ms: The ids of older records are forgotten.
+    """
+
+    def __init__(self, table: TopicTable, window_ms: int, oldest_ms: int) -> None:
+        self._table = table
+        self._window_ms = window_ms
+        self._oldest_ms = oldest_ms
+        self._new: dict[int, dict[tuple[str, str], list[bytes]]] = defaultdict(dict)
+        """By the start of a window, and by key and id."""
+
+    def add(self, entry: OpenEntry, records: Iterable[KeyedRecord]) -> None:
+        """Note those of some records that have an id."""
+        timestamp = entry.header.timestamp
+        uses = self._new[timestamp - timestamp % self._window_ms]
+        sender, payloads = sha256(entry.sender).digest()[:8], entry.payloads()
+        for index, key, record_id, deleted in records:
+            if record_id:
+                payload = crc32(payloads[index], deleted).to_bytes(4)
+                use = entry.order_of(index) + sender + payload
+                uses.setdefault((key, record_id), []).append(use)
+
+    def find(self, state: TableState, batch: RowBatch) -> list[tuple[str, bytes, bytes]]:
+        """Add the rows; return key and order of each repeat, and the order that it repeats."""
+        found: list[tuple[str, bytes, bytes]] = []
+        written: dict[int, dict[bytes, bytes]] = {}
+        for start_ms, new in sorted(self._new.items()):
+            names = [sha256("\0".join(each).encode()).digest()[:_HASH_BYTES] for each in new]
+            before_ms = start_ms - self._window_ms
+            unsaved = written.get(before_ms, {})
+            own = written[start_ms] = {}
+            stored = (
+                self._stored(x, names) for x in (before_ms, start_ms, start_ms + self._window_ms)
+            )
+            added = 0
+            for ((key, _), uses), name, before, held, after in zip(
+                new.items(), names, *stored, strict=True
+            ):
+                added += not held
+                if len(uses) == 1 and not (before or held or after or name in unsaved):
+                    own[name] = uses[0]
+                    continue
+                inside = sorted({*uses, *_uses_in(held)})
+                own[name] = b"".join([inside[0], *inside[1:][-_LAST_USES:]])
+                around = [*_uses_in(unsaved.get(name) or before), *inside, *_uses_in(after)]
+                found += ((key, *each) for each in self._repeats(around))
+            prefix = self._table.key(rows.IDS, start_ms.to_bytes(8))
+            table = self._table.database.table(layout.TABLES)
+            batch.put_rows(table, ((prefix + name, value) for name, value in own.items()))
+            state.id_rows[_label(start_ms)] = state.id_rows.get(_label(start_ms), 0) + added
+        return found
+
+    def _repeats(self, uses: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the order of each repeat among ascending uses, and of the use that it repeats."""
+        latest: dict[bytes, bytes] = {}
+        for use in uses:
+            earlier = max(latest.get(use[_SENDER], b""), latest.get(use[_PAYLOAD], b""))
+            if earlier and order_ms(use) - order_ms(earlier) <= self._window_ms:
+                yield use[:ORDER_BYTES], earlier[:ORDER_BYTES]
+            latest[use[_SENDER]] = latest[use[_PAYLOAD]] = use
+
+    def _stored(self, start_ms: int, names: list[bytes]) -> list[bytes | None]:
+        if start_ms < 0 or _label(start_ms) not in self._table.state.id_rows:
+            return [None] * len(names)
+        start = start_ms.to_bytes(8)
+        return self._table.get_many(rows.IDS, [start + name for name in names])
+
+    def forget(self, state: TableState, batch: RowBatch, bytes_max: int) -> None:
+        """Delete the windows that are too old, and the oldest of too many."""
+        for label in sorted(state.id_rows):
+            # One that has just been used may be used again, by entries that have waited long.
+            start_ms = int(label, 16)
+            is_old = start_ms + self._window_ms < self._oldest_ms and start_ms not in self._new
+            is_too_large = rows.ID_BYTES * sum(state.id_rows.values()) > bytes_max
+            if not (is_old or is_too_large or len(state.id_rows) > WINDOWS_MAX):
+                return
+            prefix = self._table.key(rows.IDS, bytes.fromhex(label))
+            batch.delete_range(layout.TABLES, prefix, layout.after(prefix))
+            del state.id_rows[label]
+
+
+def _uses_in(row: bytes | None) -> list[bytes]:
+    return [row[at : at + _USE_BYTES] for at in range(0, len(row), _USE_BYTES)] if row else []
+
+
+def _label(start_ms: int) -> str:
+    return f"{start_ms:016x}"

@@ -1,0 +1,352 @@
+"""`TopicTables`: the tables of a store, and the work that keeps them current.
+
+Theory of operation
+-------------------
+A table has *entries*, which are signed messages, and a row for each key that names records of
+these. A proof for each record would cost its reader a signature, whereas a pack needs one or two.
+An entry whose records are all replaced is deleted, and a sparse one is cut to an excerpt.
+*Entries are numbered as they arrive*, and that sequence is the *feed*: from its start it is the
+table, and from a cursor its changes. A put only appends to it (`intake`). The key rows follow in
+large steps, which any read completes, so a read sees all that was acknowledged before it.
+*Nothing here is synced.* What a crash loses is folded again, or read again from the log.
+
+Source: docs/explanation/store.md.
+"""
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from hashlib import sha256
+from itertools import batched, count
+from typing import Final
+
+from luxrelay.base.observers import Observers
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.records.envelope import MARKER
+from luxrelay.errors import StoreError
+from luxrelay.node.store import layout
+from luxrelay.node.store.config import RelayStoreConfig
+from luxrelay.node.store.displaced.index import read_row
+from luxrelay.node.store.ledger import Ledger
+from luxrelay.node.store.locks import CallBarrier
+from luxrelay.node.store.messages import IncomingMessage, StoredMessage
+from luxrelay.node.store.reading.indexes import read_contents
+from luxrelay.node.store.reading.topic_order import keys_from
+from luxrelay.node.store.rocks import Database
+from luxrelay.node.store.tables import rows
+from luxrelay.node.store.tables.rows import KeyMarks, TableState
+from luxrelay.node.store.tables.topic_table import EPOCH_BYTES, TableEntry, TopicTable
+from luxrelay.node.store.tables.upkeep import STEP_ENTRIES, TableUpkeep
+from luxrelay.node.store.tables.write import WriteTerms
+
+TABLES_MAX: Final = 16_384
+TOO_MANY: Final = f"the store has the tables of {TABLES_MAX:,} topics, and takes no more"
+WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Above this, whoever appends also folds. It bounds how long a read takes: 200,000 records."""
+OFF_MS_MAX: Final = 7 * 86_400_000
+"""A table outlasts the loss of its setting for so long, since that may be a mistake."""
+_LOG_ROWS: Final = 256
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TableRules:
+    """What the store's owner knows; any thread calls them."""
+
+    name_if_kept: Callable[[NamespaceId], str]
+    """Returns the name of a topic that has the setting; empty for any other."""
+    admits: Callable[[NamespaceId, MsgHeader], bool] = lambda _topic, _header: True
+    policies: Callable[[NamespaceId], str] = lambda _: ""
+    """Returns a text that changes whenever `admits` may."""
+    id_window_ms: int = 3_600_000
+    clock_ms: Callable[[], int] = lambda: 0
+    """For an erasure, whose caller has no clock."""
+
+
+class TopicTables:
+    """Any thread may call it; what reads or writes rows blocks, and raises `StoreError`.
+
+    Args:
+        database: The store's.
+        gate: The store's.
+        config: The store's.
+        parts: Returns the ledger, which a failed write replaces, and the enforced orders.
+        opening: Differs for each opening of any store.
+        read_only: Whether the database is another process's.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        gate: CallBarrier,
+        config: RelayStoreConfig,
+        parts: Callable[[], tuple[Ledger, Erasures]],
+        *,
+        opening: bytes,
+        read_only: bool,
+    ) -> None:
+        self._read_only = read_only
+        self._opening = opening
+        self._epochs = count()
+        self.database = database
+        self.gate = gate
+        self.config = config
+        self._parts = parts
+        self.rules = TableRules(name_if_kept=self.name_of)
+        """A tool knows no settings, so it keeps the tables that there are."""
+        self.changed: Observers[NamespaceId] = Observers()
+        """Notified of a topic whose feed has grown, in the thread that wrote."""
+        self.appending = threading.Lock()
+        """Is held from before a message enters the log until it is in the feed."""
+        self._creating = threading.Lock()
+        self._revisions = count(1)
+        self._tables: dict[NamespaceId, TopicTable] = {}
+        self.in_use = False
+        """Whether there is a table, or one is expected. Until then a put pays nothing for them."""
+        self.load()
+
+    def load(self) -> None:
+        """Read the states, also after the database was opened again."""
+        tables = {}
+        if layout.TABLES in self.database.names:
+            for key, value in list(self.database.table(layout.TABLES).scan(b"", b"", rows.STATE)):
+                table = self._new(NamespaceId(key), TableState.decode(value))
+                if (since := table.get(rows.INTENT, b"")) is not None:
+                    self._take_intent(table, since.hex())
+                table.revision = next(self._revisions)
+                tables[table.topic] = table
+        self._tables = tables
+        self.in_use |= bool(tables)
+
+    def _new(self, topic: NamespaceId, state: TableState) -> TopicTable:
+        def new_epoch() -> bytes:
+            return sha256(self._opening + next(self._epochs).to_bytes(8)).digest()[:EPOCH_BYTES]
+
+        return TopicTable(self.database, topic, state, new_epoch)
+
+    def _take_intent(self, table: TopicTable, since: str) -> None:
+        state = table.state
+        state.reread = since if state.reread is None else min(state.reread, since)
+        if not (self._read_only or self.database.failed):
+            batch = self.database.batch()
+            batch.delete(layout.TABLES, table.key(rows.INTENT))
+            table.save(state, batch)
+
+    def follow(self, rules: TableRules) -> None:
+        """Apply the rules of a relay from now on."""
+        self.rules = rules
+
+    def expect(self) -> None:
+        """Note that some topic has the setting."""
+        self.in_use = True
+
+    def __contains__(self, topic: NamespaceId) -> bool:
+        return topic in self._tables
+
+    def __iter__(self) -> Iterator[TopicTable]:
+        """Yield all, also those of topics that have lost the setting; reads no disk."""
+        return iter(list(self._tables.values()))
+
+    def __len__(self) -> int:
+        return len(self._tables)
+
+    def find(self, topic: NamespaceId) -> TopicTable | None:
+        """Return a topic's table; reads no disk."""
+        return self._tables.get(topic)
+
+    def name_of(self, topic: NamespaceId) -> str:
+        """Return the name of a topic whose table is in use; reads no disk."""
+        table = self._tables.get(topic)
+        return "" if table is None or table.state.off_ms else table.state.name
+
+    def has_room_for(self, topic: NamespaceId) -> bool:
+        """Return whether a topic has a table, or may get one; reads no disk."""
+        return topic in self._tables or len(self._tables) < TABLES_MAX
+
+    def open(self, topic: NamespaceId, name: str) -> TopicTable:
+        """Return a topic's table; a new one begins with the log. Call it within the gate."""
+        with self._creating:
+            if (table := self._tables.get(topic)) is not None:
+                if table.state.off_ms:
+                    self._resume(table)
+                return table
+            if not self.has_room_for(topic):
+                raise StoreError(TOO_MANY, where=name, hint="use fewer topics", code="store.full")
+            if layout.TABLES not in self.database.names:
+                self.database.create(layout.TABLES)
+            table = self._new(topic, TableState(name))
+            table.save(table.state, self.database.batch())
+            self._tables[topic] = table
+            self.in_use = True
+        self.note_change(table)
+        return table
+
+    def note_off(self, table: TopicTable, now_ms: int, missed: bytes = b"") -> None:
+        """Note that a topic has lost the setting, and any message that its table misses."""
+        with table.lock:
+            state = table.state
+            if state.off_ms and state.keys and now_ms - state.off_ms > OFF_MS_MAX:
+                table.clear(state.off_ms)
+            elif not state.off_ms or (missed and not state.missed):
+                state = replace(state, off_ms=state.off_ms or now_ms, missed=missed.hex())
+                table.save(state, self.database.batch())
+
+    def _resume(self, table: TopicTable) -> None:
+        """Go on from the log if that has all that was missed; else rows may be stale."""
+        with table.lock:
+            missed = ContentId(bytes.fromhex(table.state.missed))
+            if missed and not self.is_logged(missed):
+                table.clear()
+            else:
+                state = replace(table.state, off_ms=0, missed="", reread="")
+                table.save(state, self.database.batch())
+        self.note_change(table)
+
+    def note_change(self, table: TopicTable) -> None:
+        """Report that a table's feed has grown, or has begun again."""
+        table.revision = next(self._revisions)
+        self.changed.notify(table.topic)
+
+    def account_of(self, topic: NamespaceId) -> NamespaceId:
+        """Return the account whose quota also bounds a topic's table."""
+        return self._parts()[0].quotas.account_of(topic, topic)
+
+    def quota_of(self, topic: NamespaceId) -> int:
+        """Return how large the tables of a topic's account may be."""
+        return self._parts()[0].quotas.quota(self.account_of(topic))
+
+    @contextmanager
+    def _step(self, table: TopicTable, now_ms: int) -> Iterator[TableUpkeep]:
+        terms = WriteTerms(
+            now_ms=now_ms,
+            admits=partial(self.rules.admits, table.topic),
+            erasures=self._parts()[1],
+            id_window_ms=self.rules.id_window_ms,
+            ttl_ms=self.config.ttl_ms_of(table.topic, table.state.name),
+            quota_bytes=self.quota_of(table.topic),
+        )
+        with table.lock:
+            before = table.last, table.epoch
+            yield TableUpkeep(table, terms)
+        if before != (table.last, table.epoch):
+            self.note_change(table)
+
+    # These are called within the gate.
+
+    def fold(self, table: TopicTable, now_ms: int, waiting_bytes_max: int = -1) -> None:
+        """Fold the entries that wait now, or until they are few enough."""
+        last = table.last
+        while table.state.folded < last and table.waiting_bytes > waiting_bytes_max:
+            with self._step(table, now_ms) as upkeep:
+                upkeep.fold()
+
+    def advance(self, table: TopicTable, now_ms: int) -> bool:
+        """Fold what waits, with a step of any longer work; return whether the table is current."""
+        policies = self.rules.policies(table.topic)
+        if not self.is_settled(table, now_ms):
+            with self._step(table, now_ms) as upkeep:
+                if table.state.judged_by != policies:
+                    upkeep.judge(policies)
+                elif table.state.reread is not None:
+                    upkeep.reread(partial(self._read_log, table.topic))
+                if table.due_ms <= now_ms:
+                    upkeep.unpark(now_ms)
+        self.fold(table, now_ms)
+        return self.is_settled(table, now_ms)
+
+    def is_settled(self, table: TopicTable, now_ms: int) -> bool:
+        """Return whether a table needs nothing but folding; reads no disk."""
+        is_judged = table.state.judged_by == self.rules.policies(table.topic)
+        return is_judged and table.state.reread is None and table.due_ms > now_ms
+
+    def cut(self, table: TopicTable, now_ms: int) -> bool:
+        """Take a step to free room; return whether another may follow."""
+        with self._step(table, now_ms) as upkeep:
+            table.may_cut = upkeep.cut()
+        return table.may_cut
+
+    def mark(self, table: TopicTable, marks: Sequence[tuple[bytes, KeyMarks]], now_ms: int) -> None:
+        """Merge the marks of a peer of the cluster."""
+        with self._step(table, now_ms) as upkeep:
+            upkeep.mark(marks)
+
+    def has_log(self, topic: NamespaceId) -> bool:
+        """Return whether the log has a message of a topic."""
+        return bool(keys_from(self._parts()[0].slices, topic, b"", 1, 0)[0])
+
+    def is_logged(self, content_id: ContentId) -> bool:
+        """Return whether the log has a message with its whole blob."""
+        found = read_contents(self._parts()[0].slices, self.config, [content_id], 0)[0]
+        return any(each.blob is not None for each in found)
+
+    def logged(self, content_ids: Sequence[ContentId]) -> list[TableEntry]:
+        """Return those of some messages that the log has with their payloads."""
+        slices, entries = self._parts()[0].slices, list[TableEntry]()
+        for each in content_ids:
+            entries += entries_of(read_contents(slices, self.config, [each], 0)[0])
+        return entries
+
+    def _read_log(self, topic: NamespaceId, start: bytes) -> tuple[list[TableEntry], bytes]:
+        ledger, entries, size_bytes = self._parts()[0], list[TableEntry](), 0
+        keys, following = keys_from(ledger.slices, topic, start, _LOG_ROWS, 0)
+        for key in keys:
+            if size_bytes >= self.config.page_bytes_max:
+                return entries, key
+            for entry in self.logged([ContentId(key[-HASH_BYTES:])]):
+                entries.append(entry)
+                size_bytes += len(entry.content)
+        if not following:
+            losers = (read_row(self.database, each) for each in ledger.displaced.messages(topic))
+            entries += entries_of([each.message for each in losers if each is not None])
+        return entries, following
+
+    def restore(
+        self,
+        name: str,
+        entries: Sequence[TableEntry],
+        marks: Sequence[tuple[bytes, KeyMarks]],
+        now_ms: int,
+    ) -> None:
+        """Merge verified entries of a backup; the relay judges them when it starts."""
+        with self.gate.passage():
+            table = self.open(topic_namespace(name), name)
+            self.mark(table, marks, now_ms)
+            with self.appending, table.lock:
+                table.append(entries, self.database.batch())
+                table.save(replace(table.state, judged_by="a backup"), self.database.batch())
+            self.fold(table, now_ms)
+
+    # Erasure.
+
+    def erase(self, new: Erasures) -> int:
+        """Apply orders that are enforced already; return how many entries they cover."""
+        with self.appending:  # a put that began before the orders has reached the feed
+            pass
+        return sum([self._erase(table, new, self.rules.clock_ms()) for table in self])
+
+    def _erase(self, table: TopicTable, new: Erasures, now_ms: int) -> int:
+        with self.gate.passage():
+            with self._step(table, now_ms) as upkeep:
+                upkeep.unpark_all()
+            self.fold(table, now_ms)
+        for keys in batched(new.keys.get(table.topic, {}).items(), STEP_ENTRIES, strict=False):
+            with self.gate.passage(), self._step(table, now_ms) as upkeep:
+                upkeep.erase_keys(keys)
+        erased, reached, last = 0, 0, table.state.folded
+        while reached < last:
+            with self.gate.passage(), self._step(table, now_ms) as upkeep:
+                more, reached = upkeep.erase(reached, last, new)
+            erased += more
+        return erased
+
+
+def entries_of(messages: Sequence[StoredMessage | IncomingMessage]) -> list[TableEntry]:
+    """Return those of some messages that may have a record with a key."""
+    return [
+        TableEntry(each.header, each.blob or each.excerpt, not each.blob)
+        for each in messages
+        if (each.blob.startswith(MARKER) if each.blob else each.excerpt)
+    ]

@@ -1,0 +1,324 @@
+"""`TableWrite`: one atomic change of a table, and the rule by which a table merges.
+
+Theory of operation
+-------------------
+*What a key keeps* depends only on the set of records and marks, never on their order of arrival:
+of those above its floor that repeat no id, the newest of each sender, for the `SENDERS_MAX` newest
+senders. With the newest record alone, anybody who may publish could hide a value from a reader that
+names its senders. A deletion is a record like any other, so a relay that returns with an older one
+changes nothing.
+*An erased record raises its key's floor*, so it uncovers no older one.
+*An entry is parked* while it is dated ahead or the policy refuses it, and replaces nothing then.
+*A kept record is withdrawn* if it turns out to be refused or a repeat. What it has replaced is gone
+from the table, so the log is read again, and the peers are asked again.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from operator import itemgetter
+from typing import Final
+
+from luxrelay.bus import MsgHeader
+from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.records.pack import INDEX_BYTES
+from luxrelay.bus.tables.keyed import (
+    AHEAD_MS,
+    SENDERS_MAX,
+    KeyedRecord,
+    among,
+    bitmap_of,
+    key_hash,
+    last_order,
+)
+from luxrelay.node.store import layout
+from luxrelay.node.store.tables import rows
+from luxrelay.node.store.tables.entry import OpenEntry
+from luxrelay.node.store.tables.repeats import RepeatFinder
+from luxrelay.node.store.tables.rows import NO_MARKS, EntryRow, KeyMarks, KeyRow, number_bytes
+from luxrelay.node.store.tables.topic_table import TopicTable, most_bytes
+
+REPEATS_MAX: Final = 4
+"""The newest repeats that a key's marks name."""
+
+type _Record = tuple[bytes, int, OpenEntry]
+"""The order of its message, its index, and its entry."""
+_ORDER: Final = itemgetter(0, 1)
+_NO_ROW: Final = KeyRow([])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriteTerms:
+    """What a write has to know of the relay."""
+
+    now_ms: int
+    admits: Callable[[MsgHeader], bool]
+    erasures: Erasures
+    id_window_ms: int
+    ttl_ms: int
+    quota_bytes: int
+
+
+class TableWrite:
+    """Collects changes until `commit`; the caller has the table's lock."""
+
+    def __init__(self, table: TopicTable, terms: WriteTerms) -> None:
+        self._table = table
+        self._terms = terms
+        self.state = replace(table.state, id_rows=dict(table.state.id_rows))
+        self._batch = table.database.batch()
+        self._entries: dict[int, OpenEntry] = {}
+        self._offered: dict[bytes, list[_Record]] = {}
+        self._floors: dict[bytes, bytes] = {}
+        self._repeats: dict[bytes, dict[bytes, bytes]] = {}
+        """These three are by a key's hash. A repeat has the order that it repeats, if known."""
+        oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
+        self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms)
+        self._folded_bytes = 0
+        self._parked: set[bytes] = set()
+        self._withdrawn_from: list[bytes] = []
+
+    # What a write is given.
+
+    def fold(self, number: int, row: EntryRow) -> None:
+        """Merge the records of a waiting entry."""
+        self._folded_bytes += most_bytes(row)
+        entry = self._entries[number] = OpenEntry(
+            number, row, self._table.content, is_charged=False
+        )
+        header, terms = entry.header, self._terms
+        row.present = len(entry.records)
+        row.cut_at = row.present // 2
+        records = among(entry.records, row.kept & ~self._erased(entry, terms.erasures))
+        row.kept = 0
+        if not terms.admits(header):
+            entry.parked_until_ms = rows.NEVER_MS
+        elif header.timestamp > terms.now_ms + AHEAD_MS:
+            entry.parked_until_ms = header.timestamp - AHEAD_MS
+        else:
+            self._offer(entry, records)
+            return
+        row.kept = bitmap_of(each[0] for each in records)
+
+    def judge(self, number: int, row: EntryRow) -> None:
+        """Park a folded entry if the policy refuses it now."""
+        entry = OpenEntry(number, row, self._table.content, is_charged=True)
+        if not self._terms.admits(entry.header):
+            self._entries[number] = entry
+            entry.parked_until_ms = rows.NEVER_MS
+            for _, key, _, _ in among(entry.records, row.kept):
+                self._offered.setdefault(key_hash(self._table.topic, key), [])
+
+    def erase(self, number: int, row: EntryRow, new: Erasures) -> bool:
+        """Apply new orders to a folded entry; return whether they cover any of its records."""
+        entry = OpenEntry(number, row, self._table.content, is_charged=True)
+        if erased := self._erased(entry, new):
+            self._entries[number] = entry
+        return bool(erased)
+
+    def cut(self, number: int) -> None:
+        """Replace the content of a sparse entry with an excerpt, if that is smaller."""
+        end = number_bytes(number)
+        self._batch.delete(layout.TABLES, self._table.key(rows.SPARSE, end))
+        if self._table.get(rows.FEED, end) is not None:
+            self._cut(self._entry(number))
+
+    def mark(self, name: bytes, marks: KeyMarks) -> None:
+        """Merge the marks of the key with a hash."""
+        self._raise_floor(name, marks.floor)
+        for order in marks.repeats:
+            self._repeats.setdefault(name, {}).setdefault(order, b"")
+
+    def _offer(self, entry: OpenEntry, records: list[KeyedRecord]) -> None:
+        topic, offered, order = self._table.topic, self._offered, entry.order
+        if any(each[2] for each in records):
+            self._ids.add(entry, records)
+        else:  # then only the last record of each key can count
+            records = list({each[1]: each for each in records}.values())
+        for index, key, _, _ in records:
+            offered.setdefault(key_hash(topic, key), []).append((order, index, entry))
+
+    def _erased(self, entry: OpenEntry, erasures: Erasures) -> int:
+        """Return the bits of the records that orders cover, and raise the floors of their keys."""
+        topic = self._table.topic
+        header = entry.header
+        if not (erasures.count and entry.may_be_erased(erasures, topic)):
+            return 0
+        is_covered = erasures.covers(header, topic)
+        named = erasures.records_of(header.content_id)
+        keys = erasures.keys.get(topic, {})
+        # A floor in the future would hide the key's later records until then.
+        is_due = header.timestamp <= self._terms.now_ms + AHEAD_MS
+        erased = 0
+        for index, key, _, _ in entry.records:
+            name = key_hash(topic, key)
+            if header.timestamp <= (until_ms := keys.get(name, -1)):
+                self._raise_floor(name, last_order(until_ms))
+            elif not (is_covered or index in named):
+                continue
+            elif is_due or entry.charged_bytes:
+                self._raise_floor(name, entry.order_of(index))
+            erased |= 1 << index
+        entry.must_cut = bool(erased)
+        return erased
+
+    def _raise_floor(self, name: bytes, floor: bytes) -> None:
+        self._floors[name] = max(floor, self._floors.get(name, b""))
+
+    # Merging.
+
+    def commit(self) -> None:
+        """Write it; not yet durable."""
+        table, state, batch = self._table, self.state, self._batch
+        for key, order, original in self._ids.find(state, batch):
+            self._repeats.setdefault(key_hash(table.topic, key), {})[order] = original
+        self._ids.forget(state, batch, self._terms.quota_bytes)
+        batch.put_rows(table.database.table(layout.TABLES), self._merged_rows())
+        for entry in self._entries.values():
+            self._store(entry)
+        if self._withdrawn_from:
+            starts = [each[:-INDEX_BYTES].hex() for each in self._withdrawn_from]
+            state.reread = min(starts if state.reread is None else [*starts, state.reread])
+        table.save(state, batch, self._folded_bytes)
+        table.due_ms = min([table.due_ms, *(int.from_bytes(each[:8]) for each in self._parked)])
+        if self._withdrawn_from:
+            table.withdraw()
+
+    def _merged_rows(self) -> Iterable[tuple[bytes, bytes]]:
+        offered, prefix = self._offered, self._table.key(rows.KEYS)
+        marked = self._floors.keys() | self._repeats.keys()
+        # In the order of the keys, RocksDB reads and inserts them faster.
+        names = sorted(offered.keys() | marked)
+        for name, stored in zip(names, self._table.get_many(rows.KEYS, names), strict=True):
+            records = offered.get(name, [])
+            if stored is None and len(records) == 1 and name not in marked:  # a new key
+                _, index, entry = records[0]
+                entry.row.kept |= 1 << index
+                entry.row.newest |= 1 << index
+                self._count_keys(1)
+                yield prefix + name, b"\x01" + rows.slot_bytes(entry.number, index)
+                continue
+            before = _NO_ROW if stored is None else KeyRow.decode(stored)
+            after = self._merged(name, before, records)
+            exists = bool(after.slots or after.mark_number)
+            self._count_keys(exists - (stored is not None))
+            if not exists:
+                self._batch.delete(layout.TABLES, prefix + name)
+            elif after != before:
+                yield prefix + name, after.encode()
+
+    def _count_keys(self, more: int) -> None:
+        self.state.keys += more
+        self.state.size_bytes += rows.KEY_BYTES * more
+
+    def _merged(self, name: bytes, before: KeyRow, offered: list[_Record]) -> KeyRow:
+        held: list[_Record] = []
+        for number, index in before.slots:
+            entry = self._entries.get(number) or self._entry(number)
+            entry.row.newest &= ~(1 << index)
+            if entry.parked_until_ms is None:
+                entry.row.kept &= ~(1 << index)
+                held.append((entry.order, index, entry))
+            else:
+                self._withdrawn_from.append(b"")
+        floor = max(before.marks.floor, self._floors.get(name, b""))
+        repeats = self._repeats.get(name, {})
+        if before.marks.repeats:
+            repeats = dict.fromkeys(before.marks.repeats, b"") | repeats
+        candidates = held + offered
+        if floor or repeats:
+            orders = (entry.order_of(index) for _, index, entry in held)
+            self._withdrawn_from += (repeats[x] for x in orders if x in repeats and x > floor)
+            candidates = [x for x in candidates if _counts(x, floor, repeats)]
+        kept = _newest_of_each_sender(candidates)
+        for _, index, entry in kept:
+            entry.row.kept |= 1 << index
+        if kept:
+            kept[0][2].row.newest |= 1 << kept[0][1]
+        slots = [(entry.number, index) for _, index, entry in kept]
+        if not (floor or repeats):
+            return KeyRow(slots)
+        newest = kept[0][2].order_of(kept[0][1]) if kept else floor
+        above = sorted(each for each in repeats if each > newest)
+        marks = KeyMarks(floor, tuple(above[-REPEATS_MAX:]))
+        return KeyRow(slots, marks, self._mark_number(name, before, marks))
+
+    def _mark_number(self, name: bytes, before: KeyRow, marks: KeyMarks) -> int:
+        """Move a key's marks to the end of the feed if they have changed."""
+        if marks == before.marks:
+            return before.mark_number
+        table, batch = self._table, self._batch
+        self.state.size_bytes += _marks_bytes(marks) - _marks_bytes(before.marks)
+        if before.mark_number:
+            batch.delete(layout.TABLES, table.key(rows.FEED, number_bytes(before.mark_number)))
+        if marks == NO_MARKS:
+            return 0
+        number = table.next_number()
+        batch.put(layout.TABLES, table.key(rows.FEED, number_bytes(number)), rows.MARK + name)
+        return number
+
+    # Entries.
+
+    def _entry(self, number: int) -> OpenEntry:
+        table = self._table
+        entry = OpenEntry(number, table.entry(number), table.content, is_charged=True)
+        self._entries[number] = entry
+        return entry
+
+    def _cut(self, entry: OpenEntry) -> None:
+        row, excerpt = entry.row, entry.cut()
+        row.cut_at = row.kept.bit_count() // 2
+        if excerpt and (entry.must_cut or len(excerpt) < row.content_bytes):
+            row.is_excerpt = True
+            row.content_bytes = len(excerpt)
+            row.present = row.kept.bit_count()
+            key = self._table.key(rows.CONTENTS, number_bytes(entry.number))
+            self._batch.put(layout.TABLES, key, excerpt)
+
+    def _store(self, entry: OpenEntry) -> None:
+        table, batch, row, end = self._table, self._batch, entry.row, number_bytes(entry.number)
+        if row.kept and entry.must_cut:
+            self._cut(entry)
+        parked = b"" if entry.parked_until_ms is None else self._parked_name(entry)
+        if parked and (parked in self._parked or table.get(rows.PARKED, parked) is not None):
+            row.kept = 0  # the log and the peers bring it again and again
+        self.state.size_bytes += (row.size_bytes if row.kept else 0) - entry.charged_bytes
+        number_key = table.key(rows.NUMBERS, entry.header.content_id)
+        if row.kept and not parked:
+            batch.put(layout.TABLES, table.key(rows.FEED, end), row.encode())
+            if not entry.charged_bytes:
+                batch.put(layout.TABLES, number_key, end)
+            if row.kept.bit_count() <= row.cut_at:
+                batch.put(layout.TABLES, table.key(rows.SPARSE, end), b"")
+                table.may_cut = True
+            return
+        batch.delete(layout.TABLES, table.key(rows.FEED, end))
+        if entry.charged_bytes and table.get(rows.NUMBERS, entry.header.content_id) == end:
+            batch.delete(layout.TABLES, number_key)
+        if row.kept:
+            self._parked.add(parked)
+            batch.put(layout.TABLES, table.key(rows.PARKED, parked), end + row.encode())
+        else:
+            batch.delete(layout.TABLES, table.key(rows.CONTENTS, end))
+
+    @staticmethod
+    def _parked_name(entry: OpenEntry) -> bytes:
+        digest = sha256(entry.header.content_id + hex(entry.row.kept).encode()).digest()
+        return (entry.parked_until_ms or 0).to_bytes(8) + digest
+
+
+def _counts(record: _Record, floor: bytes, repeats: Mapping[bytes, bytes]) -> bool:
+    order = record[2].order_of(record[1])
+    return order > floor and order not in repeats
+
+
+def _newest_of_each_sender(records: list[_Record]) -> list[_Record]:
+    """Return them, the newest first; of two copies of a record the first in the list stays."""
+    by_sender: dict[bytes, _Record] = {}
+    for each in sorted(records, key=_ORDER, reverse=True):
+        by_sender.setdefault(each[2].sender, each)
+    return list(by_sender.values())[:SENDERS_MAX]
+
+
+def _marks_bytes(marks: KeyMarks) -> int:
+    return 0 if marks == NO_MARKS else rows.ID_BYTES * (1 + len(marks.repeats))

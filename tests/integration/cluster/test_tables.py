@@ -1,0 +1,174 @@
+"""The newest record of each key outlives the retention, at every relay and for every reader."""
+
+import asyncio
+import json
+import shutil
+import urllib.request
+from base64 import b64decode
+from contextlib import closing
+
+import pytest
+
+from luxrelay import AsyncClient, Client, connect
+from luxrelay.client import Change
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, KeyErasedError
+
+from .test_erasure_spreads import SECRET, confirmed, data, erase, files_with_secret
+from .test_patterns_carried import ROOM, WAIT_S, Relays
+
+pytestmark = pytest.mark.slow
+SHIPMENTS = "/fleet/1/shipments"
+
+
+def with_tables(folder, count, eventually):
+    relays = Relays(folder, count, eventually)
+    relays.edit(r'(?m)^pattern = "/fleet/\*\*"', r"\g<0>\nkeep_latest = true\nttl_ms = 3000")
+    relays.edit(r"\[store\]", "[store]\nexpire_interval_ms = 1000")
+    return relays
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory, eventually):
+    with closing(with_tables(tmp_path_factory.mktemp("tables") / "both", 2, eventually)) as relays:
+        relays.start(1, 2)
+        yield relays
+
+
+@pytest.fixture
+def topic(request):
+    return f"/fleet/1/{request.node.name[5:30]}"
+
+
+def texts(relays, *numbers, topic=SHIPMENTS, **options):
+    listed = connect([relays.at(each).gateway for each in numbers], relays.token)
+    with Client(listed) as client, client.table(topic, **options) as table:
+        return {key: each.text for key, each in table.items()}
+
+
+def await_expiry(relays, *numbers):
+    relays.eventually(lambda: not any(relays.holds(each) for each in numbers), WAIT_S)
+
+
+def test_a_reader_gets_the_newest_values_after_the_retention_and_then_the_changes(two, topic):
+    with Client(two.relay(1)) as client:
+        for number in range(3000):
+            client.send(topic, f"v{number}", key=f"S{number % 700}")
+        client.send(topic, "without a key")
+        client.delete(topic, key="S1")
+        await_expiry(two, 1, 2)
+        assert not client.history(topic).messages
+
+        with client.table(topic) as table:
+            expected = {f"S{n % 700}": f"v{n}" for n in range(3000) if n % 700 != 1}
+            assert {key: each.text for key, each in table.items()} == expected
+            assert (table.incomplete, "S1" in table, table.is_erased("S1")) == ("", False, False)
+            assert client.get(topic, "S17").text == table["S17"].text == "v2817"
+            assert (client.get(topic, "S1"), client.get(topic, "never")) == (None, None)
+            assert table["S17"].proof()
+
+            changes = table.changes(WAIT_S)
+            client.publish(topic, "new", key="S1")
+            assert next(changes) == Change("S1", table["S1"])
+            client.delete(topic, key="S2")
+            assert next(changes) == Change("S2", None)
+        assert list(changes) == []
+
+
+def test_asyncio_and_plain_http_read_it_too(two, topic):
+    async def read():
+        async with AsyncClient(two.relay(1)) as client, client.table(topic) as table:
+            assert len(table) == 0
+            await client.publish(topic, "on", key="a b", attributes={"by": "me"})
+            async for change in table.changes(WAIT_S):
+                return change.key, (await client.get(topic, "a b")).text
+        return None
+
+    assert asyncio.run(read()) == ("a b", "on")
+    url = f"http://{two.at(1).gateway}/v1/table/key?topic={topic}&key=a+b"
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {two.token}"})
+    with urllib.request.urlopen(request, timeout=WAIT_S) as answer:  # noqa: S310
+        value = json.load(answer)["value"]
+    assert (b64decode(value["payload"]), value["attributes"]) == (b"on", {"by": "me"})
+
+
+def test_a_topic_without_the_setting_says_so(two):
+    with Client(two.relay(1)) as client:
+        for read in (lambda: client.table(ROOM), lambda: client.get(ROOM, "S1")):
+            with pytest.raises(ClientRefusedError, match="keep_latest"):
+                read()
+        with pytest.raises(ClientRefusedError, match="does not carry"):
+            client.table("/cars/1/van")
+
+
+def test_a_reader_of_named_senders_is_not_misled_by_others(two, topic):
+    def overwrite():
+        with Client(two.relay(1)) as outsider:
+            outsider.publish(topic, "forged", key="S1", id="next")
+
+    with Client(two.relay(1)) as writer:
+        writer.publish(topic, "first", key="S1")
+        overwrite()
+        assert texts(two, 1, topic=topic) == {"S1": "forged"}
+        assert texts(two, 1, topic=topic, senders=[writer.sender]) == {"S1": "first"}
+        writer.publish(topic, "second", key="S1", id="next")
+        assert writer.get(topic, "S1", senders=[writer.sender]).text == "second"
+
+        for _ in range(4):
+            with Client(two.relay(1)) as outsider:
+                outsider.publish(topic, "forged", key="S1")
+        with pytest.raises(ClientRemoteError, match="other senders have overwritten"):
+            writer.get(topic, "S1", senders=[writer.sender])
+        with writer.table(topic, senders=[writer.sender]) as table:
+            assert "'S1'" in table.incomplete
+
+
+def test_an_erased_key_leaves_no_byte_and_uncovers_nothing(two, topic):
+    with Client(two.relay(1), pack=True) as client, client.table(topic) as table:
+        with Client(two.relay(1)) as other:
+            older = other.publish(topic, "older", key="by id")
+        for key in ("by key", "by id", "stays"):
+            client.send(topic, b"kept" if key == "stays" else SECRET, key=key)
+        client.flush()
+        await_expiry(two, 1, 2)
+        client.publish(topic, SECRET, key="by key")
+        assert older.stored
+        assert files_with_secret(two)
+
+        assert "no message for nobody" in erase(two, "--topic", topic, "--record-key=nobody").stderr
+        confirmed(two, "--topic", topic, "--record-key", "by key")
+        done = confirmed(two, "--message", client.get(topic, "by id").header.content_id.hex())
+        assert (done["records"], files_with_secret(two)) == (1, [])
+
+        two.eventually(lambda: set(table) == {"stays"}, WAIT_S)
+        assert {x.key for x in table.changes(0.1) if x.erased} == {"by key", "by id"}
+        for key in ("by key", "by id"):
+            with pytest.raises(KeyErasedError):
+                client.get(topic, key, senders=[other.sender])
+        client.publish(topic, "again", key="by key")
+        assert texts(two, 1, topic=topic) == {"stays": "kept", "by key": "again"}
+
+
+@pytest.mark.long
+def test_a_wiped_or_restored_relay_has_the_table_when_it_is_ready(tmp_path, eventually):
+    with closing(with_tables(tmp_path / "cluster", 2, eventually)) as relays:
+        relays.start(1, 2)
+        with Client(relays.relay(1), replicas=2) as client:
+            for key in ("changed", "deleted", "stays"):
+                client.publish(SHIPMENTS, "old", key=key)
+        relays.kill(2)
+        shutil.copytree(data(relays, 2), tmp_path / "backup")
+        with Client(relays.relay(1), replicas=1) as client:
+            client.publish(SHIPMENTS, "new", key="changed")
+            client.delete(SHIPMENTS, key="deleted")
+        await_expiry(relays, 1)
+        expected = {"changed": "new", "stays": "old"}
+
+        relays.start(2)
+        assert texts(relays, 2) == expected
+        relays.destroy(1)
+        relays.start(1)
+        assert texts(relays, 1) == expected
+        relays.destroy(2)
+        shutil.copytree(tmp_path / "backup", data(relays, 2))
+        relays.start(2)
+        assert texts(relays, 2) == texts(relays, 1, 2) == expected

@@ -1,0 +1,218 @@
+"""A table's room, its setting, and what a crash, an export and a repair leave of it."""
+
+import gc
+import tracemalloc
+from contextlib import ExitStack
+from dataclasses import replace
+from random import Random
+
+import pytest
+from packed import signed_pack
+from relay_pages import PARENT, now_ms
+
+from luxrelay.bus import MsgHeader, SigningKey
+from luxrelay.bus.erasure.orders import Order
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.fields import encode_fields
+from luxrelay.bus.records.record import records_of
+from luxrelay.bus.tables.keyed import key_hash
+from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner
+from luxrelay.node.folder import DataFolder
+from luxrelay.node.health.tables import table_problems
+from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
+from luxrelay.node.store.maintenance.repair import salvage
+from luxrelay.node.store.tables.feed import read_feed
+from luxrelay.node.store.tables.intake import TableIntake
+from luxrelay.node.store.tables.tables import OFF_MS_MAX, TableRules
+
+NAME = "/chat/1/room"
+TTL_MS = 60_000
+CONFIG = RelayStoreConfig(cold_store_ttl_ms=TTL_MS)
+
+
+class Shop:
+    """A store whose topic has the setting while `is_kept`."""
+
+    def __init__(self, stack, folder, config=CONFIG):
+        self.now, self.is_kept = now_ms(), True
+        self.signer = LaneSigner(SigningKey.generate(), PARENT)
+        self.stack, self.folder, self.config = stack, folder, config
+        self.open()
+
+    def open(self):
+        self.store = self.stack.enter_context(
+            RelayStore.open(self.folder, self.config, now_ms=self.now)
+        )
+        rules = TableRules(name_if_kept=lambda _: NAME * self.is_kept, clock_ms=lambda: self.now)
+        self.store.tables.follow(rules)
+        self.store.tables.expect()
+
+    def put(self, values, *, ahead_ms=0, replicated=False):
+        rows = [(x or b"", encode_fields(key=key, deleted=x is None)) for key, x in values.items()]
+        signed = signed_pack(self.signer, *rows, time_ms=self.now + ahead_ms, version=2)
+        header = MsgHeader.decode(signed.header)
+        message = IncomingMessage(
+            header=header,
+            blob=signed.blob,
+            parent=PARENT,
+            received_at=self.now,
+            replicated=replicated,
+        )
+        (outcome,) = self.store.put_many([message], self.now)
+        return self.store.why_full(message) if outcome is PutOutcome.FULL else ""
+
+    def expire(self):
+        self.now += 10 * TTL_MS
+        self.store.expire(self.now)
+
+    def table(self):
+        table = self.store.tables.open(PARENT, NAME)
+        while not self.store.tables.advance(table, self.now):
+            pass
+        return table
+
+    def values(self):
+        found = {}
+        for entry in read_feed(self.table(), b"", all_senders=False).entries:
+            header = MsgHeader.decode(entry.header)
+            content = Excerpt.decode(header, entry.content) if entry.is_excerpt else entry.content
+            records = (x for x in records_of(content) if entry.records >> x.index & 1)
+            found |= {x.key: x.payload for x in records if not x.deleted}
+        return found
+
+    def warnings(self):
+        return " ".join(each.text for each in table_problems(self.store, lambda: self.now))
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as made:
+        yield made
+
+
+@pytest.fixture
+def shop(stack, tmp_path):
+    DataFolder(tmp_path / "data").identity()
+    return Shop(stack, tmp_path / "data" / "store")
+
+
+def noise(number, size=20_000):
+    return Random(number).randbytes(size)
+
+
+def test_a_full_table_refuses_new_keys_until_some_are_deleted(stack, tmp_path):
+    shop = Shop(stack, tmp_path, replace(CONFIG, namespace_quotas={PARENT: 200_000}))
+    for number in range(10):
+        assert not shop.put({f"S{number}": noise(number)})
+        shop.expire()
+    assert "delete keys, or raise its quota_bytes" in shop.put({"new": b"1"})
+    assert "refuses new keys" in shop.warnings()
+    assert shop.put({"never written": None})
+    assert not shop.put({"S0": noise(0, 90_000)})
+    assert shop.put({"S1": b"changed"})
+    assert not shop.put({"of a peer": b"1"}, replicated=True)
+
+    assert not shop.put(dict.fromkeys(["S0", "S1"]))
+    assert not shop.put({"new": b"1"})
+    assert shop.values().keys() == {"new", "of a peer", *(f"S{n}" for n in range(2, 10))}
+
+
+def test_a_sparse_pack_is_cut(shop):
+    shop.put({f"S{n}": noise(n, 100) for n in range(200)})
+    shop.put(dict.fromkeys((f"S{n}" for n in range(190)), b"small"))
+    before = shop.table().state.size_bytes
+    shop.store.tables.cut(shop.table(), shop.now)
+    assert shop.table().state.size_bytes < before - 15_000
+    assert shop.values()["S195"] == noise(195, 100)
+
+
+def test_a_record_from_the_future_waits_and_is_reported(shop):
+    shop.put({"S1": b"now"})
+    shop.put({"S1": b"later"}, ahead_ms=20_000)
+    assert shop.values() == {"S1": b"now"}
+    assert "dated in the future" in shop.warnings()
+    shop.now += 20_000
+    assert (shop.values(), shop.warnings()) == ({"S1": b"later"}, "")
+
+
+def test_a_crash_between_the_log_and_the_table_loses_nothing(shop, monkeypatch):
+    shop.put({"S1": b"old"})
+    assert shop.values()
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
+        patch.setattr(TableIntake, "_append", lambda *_: exit_now())
+        shop.put({"S1": b"new"})
+    shop.store.close()
+    shop.open()
+    assert shop.values() == {"S1": b"new"}
+
+
+def exit_now():
+    raise SystemExit
+
+
+def test_the_table_begins_with_the_log_and_goes_on_only_if_it_has_missed_nothing(shop):
+    shop.is_kept = False
+    shop.put({"S1": b"1", "S2": b"2"})
+    shop.is_kept = True
+    assert shop.values() == {"S1": b"1", "S2": b"2"}
+    shop.expire()
+
+    shop.is_kept = False
+    shop.put({"S1": None})
+    shop.is_kept = True
+    assert shop.values() == {"S2": b"2"}
+
+    shop.is_kept = False
+    shop.put({"S2": None})
+    shop.expire()
+    shop.is_kept = True
+    assert shop.values() == {}
+
+
+def test_a_table_without_the_setting_is_deleted_after_a_week(shop):
+    shop.put({"S1": b"1"})
+    table = shop.table()
+    for later_ms, keys in ((0, 1), (OFF_MS_MAX, 1), (OFF_MS_MAX + 1, 0)):
+        shop.store.tables.note_off(table, shop.now + later_ms)
+        assert table.state.keys == keys
+
+
+@pytest.mark.parametrize("way", ["export", "repair"])
+def test_exports_and_repairs_keep_values_deletions_and_erasures(shop, stack, tmp_path, way):
+    shop.put(dict.fromkeys(["stays", "deleted", "erased"], b"1"))
+    shop.put({"deleted": None})
+    orders = [Order.of_key(PARENT, key_hash(PARENT, "erased"), shop.now + 5)]
+    shop.store.eraser.enforce(orders)
+    shop.store.eraser.sweep(orders)
+    shop.expire()
+    shop.store.close()
+
+    if way == "repair":
+        salvage(shop.folder, tmp_path / "new" / "store", CONFIG)
+    else:
+        data, file = str(shop.folder.parent), str(tmp_path / "export")
+        assert not main(["store", "export", data, "--with-state", "--out", file])
+        assert not main(["store", "import", str(tmp_path / "new"), file, "--with-state"])
+    restored = Shop(stack, tmp_path / "new" / "store")
+    restored.now = shop.now
+    restored.put(dict.fromkeys(["deleted", "erased"], b"old"), ahead_ms=-10 * TTL_MS - 1)
+    assert restored.values() == {"stays": b"1"}
+    assert (restored.table().state.keys, restored.store.verify()) == (3, [])
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_with_the_keys(shop):
+    def add(first):
+        for start in range(first, first + 20_000, 4000):
+            shop.put({f"S{n}": b"v" for n in range(start, start + 4000)})
+        return shop.table().state.keys
+
+    add(0)
+    tracemalloc.start()
+    try:
+        assert add(20_000) == 40_000
+        gc.collect()  # it also empties the lists of free objects
+        assert tracemalloc.get_traced_memory()[0] < 200_000
+    finally:
+        tracemalloc.stop()
