@@ -37,6 +37,7 @@ ELSEWHERE = {
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),
     "verify": ("tests/integration/cli/test_proof_files.py", '"verify"'),
     "topics": ("tests/integration/client/test_topic_names.py", '"topics"'),
+    "table": ("docs/how-to/keep-the-latest.md", "luxrelay table"),  # that page is typed
     "peers": ("tests/integration/gateway/test_cli_peers.py", '"peers"'),
     "channel send": ("tests/integration/gateway/test_cli_gateway.py", '"send"'),
     "sim replay": ("docs/how-to/simulate.md", "sim replay"),  # that page is typed
