@@ -100,7 +100,13 @@ export class Client {
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
   send(topic: string, payload: Uint8Array | string, options?: MessageOptions): Promise<void> {
-    return this.withPublisher(topic, (publisher) => publisher.send(payload, options));
+    const entry = this.#publishers.get(topic);
+    if (!entry?.publisher || entry.early || this.#closed) {
+      return this.withPublisher(topic, (publisher) => publisher.send(payload, options));
+    }
+    // The call need not be counted, since its pending record keeps the publisher open.
+    entry.usedAt = ++this.#uses;
+    return entry.publisher.send(payload, options);
   }
 
   /** Resolves once the queued messages are stored: of every topic, or of one, with what the store has left of it. */

@@ -21,13 +21,15 @@ export interface PartialTree {
 
 /** Most records are hashed in here, since allocating takes as long as hashing. */
 const scratch = new Uint8Array(4096);
+/** Its beginnings, by their length. */
+const views = Array<Uint8Array | undefined>(scratch.length + 1).fill(undefined);
 
 /** Returns the leaves of some rows one after another, as their salts are. */
 export function leavesOf(rows: readonly Row[], salts: Uint8Array): Uint8Array {
   const leaves = new Uint8Array(HASH_BYTES * rows.length);
   rows.forEach(({ payload, cell }, index) => {
     const size = CELL_AT + cell.length + payload.length;
-    const bytes = size > scratch.length ? new Uint8Array(size) : scratch.subarray(0, size);
+    const bytes = size > scratch.length ? new Uint8Array(size) : (views[size] ??= scratch.subarray(0, size));
     for (let at = 0; at < SALT_BYTES; at++) bytes[at] = salts[SALT_BYTES * index + at] ?? 0;
     for (let at = 0; at < 4; at++) bytes[SALT_BYTES + at] = cell.length >> (24 - 8 * at);
     if (cell.length) bytes.set(cell, CELL_AT);
