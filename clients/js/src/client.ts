@@ -4,6 +4,7 @@ import { connect } from "./connection.js";
 import { listTopics, type TopicInfo } from "./directory.js";
 import { ArgumentError, logWarning } from "./errors.js";
 import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js";
+import type { Message } from "./message.js";
 import type { MessageOptions } from "./message-options.js";
 import { checkedOwners, type Owners } from "./owners/check.js";
 import type { ByPattern } from "./patterns.js";
@@ -12,6 +13,9 @@ import { hasAnswered } from "./relay-state.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "./status.js";
 import { type Store, storedKey } from "./store.js";
 import { Subscriber, type SubscriberOptions } from "./subscriber.js";
+import { lookUp } from "./table/look-up.js";
+import type { TableOptions } from "./table/reader.js";
+import { Table } from "./table/table.js";
 import { unsentTopics } from "./unsent.js";
 import { opening } from "./wait.js";
 
@@ -121,6 +125,26 @@ export class Client {
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
     this.#requireOpen();
     return readHistory(this.relay, topic, options, this.owners);
+  }
+
+  /** Opens the table of a topic with `keep_latest`; resolves once it is current. It closes with the client at the latest. */
+  table(topic: string, options: TableOptions = {}): Promise<Table> {
+    const { onWarning = logWarning } = this.options;
+    return this.adopt(
+      (signal) => Table.open(this.relay, topic, { ...options, signal }, this.owners, onWarning),
+      options.signal,
+    );
+  }
+
+  /** Returns the newest record of a key in a topic with `keep_latest`, verified. Throws `KeyErasedError` if it is erased. */
+  async get(topic: string, key: string, options: TableOptions = {}): Promise<Message | undefined> {
+    this.#requireOpen();
+    return lookUp(this.relay, topic, key, options, this.owners, this.options.onWarning ?? logWarning);
+  }
+
+  /** Publishes the deletion of a key. */
+  delete(topic: string, key: string): Promise<Receipt> {
+    return this.publish(topic, "", { key, deleted: true });
   }
 
   /** Returns the topics of a pattern whose names the relay knows and the token allows, in order of name. */

@@ -28,6 +28,12 @@ export class RemoteError extends LuxRelayError {
   readonly code = "client.remote";
 }
 
+/** An operator has erased the newest record of a key in a table. */
+export class KeyErasedError extends LuxRelayError {
+  override readonly name = "KeyErasedError";
+  readonly code = "client.erased";
+}
+
 /** The policy of a topic's owner cannot be applied: it needs a provider. */
 export class PolicyError extends LuxRelayError {
   override readonly name = "PolicyError";

@@ -7,6 +7,7 @@ export type { TopicInfo } from "./directory.js";
 export {
   ArgumentError,
   type ExceededBudget,
+  KeyErasedError,
   LuxRelayError,
   PolicyError,
   PublishError,
@@ -28,4 +29,6 @@ export type { Last } from "./start.js";
 export type { ClientStatus } from "./status.js";
 export { memoryStore, type Release, type Store, storedKey } from "./store.js";
 export type { Subscriber, SubscriberOptions } from "./subscriber.js";
+export type { TableOptions } from "./table/reader.js";
+export type { Table, TableChange } from "./table/table.js";
 export type { TokenCallback } from "./token.js";

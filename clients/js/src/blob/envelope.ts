@@ -34,6 +34,11 @@ export function isMarked(blob: Uint8Array): boolean {
   return startsWith(blob, MARKER);
 }
 
+/** Returns whether a blob is what an operator has published again from a dead letter. */
+export function isRetry(blob: Uint8Array): boolean {
+  return !!((blob[FLAGS_AT] ?? 0) & RETRY_FLAG) && !!unwrap(blob)[1];
+}
+
 /** Returns the length of a text in UTF-8, without encoding it. */
 function textBytes(text: unknown, what: string): number {
   if (typeof text !== "string" || text.includes("\0") || !text.isWellFormed()) {

@@ -15,6 +15,7 @@ import type { MessageRecord } from "../records.js";
 import { addressOf } from "../schemes.js";
 import { addressFrom } from "../senders.js";
 import type { Store } from "../store.js";
+import type { OwnerPolicy } from "./policy.js";
 import { mayPass, PolicyWatch } from "./watch.js";
 
 /** The address of the owner of each of some topics. */
@@ -62,6 +63,16 @@ export class OwnerCheck {
   /** Throws what keeps a topic's policy from being applied. */
   async open(topic: string): Promise<void> {
     await this.#watch(topic)?.open();
+  }
+
+  /** Returns the policy of a topic that has an owner, as the last round has found it. */
+  policyOf(topic: string): OwnerPolicy | undefined {
+    return this.#watch(topic)?.policy;
+  }
+
+  /** Resolves after a round that began at a time or later. */
+  async refresh(topic: string, since: number): Promise<void> {
+    await this.#watch(topic)?.refresh(since);
   }
 
   /**

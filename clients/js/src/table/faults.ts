@@ -1,0 +1,30 @@
+/** What a reader of a table says when it lacks a value. */
+
+import { RefusedError, type RelayError, RemoteError } from "../errors.js";
+import { mayPass } from "../owners/watch.js";
+
+/** Returns the one to throw when all relays have failed; a refusal says more than an outage. */
+export function tellingFault(faults: readonly RelayError[]): RelayError {
+  const rank = (fault: RelayError): number => {
+    if (!(fault instanceof RefusedError)) return 0;
+    if (fault.problem["code"] === "gateway.no_table") return 3;
+    return mayPass(fault) ? 2 : 1;
+  };
+  return faults.reduce((best, fault) => (rank(fault) > rank(best) ? fault : best));
+}
+
+/**
+ * Returns why a table may lack records; empty if there is no such reason. `said` is what each relay that has answered
+ * says of itself, and `absent` why the others have not. A reader that trusts no relay `needsAll`, since an absent one
+ * may be the only honest one.
+ */
+export function doubtOf(said: readonly string[], absent: readonly string[], needsAll: boolean): string {
+  if (said[0] && said.every(Boolean)) return `the best relay says: ${said[0]}`;
+  return absent[0] && (needsAll || !said.length) ? `a relay has not sent its table: ${absent[0]}` : "";
+}
+
+/** Returns the error for a key whose wanted record the relays may have dropped. */
+export function crowded(topic: string, key: string): RemoteError {
+  const what = `other senders have overwritten the key ${JSON.stringify(key.slice(0, 100))}, so its value is not known`;
+  return new RemoteError(`${topic}: ${what}; limit the topic's writers with a policy, and publish the value again`);
+}

@@ -1,0 +1,61 @@
+/** The newest record of one key, from all relays that answer. */
+
+import { envelopeBytes } from "../blob/envelope.js";
+import type { Connection } from "../connection.js";
+import { isRelayError, KeyErasedError, type RelayError } from "../errors.js";
+import type { Gateway } from "../gateway.js";
+import type { Message } from "../message.js";
+import type { Owners } from "../owners/check.js";
+import { opening } from "../wait.js";
+import { crowded, doubtOf, tellingFault } from "./faults.js";
+import { readKey } from "./page.js";
+import { type TableOptions, TableReader } from "./reader.js";
+
+/** Returns what `Client.get` does. */
+export async function lookUp(
+  relay: Connection,
+  topic: string,
+  key: string,
+  { senders, signal }: TableOptions,
+  owners: Owners | undefined,
+  warn: (error: Error) => void,
+): Promise<Message | undefined> {
+  envelopeBytes({ key, deleted: true });
+  const stop = new AbortController();
+  const reader = new TableReader(relay, topic, senders, owners, stop.signal);
+  const { relays, merge } = reader;
+  const doubt = await opening(stop, signal, async () => {
+    await reader.open();
+    return relays.retrying(() => askAll(reader, key));
+  });
+  stop.abort();
+  if (doubt && relays.current.http.state.probe.needsWarning(doubt)) {
+    warn(new Error(`${topic}: the value may be stale: ${doubt}`));
+  }
+  if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the key ${JSON.stringify(key.slice(0, 100))} is erased`);
+  if (merge.isCrowded(key)) throw crowded(topic, key);
+  return merge.values.get(key)?.message;
+}
+
+/** Returns why the value may be stale. */
+async function askAll(reader: TableReader, key: string): Promise<string> {
+  const { relays, isSelective } = reader;
+  const asked = [relays.current, ...relays.others(relays.current)];
+  const said: string[] = [];
+  const faults: RelayError[] = [];
+  const ask = async (gateway: Gateway): Promise<void> => {
+    try {
+      await relays.knownLimits(gateway);
+      const page = await readKey(gateway, key, isSelective);
+      await reader.take(gateway, page);
+      said.push(page.incomplete);
+    } catch (error) {
+      if (!isRelayError(error)) throw error;
+      faults.push(error);
+    }
+  };
+  await Promise.all(asked.map(ask));
+  if (!said.length) throw tellingFault(faults);
+  const silent = relays.all.filter((each) => !asked.includes(each)).map(({ http }) => `${http.url} does not answer`);
+  return doubtOf(said, [...faults.map(({ message }) => message), ...silent], isSelective);
+}

@@ -1,0 +1,242 @@
+/**
+ * `TableMerge`: a reader's table, made of what each of its relays says. There is no I/O here.
+ *
+ * Each relay has a view, in which the newest record of a key wins, and the table has the newest over all views. Records
+ * are signed, so a relay can only withhold them, and one honest relay makes up for it.
+ *
+ * An erasure is a relay's word, so it clears only that relay's view. It also hides the copies of relays that cannot
+ * take back their own: one that does not answer, and a partner, which obeys other orders.
+ *
+ * A relay may withdraw its pages. Its former view counts until the new one is whole, so no key falls back meanwhile.
+ *
+ * The caller leaves out what fails a signature, a policy or the clock.
+ */
+
+import { sha256 } from "#primitives";
+
+import { hex16 } from "../blob/pack.js";
+import { concat, fromHex, toHex, utf8 } from "../bytes.js";
+
+const KEY_HASH_BYTES = 20;
+/** A relay keeps the newest record of so many senders of a key. */
+const SENDERS_MAX = 4;
+/** Erased keys of one view, and keys of unwanted senders: a lying relay can make up both. */
+const UNSIGNED_MAX = 4_194_304;
+
+/** One record of a key. */
+export interface Version {
+  /** The cursor of its signed message; a greater one is newer. */
+  readonly order: string;
+  readonly index: number;
+  readonly deleted: boolean;
+}
+
+class View<V> {
+  readonly records = new Map<string, V>();
+  /** By the hash of a key, the order up to which it is erased. */
+  readonly floors = new Map<string, string>();
+
+  constructor(readonly relay: number) {}
+}
+
+const orderOf = ({ order, index }: Version): string => order + hex16(index);
+
+function isNewer(version: Version, other: Version | undefined): boolean {
+  return !other || (version.order === other.order ? version.index > other.index : version.order > other.order);
+}
+
+/** A relay is its place in the reader's list. */
+export class TableMerge<V extends Version> {
+  /** The newest record of each key, unless that is a deletion. */
+  readonly values = new Map<string, V>();
+  /** Once the caller has set it: the keys whose values have changed, which it takes out. */
+  changed: Set<string> | undefined;
+  readonly #namespace: Uint8Array;
+  readonly #deletions = new Map<string, V>();
+  readonly #views = new Map<number, View<V>>();
+  readonly #former = new Map<number, View<V>>();
+  readonly #firms = new Map<number, string>();
+  readonly #silent = new Set<number>();
+  /** By hash. It is built at the first erasure, since most tables have none. */
+  #keys: Map<string, string> | undefined;
+  /** The orders of the newest records of unwanted senders, by key and sender. */
+  readonly #unwanted = new Map<string, Map<string, string>>();
+  /** Those of the keys that have `SENDERS_MAX`. */
+  readonly #full = new Set<string>();
+
+  constructor(namespace: string) {
+    this.#namespace = fromHex(namespace);
+  }
+
+  /** Takes records that a relay has shown; returns whether they add a key to its view. */
+  add(relay: number, records: ReadonlyMap<string, V>): boolean {
+    const own = this.#viewOf(relay).records;
+    const known = own.size;
+    for (const [key, version] of records) {
+      if (isNewer(version, own.get(key))) own.set(key, version);
+      if (this.#keys) this.#keys.set(this.#hashOf(key), key);
+      else if (isNewer(version, this.#newest(key))) this.#set(key, version);
+    }
+    if (this.#keys) this.#settle(records.keys());
+    return own.size > known;
+  }
+
+  /** Notes records of a sender that the reader does not admit. */
+  addUnwanted(sender: string, records: ReadonlyMap<string, V>): void {
+    for (const [key, version] of records) {
+      if (!this.#unwanted.has(key) && this.#unwanted.size >= UNSIGNED_MAX) continue;
+      const orders = this.#unwanted.get(key) ?? new Map<string, string>();
+      this.#unwanted.set(key, orders);
+      if (orderOf(version) > (orders.get(sender) ?? "")) orders.set(sender, orderOf(version));
+      if (orders.size > SENDERS_MAX) orders.delete([...orders].reduce((x, y) => (x[1] < y[1] ? x : y))[0]);
+      if (orders.size === SENDERS_MAX) this.#full.add(key);
+    }
+  }
+
+  /** Returns whether unwanted senders may have pushed a key's record out of honest relays. */
+  isCrowded(key: string): boolean {
+    if (!this.#full.has(key)) return false;
+    const shown = this.#newest(key);
+    return (
+      !shown ||
+      !!this.#unwanted
+        .get(key)
+        ?.values()
+        .every((order) => orderOf(shown) < order)
+    );
+  }
+
+  get firstCrowded(): string | undefined {
+    return this.#full.values().find((key) => this.isCrowded(key));
+  }
+
+  /** Takes records out of all views, because the reader no longer admits their senders. */
+  remove(isRefused: (version: V) => boolean): void {
+    const keys = new Set<string>();
+    for (const { records } of this.#allViews) {
+      for (const [key, version] of records) if (isRefused(version) && records.delete(key)) keys.add(key);
+    }
+    this.#settle(keys);
+  }
+
+  /** Takes a relay's word that the key with a hash is erased up to an order. */
+  erase(relay: number, hash: string, order: string): void {
+    const { floors } = this.#viewOf(relay);
+    if (!this.#keys) {
+      const known = new Set(this.#allViews.values().flatMap(({ records }) => records.keys()));
+      this.#keys = new Map(known.values().map((key) => [this.#hashOf(key), key]));
+    }
+    if ((floors.has(hash) || floors.size < UNSIGNED_MAX) && order > (floors.get(hash) ?? "")) floors.set(hash, order);
+    this.#settleHashes([hash]);
+  }
+
+  /** Returns whether a key has been erased, and has had no record since. */
+  isErased(key: string): boolean {
+    if (!this.#keys || this.#newest(key)) return false;
+    const hash = this.#hashOf(key);
+    return this.#allViews.some(({ floors }) => floors.has(hash));
+  }
+
+  /** Begins a relay's view again. */
+  restart(relay: number): void {
+    const unfinished = this.#viewOf(relay);
+    this.#views.delete(relay);
+    const former = this.#former.get(relay);
+    if (!former) {
+      this.#former.set(relay, unfinished);
+      return;
+    }
+    for (const [key, version] of unfinished.records) former.records.set(key, version);
+    for (const [hash, order] of unfinished.floors) former.floors.set(hash, order);
+    this.#settle(unfinished.records.keys());
+  }
+
+  /** Notes that a relay's view is whole. */
+  complete(relay: number): void {
+    const former = this.#former.get(relay);
+    if (!former) return;
+    this.#former.delete(relay);
+    this.#settle(former.records.keys());
+    this.#settleHashes(former.floors.keys());
+  }
+
+  /** Notes that a relay has answered, and its member of a consortium. */
+  answered(relay: number, firm: string): void {
+    if (!this.#silent.delete(relay) && this.#firms.get(relay) === firm) return;
+    this.#firms.set(relay, firm);
+    this.#settleErased();
+  }
+
+  /** Notes that a relay does not answer. */
+  failed(relay: number): void {
+    if (this.#silent.has(relay)) return;
+    this.#silent.add(relay);
+    this.#settleErased();
+  }
+
+  get #allViews(): View<V>[] {
+    return [...this.#views.values(), ...this.#former.values()];
+  }
+
+  #viewOf(relay: number): View<V> {
+    const view = this.#views.get(relay) ?? new View<V>(relay);
+    this.#views.set(relay, view);
+    return view;
+  }
+
+  #newest(key: string): V | undefined {
+    return this.values.get(key) ?? this.#deletions.get(key);
+  }
+
+  #hashOf(key: string): string {
+    return toHex(sha256(concat(this.#namespace, utf8(key))).subarray(0, KEY_HASH_BYTES));
+  }
+
+  /** The reader's own member is that of the first relay in its list that has answered. */
+  #isPartner(relay: number): boolean {
+    const firm = this.#firms.get(relay);
+    return !!firm && firm !== this.#firms.get(Math.min(...this.#firms.keys()));
+  }
+
+  #hides(eraser: number, holder: number): boolean {
+    const cannotTakeBack = this.#silent.has(holder) || this.#isPartner(holder);
+    return eraser === holder || (cannotTakeBack && !this.#isPartner(eraser));
+  }
+
+  #settleErased(): void {
+    for (const { floors } of this.#allViews) this.#settleHashes(floors.keys());
+  }
+
+  #settleHashes(hashes: Iterable<string>): void {
+    this.#settle(Iterator.from(hashes).flatMap((hash) => (this.#keys?.has(hash) ? [this.#keys.get(hash) ?? ""] : [])));
+  }
+
+  /** Finds the values of some keys again. */
+  #settle(keys: Iterable<string>): void {
+    const views = this.#allViews;
+    for (const key of keys) {
+      const hash = this.#keys ? this.#hashOf(key) : "";
+      const erasers = views.filter(({ floors }) => floors.has(hash));
+      let newest: V | undefined;
+      for (const { relay: holder, records } of views) {
+        const version = records.get(key);
+        if (!version || !isNewer(version, newest)) continue;
+        const hides = ({ relay, floors }: View<V>): boolean =>
+          orderOf(version) <= (floors.get(hash) ?? "") && this.#hides(relay, holder);
+        if (!erasers.some(hides)) newest = version;
+      }
+      this.#set(key, newest);
+    }
+  }
+
+  #set(key: string, version: V | undefined): void {
+    const before = this.values.get(key);
+    const after = version?.deleted ? undefined : version;
+    if (version?.deleted) this.#deletions.set(key, version);
+    else this.#deletions.delete(key);
+    if (before?.order === after?.order && before?.index === after?.index) return;
+    if (after) this.values.set(key, after);
+    else this.values.delete(key);
+    this.changed?.add(key);
+  }
+}
