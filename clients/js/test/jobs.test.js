@@ -360,3 +360,97 @@ for (const [what, generation, expected, warning] of [
     assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), warning);
   });
 }
+
+/** Sends packed jobs, and returns a client whose reports the test can see. */
+async function withPackedJobs(t, count, network = new Network()) {
+  const client = new Client(network.connect([a]), { pack: true });
+  t.after(() => client.close({ flush: false }));
+  await Promise.all([...numbered(count).map((text) => client.send(topicOf(t), text)), client.flush(topicOf(t))]);
+  const sent = (field) => network.sockets.flatMap((socket) => socket.sent).filter((frame) => field in frame);
+  return { client, sent };
+}
+
+async function assertNoJobIsLeft(t, client) {
+  await client.publish(topicOf(t), "last");
+  assert.equal((await (await client.subscribe(topicOf(t), { group: "g" })).receive()).text, "last");
+}
+
+for (const hasRuns of [true, false]) {
+  test(`a fast worker acknowledges many jobs at once, at a relay ${hasRuns ? "with" : "without"} runs`, async (t) => {
+    const [network, done] = [new Network(), []];
+    if (!hasRuns) network.onFrame = (frame) => [frame.replace?.(/"runs": ?true/, '"runs":false') ?? frame];
+    const { client, sent } = await withPackedJobs(t, 3000, network);
+    // So that no pause of this machine counts as a slow job.
+    const now = performance.now();
+    const { mock } = t.mock.method(performance, "now", () => now);
+
+    const worker = await client.work(topicOf(t), ({ text }) => done.push(text), { group: "g" });
+    await eventually(() => done.length >= 3000);
+    mock.restore();
+    await worker.close();
+
+    assert.deepEqual(done, numbered(3000));
+    assert.ok(sent("id").length < 300, `${sent("id").length} reports`);
+    assert.deepEqual([sent("ackRecords").length > 0, sent("ack").length > 0], [hasRuns, !hasRuns]);
+    assert.ok(sent("window").every(({ window }) => window <= (hasRuns ? 512 : 256)));
+    await assertNoJobIsLeft(t, client);
+  });
+}
+
+test("a slow worker takes one job at a time, and the next only when the last is saved", async (t) => {
+  const { client, sent } = await withPackedJobs(t, 4);
+  let done = 0;
+
+  const worker = await client.work(topicOf(t), () => sleep(60).then(() => done++), { group: "g" });
+  await eventually(() => done === 4);
+  await worker.close();
+
+  assert.equal(Math.max(...sent("window").map(({ window }) => window)), 1);
+  assert.deepEqual(
+    sent("ackRecords").map(({ sync }) => sync),
+    [true, true, true, true],
+  );
+});
+
+test("a fast worker whose job hangs gives the others back, without an attempt", async (t) => {
+  const { client } = await withPackedJobs(t, 300);
+  const { promise: stuck, resolve: release } = Promise.withResolvers();
+  let hangs = false;
+  const handler = ({ text }) => (hangs = text === "message 200") && stuck;
+  const worker = await client.work(topicOf(t), handler, { group: "g" });
+  await eventually(() => hangs);
+
+  const rest = [];
+  const other = await client.work(topicOf(t), (job) => rest.push(shown(job)), { group: "g" });
+  await eventually(() => rest.length >= 100);
+  release();
+  await Promise.all([worker.close(), other.close()]);
+
+  assert.deepEqual(
+    rest.sort(),
+    numbered(300)
+      .slice(200)
+      .map((text) => `${text}/1`),
+  );
+  await assertNoJobIsLeft(t, client);
+});
+
+test("acknowledgements that a fast worker has not waited for are repeated after a reconnect", async (t) => {
+  const [network, done] = [new Network(), []];
+  const { client } = await withPackedJobs(t, 300, network);
+  const handler = (job) => {
+    if (done.push(shown(job)) !== 200) return;
+    network.sockets.at(-1).send = () => {};
+    setImmediate(() => (network.stop(a), network.down.clear()));
+  };
+
+  const worker = await client.work(topicOf(t), handler, { group: "g", onEvent: () => {} });
+  await eventually(() => done.some((each) => each.startsWith("message 300/")) && network.sockets.length > 1);
+  await worker.close();
+
+  assert.deepEqual(
+    done,
+    numbered(300).map((text) => `${text}/1`),
+  );
+  await assertNoJobIsLeft(t, client);
+});

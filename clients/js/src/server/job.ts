@@ -18,6 +18,8 @@ export interface Failure {
 export interface Holder {
   /** Without a failure, acknowledges the job. */
   settle(job: Job, failure?: Failure): Promise<void>;
+  /** Acknowledges the job; if the handler is fast, without waiting for the relay. */
+  finish(job: Job): Promise<void>;
   progress(job: Job): void;
 }
 
@@ -42,6 +44,11 @@ export class Job extends Message {
   /** Finishes it, also after its timeout; resolves when that is on the relay's disk. */
   override ack(): Promise<void> {
     return (this.#settled ??= this.#holder.settle(this));
+  }
+
+  /** As `ack`, for a job whose handler has returned. */
+  static finish(job: Job): Promise<void> {
+    return (job.#settled ??= job.#holder.finish(job));
   }
 
   /** Fails this attempt, so that it is delivered again after the delay. A dead letter shows the last error. */

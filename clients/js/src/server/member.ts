@@ -19,7 +19,7 @@ import { type Content, contentsOf } from "../blob/read.js";
 import { randomHex } from "../bytes.js";
 import type { SocketStream } from "../socket-stream.js";
 import type { Connection } from "../connection.js";
-import { ArgumentError, RefusedError, RemoteError, UnreachableError } from "../errors.js";
+import { ArgumentError, logWarning, RefusedError, RemoteError, UnreachableError } from "../errors.js";
 import { logEvent, type SubscriberEvent } from "../events.js";
 import { Failover, isRelayError, type Move, orNothing, whyLeft } from "../failover.js";
 import { parseFrame } from "../frames.js";
@@ -38,14 +38,21 @@ import { type Failure, type Holder, Job } from "./job.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
 import { PackDeliveries } from "./pack-deliveries.js";
 import { Placement } from "./placement.js";
+import type { Prefetch } from "./prefetch.js";
+import { Reports } from "./reports.js";
 
 const WINDOW_MAX = 256;
+/** With the jobs that a fast worker fetches ahead, at a relay that hands out runs of records. */
+const WIDE_WINDOW_MAX = 512;
+/** Beyond so many, a fast worker waits for the relay too. */
+const UNSAVED_ACKS_MAX = 2048;
 /** How long `ack` waits for a relay to save it. */
 const SAVE_MS = 60_000;
 /** Until a job comes again whose payload the relay could not give. */
 const PAYLOAD_PAUSE_MS = 1000;
 /** How long a job waits for an application that is busy with others. */
 const HOLD_MS = 500;
+const NOT_SAVED = "no relay has saved the acknowledgement; the job may come again";
 /** The options that go to the relay, which refuses any other. */
 const GROUP_OPTIONS = ["start", "ordered", "ackWaitMs", "maxAttempts", "deadLetters", "idsPerSender"] as const;
 
@@ -105,6 +112,7 @@ export class Member implements AsyncIterable<Job> {
   readonly #name = memberName();
   readonly #holder: Holder = {
     settle: (job, failure) => this.#settle(job, failure),
+    finish: (job) => this.#settle(job, undefined, !this.#prefetch?.ahead),
     progress: (job) => {
       if (!this.#holds(job)) return;
       if (this.#stream) this.#send({ progress: [job.header.contentId] });
@@ -128,14 +136,14 @@ export class Member implements AsyncIterable<Job> {
   readonly #queue = new Map<Job, () => void>();
   /** What the application has and has not settled, by content id. */
   readonly #held = new Map<string, Job>();
-  /** Failures that wait for a connection, by content id. */
+  /** Failures that wait for a connection, by content id. A nak is sent once, since it might count twice. */
   readonly #unsent = new Map<string, Failure>();
   /** The jobs whose progress waits for a connection. */
   readonly #progress = new Set<string>();
-  /** The acknowledgements and rejections that no relay has saved, by report. A nak might count twice if repeated. */
-  readonly #unsaved = new Map<number, JsonObject>();
+  readonly #reports = new Reports((report) => this.#stream?.send({ type: "report", gaps: this.#gaps, ...report }));
   readonly #owners: OwnerCheck;
-  #reports = 0;
+  #prefetch: Prefetch | undefined;
+  #windowMax = WINDOW_MAX;
   #failure: { error: unknown } | undefined;
   readonly #health = new Health(() => [this.#relays.current.http, "groups"]);
   #closed = false;
@@ -190,12 +198,12 @@ export class Member implements AsyncIterable<Job> {
   async receive(timeoutMs = Infinity): Promise<Job | undefined> {
     if (!(timeoutMs >= 0)) throw new ArgumentError("the timeout must be 0 or more milliseconds");
     const deadline = performance.now() + timeoutMs;
-    if (!this.#queue.size) this.#window = Math.min(this.#inFlightMax, 2 * this.#window);
+    if (!this.#queue.size) this.#window = Math.min(this.#inFlightMax + (this.#prefetch?.ahead ?? 0), 2 * this.#window);
     while (!this.#closed) {
       const hasRoom = this.#held.size < this.#inFlightMax;
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
-      this.#setWindow(this.#window);
+      this.#setWindow(Math.min(this.#window, this.#windowMax));
       const [job] = this.#queue.keys();
       if (job && hasRoom) {
         this.#dequeue([job]);
@@ -225,9 +233,15 @@ export class Member implements AsyncIterable<Job> {
     this.#pause();
     this.#release([...this.#held.keys()], 0);
     // Its answer follows all deliveries that are under way, which `#deliver` gives back.
-    const last = this.#stream && !this.#gaveUp ? this.#report({}) : 0;
+    const last = this.#stream && !this.#gaveUp ? this.#reports.add({}) : this.#reports.lastUnawaited;
     await this.#saved(last, this.#relays.failoverMs).catch(() => undefined);
+    if (!this.#reports.isSaved(this.#reports.lastUnawaited)) logWarning(new UnreachableError(NOT_SAVED));
     this.#stop.abort();
+  }
+
+  /** Has it fetch jobs beyond `maxInFlight` for a fast handler, which never collects them. */
+  static prefetch(member: Member, prefetch: Prefetch): void {
+    member.#prefetch = prefetch;
   }
 
   /** From now on an acknowledgement waits one timeout at most, because the process is about to end. */
@@ -317,9 +331,7 @@ export class Member implements AsyncIterable<Job> {
           if (value["type"] === "joined") this.#joined(stream, value);
           if (value["type"] === "records") packs.announce(value);
           if (value["type"] === "revoked") this.#revoked(value["ids"]);
-          if (value["type"] === "saved") {
-            for (const id of this.#unsaved.keys()) if (id <= integer(value["id"])) this.#unsaved.delete(id);
-          }
+          if (value["type"] === "saved") this.#reports.saved(integer(value["id"]));
           if (value["type"] === "attempts") {
             const given = Object.entries(object(value["attempts"]));
             attempts = new Map(given.map(([id, attempt]) => [hex(id, 32), integer(attempt)]));
@@ -357,7 +369,8 @@ export class Member implements AsyncIterable<Job> {
     this.#request = { memberSince: integer(joined["createdAt"]), ...this.#request, start: undefined };
     this.#relays.opened = this.#relays.patient = true;
     this.#relays.succeeded();
-    for (const id of this.#unsaved.keys()) this.#sendUnsaved(id);
+    this.#windowMax = joined["runs"] === true ? WIDE_WINDOW_MAX : WINDOW_MAX;
+    this.#reports.repeat(joined["runs"] === true);
     this.#sendFailures();
     if (this.#progress.size) this.#send({ progress: [...this.#progress] });
     this.#progress.clear();
@@ -455,6 +468,7 @@ export class Member implements AsyncIterable<Job> {
   /** Gives back the jobs that wait, and takes no more until the application asks. */
   #pause(): void {
     this.#window = 1;
+    this.#prefetch?.reset();
     this.#setWindow(0);
     this.#release(
       this.#dequeue().map((job) => job.header.contentId),
@@ -466,7 +480,7 @@ export class Member implements AsyncIterable<Job> {
     return this.#held.get(job.header.contentId) === job;
   }
 
-  async #settle(job: Job, failure?: Failure): Promise<void> {
+  async #settle(job: Job, failure?: Failure, waits = true): Promise<void> {
     if (this.#stop.signal.aborted) throw new ArgumentError("the member is closed");
     const { contentId } = job.header;
     // After its timeout it has failed already, and a failure would hit the next delivery.
@@ -476,14 +490,17 @@ export class Member implements AsyncIterable<Job> {
       this.#sendFailures();
       this.#changed.notify();
     }
-    if (!failure) await this.#saved(this.#report({ ack: [contentId] }), SAVE_MS);
+    if (failure) return;
+    const isAwaited = waits || this.#reports.unsavedAcks >= UNSAVED_ACKS_MAX;
+    const reportId = this.#reports.ack(job, isAwaited);
+    if (isAwaited) await this.#saved(reportId, SAVE_MS);
   }
 
   #sendFailures(): void {
     if (!this.#stream) return;
     for (const [id, { delayMs, error }] of this.#unsent) {
       const errors = error && { errors: { [id]: error } };
-      if (delayMs === undefined) this.#report({ reject: [id], ...errors });
+      if (delayMs === undefined) this.#reports.add({ reject: [id], ...errors });
       else this.#send({ nak: { [id]: delayMs }, ...errors });
     }
     this.#unsent.clear();
@@ -501,30 +518,20 @@ export class Member implements AsyncIterable<Job> {
   }
 
   #send(report: JsonObject): void {
+    this.#reports.flush(); // a smaller window, or the release of other jobs, must not overtake them
     this.#stream?.send({ type: "report", gaps: this.#gaps, ...report });
-  }
-
-  /** Sends a report on each connection until it is saved; returns the number that `saved` will confirm. */
-  #report(report: JsonObject): number {
-    this.#unsaved.set(++this.#reports, report);
-    this.#sendUnsaved(this.#reports);
-    return this.#reports;
-  }
-
-  #sendUnsaved(id: number): void {
-    this.#send({ id, sync: true, ...this.#unsaved.get(id) });
   }
 
   async #saved(id: number, timeoutMs: number): Promise<void> {
     const [began, { signal }] = [performance.now(), this.#stop];
     const leftMs = (): number =>
       Math.min(began + timeoutMs, Math.max(began, this.#hurriedAt) + this.#relays.failoverMs) - performance.now();
-    while (this.#unsaved.has(id) && !this.#failure && !signal.aborted && leftMs() > 0) {
+    while (!this.#reports.isSaved(id) && !this.#failure && !signal.aborted && leftMs() > 0) {
       await this.#changed.wait(leftMs(), signal);
     }
-    if (!this.#unsaved.has(id)) return;
+    if (this.#reports.isSaved(id)) return;
     this.#gaveUp ||= this.#hurriedAt < Infinity;
-    throw new UnreachableError("no relay has saved the acknowledgement; the job may come again");
+    throw new UnreachableError(NOT_SAVED);
   }
 }
 

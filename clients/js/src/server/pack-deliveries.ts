@@ -14,7 +14,7 @@ const KEPT_BYTES_MAX = 16 * 1024 * 1024;
 const LEAST_BYTES = 48 * 1024;
 const UNPACKED_MIN = 16;
 /** A relay has no more jobs under way to one member. */
-const ANNOUNCED_MAX = 256;
+const ANNOUNCED_MAX = 512;
 
 type Source = Uint8Array | Excerpt;
 

@@ -3,9 +3,10 @@
 import type { Connection } from "../connection.js";
 import { ArgumentError, requirePositive } from "../errors.js";
 import { abortable, after } from "../wait.js";
-import { DELAY_MS_MAX, type Job } from "./job.js";
+import { DELAY_MS_MAX, Job } from "./job.js";
 import { healthOf } from "../status.js";
 import { Member, type MemberOptions } from "./member.js";
+import { Prefetch } from "./prefetch.js";
 
 const RETRY_DELAYS_MS = [1000, 5000, 30_000, 120_000];
 
@@ -88,20 +89,24 @@ export async function startWorker(
   }
   const maxInFlight = concurrency ?? 1;
   const member = await Member.join(relay, topic, group, { ...options, maxInFlight });
+  const prefetch = new Prefetch();
+  Member.prefetch(member, prefetch);
+  const late = `the handler ran longer than ${timeoutMs / 1000} s`;
 
   const attempt = async (job: Job): Promise<void> => {
     const limit = new AbortController();
-    const late = `the handler ran longer than ${timeoutMs / 1000} s`;
     const timeOut = (): void => {
       limit.abort(new DOMException(late, "TimeoutError"));
     };
-    const [endsAt, stopTimer] = [performance.now() + timeoutMs, after(timeoutMs, timeOut)];
+    const beganAt = performance.now();
+    const stopTimer = after(timeoutMs, timeOut);
     const progress = setInterval(() => {
       job.inProgress();
     }, member.ackWaitMs / 4);
     try {
-      refuseGenerator(await abortable(Promise.resolve(handler(job, limit.signal)), limit.signal));
-      if (performance.now() >= endsAt) timeOut(); // a handler that never waits has kept the timer out
+      const result = Promise.resolve(handler(job, limit.signal));
+      refuseGenerator(await (timeoutMs < Infinity ? abortable(result, limit.signal) : result));
+      if (performance.now() - beganAt >= timeoutMs) timeOut(); // a handler that never waits has kept the timer out
       limit.signal.throwIfAborted();
     } catch (error) {
       warn(error as Error);
@@ -112,8 +117,9 @@ export async function startWorker(
     } finally {
       stopTimer();
       clearInterval(progress);
+      prefetch.note(performance.now() - beganAt);
     }
-    await job.ack();
+    await Job.finish(job);
   };
   return handleAll(member, maxInFlight, (job) => attempt(job).catch(warn), warn);
 }
