@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
 
+import { wrap } from "../dist/blob/envelope.js";
 import { ArgumentError, connect, PolicyError } from "../dist/index.js";
 import { Failover } from "../dist/failover.js";
 import { topicNamespace } from "../dist/namespace.js";
@@ -46,8 +47,10 @@ async function serving(t, timeoutMs = 60_000) {
       served.answer = () => Response.json({ documents: [version(t, network, ...given)], nextCursor: "" });
     },
   };
-  const intercept = async (url, ...rest) =>
-    String(url).includes("/policy/documents") ? (served.asked++, served.answer()) : fetch(url, ...rest);
+  const intercept = async (url, ...rest) => {
+    if (String(url).includes("/v1/table")) return served.table(new URL(url).searchParams);
+    return String(url).includes("/policy/documents") ? (served.asked++, served.answer()) : fetch(url, ...rest);
+  };
   return [connect(a.url, a.token, { timeoutMs, connectMs: 60_000, fetch: intercept }), served];
 }
 
@@ -209,4 +212,28 @@ test("without a policy only the owner's requests and replies count", async (t) =
   await stranger.request(topic, "pears", { timeoutMs: 60_000 });
   assert.equal((await caller.request(topic, "apples", { timeoutMs: 60_000 })).text, "price 10");
   assert.deepEqual(asked, ["apples"]);
+});
+
+test("a table has only the owner's writers, and goes back to an older value when one is removed", async (t) => {
+  const [relay, served] = await serving(t);
+  const entries = [alice, bob, keyNumber(4)].map((key, n) => {
+    const message = signed(t, key, 1, wrap(Buffer.from(`value ${n}`), { key: "k" }), { timestamp: Date.now() + n });
+    return { message: new Uint8Array(frameOf(message)).toBase64(), records: "1" };
+  });
+  let epoch = "first";
+  served.table = (query) => {
+    const cursor = query.get("cursor");
+    const page = { erased: [], cursor: epoch, restart: !!cursor && cursor !== epoch, incomplete: "", firm: "" };
+    return Response.json({ ...page, entries: cursor === epoch ? [] : entries });
+  };
+  served.set(1, alice, bob);
+  const client = new Client(relay, { owners: ownersOf(t) });
+  t.after(() => client.close());
+
+  const table = await client.table(topicOf(t));
+  assert.equal(table.get("k").text, "value 1");
+  served.set(2, alice);
+  epoch = "second";
+
+  assert.equal((await table.changes().next()).value.message.text, "value 0");
 });

@@ -23,6 +23,7 @@ import * as portable from "../dist/primitives.js";
 import * as native from "../dist/primitives-node.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
+import { TableMerge } from "../dist/table/merge.js";
 import * as pageZstd from "../dist/zstd.js";
 import * as nodeZstd from "../dist/zstd-node.js";
 
@@ -204,6 +205,28 @@ test("a page's decoder expands what Node's does, and refuses the same", async ()
 
   await pageZstd.loadDecoder();
   assert.deepEqual(tablesBy(pageZstd, bodies), tables);
+});
+
+test("the views of a table are merged as the vectors say", () => {
+  const cases = casesOf("tables");
+  assert.ok(cases.length > 15);
+  for (const { name, given, expect } of cases) {
+    const merge = new TableMerge(given.topicId.slice(2));
+    for (const { do: what, relay, key, order = "", value, sender, keyHash, firm } of given.steps) {
+      const version = { order: order.slice(2, -4), index: parseInt(order.slice(-4), 16), deleted: !value, value };
+      if (what === "record") merge.add(relay, new Map([[key, version]]));
+      else if (what === "unwanted") merge.addUnwanted(sender, new Map([[key, version]]));
+      else if (what === "erased") merge.erase(relay, keyHash.slice(2), order.slice(2));
+      else merge[what](relay, firm);
+    }
+    const keys = [...new Set(given.steps.flatMap(({ key }) => key ?? []))].sort();
+    const found = {
+      values: Object.fromEntries([...merge.values].map(([key, { value }]) => [key, value])),
+      erased: keys.filter((key) => merge.isErased(key)),
+      crowded: keys.filter((key) => merge.isCrowded(key)),
+    };
+    assert.deepEqual(found, expect, name);
+  }
 });
 
 test("a topic's owner decides whose messages count", () => {
