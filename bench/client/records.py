@@ -3,7 +3,8 @@
 Each tree runs its own client against its own three relays, with the files of ``cluster init`` and
 no option. A row has the CPU time of the clients and the relays together. It includes the third
 copy, and leaves out a client's start and what the relays use while idle. The trees take turns for
-each shape, since the machine's speed changes within minutes.
+each shape, since the machine's speed changes within minutes. The shapes in TypeScript are
+left out until ``make npm`` has built that client.
 
 Prints one JSON line a result; its ratio is this tree's time over the release's.
 Usage: ``python -m bench.client.records [SHAPE ...] [--rounds 3] [--scale 1]``
@@ -22,11 +23,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.support.last_release import RELEASE, ROOT, unpack_release
+from bench.support.last_release import RELEASE, ROOT, build_release_js, unpack_release
 from bench.support.rounds import median_round
 from bench.support.systems import WAIT_S, Figure, Ours, our_servers, parse_options, servers_cpu_s
 
 PROGRAM = Path(__file__).with_name("records_client.py")
+JS_PROGRAM = PROGRAM.with_suffix(".mjs")
+JS_ENTRY = "clients/js/dist/node.js"
 IDLE_S = 8.0
 STEP_S = 0.5
 SETTLE_STEPS = 10
@@ -47,6 +50,7 @@ class Shape(NamedTuple):
     taker: str = ""
     release_part: int = 1
     """The release sends this many times fewer records, or it would take minutes."""
+    is_typescript: bool = False
 
 
 SHAPES = {
@@ -68,6 +72,11 @@ SHAPES = {
     "group": Shape(30_000, taker="work"),
     "100-topics": Shape(100_000, topics=100),
     "2000-topics": Shape(100_000, topics=2000, release_part=10),
+    "typescript": Shape(400_000, taker="read", is_typescript=True),
+    "typescript-key-and-id": Shape(
+        400_000, "key-and-id", taker="read", release_part=100, is_typescript=True
+    ),
+    "typescript-group": Shape(100_000, taker="work", release_part=30, is_typescript=True),
 }
 AIMS = {"plain": 0.4}
 OTHER_AIM = 0.5
@@ -79,6 +88,7 @@ class Tree:
     def __init__(self, source: Path, relays: Ours, folder: Path, *, is_release: bool) -> None:
         self._relays = relays
         self._folder = folder
+        self._js_entry = source.parent / JS_ENTRY
         self._is_release = is_release
         self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
         time.sleep(IDLE_S)  # the work of the start
@@ -108,7 +118,7 @@ class Tree:
 
     def _run(self, job: dict[str, Any], count: int) -> Figure:
         with ExitStack() as stack:
-            clients = [stack.enter_context(self._client()) for _ in range(count)]
+            clients = [stack.enter_context(self._client(job)) for _ in range(count)]
             for client in clients:
                 _tell(client, json.dumps(job))
             for client in clients:
@@ -128,9 +138,10 @@ class Tree:
         records = count * job["records"]
         return Figure(records / took_s, 1e6 * clients_s / records, 1e6 * relays_s / records)
 
-    def _client(self) -> subprocess.Popen[str]:
+    def _client(self, job: dict[str, Any]) -> subprocess.Popen[str]:
+        in_typescript = ["node", str(JS_PROGRAM), str(self._js_entry)]
         return subprocess.Popen(
-            [sys.executable, "-P", str(PROGRAM)],
+            in_typescript if job["is_typescript"] else [sys.executable, "-P", str(PROGRAM)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -185,12 +196,16 @@ def main() -> None:
     options = parse_options("the CPU time of a record, beside the last release", SHAPES)
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        has_js = (ROOT / JS_ENTRY).exists()
+        names = [each for each in options.shapes if has_js or not SHAPES[each].is_typescript]
+        if any(SHAPES[each].is_typescript for each in names):
+            build_release_js(home)
         trees = []
         for number, source in enumerate((ROOT / "src", unpack_release(home))):
             folder = home / str(number)
             servers = our_servers(folder, replicated=True, source=source, pattern="/records/**")
             trees.append(Tree(source, stack.enter_context(servers), folder, is_release=number > 0))
-        for name in options.shapes:
+        for name in names:
             rounds: dict[str, list[tuple[Figure, Figure]]] = defaultdict(list)
             for number in range(options.rounds):
                 order = -1 if number % 2 else 1
