@@ -310,7 +310,7 @@ def test_old_ids_are_deleted_but_not_before_their_copies_are_read(relay: Works) 
     relay.pass_time(MINUTE_MS)
     assert relay.work(1) == [b"good"]
     relay.checked()
-    assert relay.group._waiting.table.oldest_id_ms() is None
+    assert relay.group._waiting.table.ids.oldest_ms() is None
 
 
 # Peers.

@@ -1598,7 +1598,7 @@ class GroupJobId(_message.Message):
     sent_ms: _builtins.int
     """the timestamp of the message"""
     pack_id: _builtins.bytes
-    """in `record_ids`, instead of `index`: the content id of the record's pack"""
+    """in `record_ids`, instead of `index`: the content id of the pack; `key` then has 1 to 16 keys"""
     def __init__(
         self,
         *,

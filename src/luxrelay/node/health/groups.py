@@ -64,7 +64,15 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
         )
         remedy = "add workers, or raise the topic's quota_bytes"
         yield Problem("group-filling", text, remedy, failing=False)
+    yield from _evicted_ids(runners, now_ms)
     yield from _losses(groups, runners, now_ms)
+
+
+def _evicted_ids(runners: list[GroupRunner], now_ms: int) -> Iterator[Problem]:
+    if unsure := [x for x in runners if x.overview.ids_unsure_at_ms > now_ms - EXPIRED_MS]:
+        text = f"{_named(unsure)} has no room for the ids of a whole window, so repeats may run"
+        remedy = "raise store.max_storage_bytes, or shorten gateway.group_id_window_ms"
+        yield Problem("group-ids", text, remedy, failing=False)
 
 
 def _losses(groups: Groups, runners: list[GroupRunner], now_ms: int) -> Iterator[Problem]:

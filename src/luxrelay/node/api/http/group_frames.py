@@ -31,7 +31,6 @@ from luxrelay.bus.records.announcement import (
     has_new_pack,
     unannounced,
 )
-from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.event_json import json_text, notice_json
@@ -220,7 +219,7 @@ class WebSocketMemberSink:
                 continue
             records = list(run)
             named = to_hex(records[0].message.header.content_id)
-            indexes = [x for each in records for x in indexes_of(each.run) or [each.record]]
+            indexes = [x for each in records for x in each.indexes]
             yield from _attempts(records)
             yield json_text({"type": "records", "contentId": named, "indexes": indexes})
             yield self._as_bytes(records[0])

@@ -63,6 +63,11 @@ class GroupOverview:
         shared = self._at_coordinator()
         return max(self._peers.members(self._key), shared.members if shared else 0)
 
+    @property
+    def ids_unsure_at_ms(self) -> int:
+        """See `IdKeeper.unsure_at_ms`."""
+        return self._waiting.ids.unsure_at_ms
+
     def blocked(self) -> list[Blocked]:
         """Return the messages that it can neither deliver nor finish."""
         if shared := self._at_coordinator():

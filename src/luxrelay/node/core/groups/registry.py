@@ -47,6 +47,7 @@ from luxrelay.node.core.groups.values import (
     RetriedRange,
     is_visitor,
 )
+from luxrelay.node.core.groups.waiting.id_room import STORE_PART, VISITORS_PART, IdRoom
 from luxrelay.node.core.limits.refusals import busy_refusal
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.log import field_log
@@ -97,6 +98,9 @@ class Groups:
             else None
         )
         self._queues = {topic_namespace(topic): topic for topic in parts.queues}
+        store_bytes = parts.store.config.max_storage_bytes
+        self._id_room = IdRoom(store_bytes, STORE_PART)
+        self._visitors_id_room = IdRoom(store_bytes, VISITORS_PART)
         self._started_at = 0.0
         self._changing = trio.Lock()
         """Held from looking a group up until it is joined, reset or deleted."""
@@ -141,6 +145,7 @@ class Groups:
             file,
             saved,
             peers=self._replication,
+            id_room=self._visitors_id_room if is_visitor(saved.record.owner) else self._id_room,
             role=self._coordination,
         )
         self._nursery.start_soon(runner.run, self._faults)

@@ -46,6 +46,7 @@ from luxrelay.node.core.groups.values import (
     is_visitor,
 )
 from luxrelay.node.core.groups.waiting.driver import WaitingDriver
+from luxrelay.node.core.groups.waiting.id_room import IdRoom
 from luxrelay.node.core.groups.warnings import GroupWarnings
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.limits.work import WorkerPool
@@ -109,6 +110,7 @@ class GroupRunner:
         *,
         peers: Peers,
         role: GroupRole | None,
+        id_room: IdRoom,
     ) -> None:
         self._peers, self._role = peers, role
         self._parts, self._work, self.record = parts, work, saved.record
@@ -128,6 +130,7 @@ class GroupRunner:
             record=lambda: self.record,
             warn=self.warnings.warn,
             is_queue=is_queue,
+            room=id_room,
         )
         self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
         self._store_id, self._erasures_seen = saved.store_id, parts.store.eraser.changes
@@ -237,6 +240,7 @@ class GroupRunner:
                         nursery.start_soon(faults.keep, "group", job)
         finally:
             self._parts.feed.leave([self._topic], self)
+            self._waiting.ids.close()
             if self.saver.pending or self._state.lanes.extended:
                 with suppress(GatewayError):  # it is logged, and costs only repeats
                     await self.saver.save()

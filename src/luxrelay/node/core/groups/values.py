@@ -1,8 +1,9 @@
 """The values that the parts of a consumer group exchange."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -12,6 +13,8 @@ from luxrelay.node.store import NamespaceHead, StoredMessage
 from luxrelay.node.store.ranges import ReleasedRange, spans
 
 ID_KEY_BYTES: Final = 16
+RECORD_IDS_MAX: Final = 16
+"""Ids in one `RecordIds`, so that limits on finished messages bound their bytes too."""
 TIME_MS_MAX: Final = 2**53
 """Later timestamps of jobs count as this one, so that sums of them fit a table's integers."""
 
@@ -309,6 +312,38 @@ class JobId(NamedTuple):
     """The timestamp of its message."""
 
 
+class FinishedIds(NamedTuple):
+    """Ids for which a message, or records of it, have run; see `JobId`."""
+
+    content_id: ContentId
+    sent_ms: int
+    keys: Sequence[bytes]
+
+
+class RecordIds(NamedTuple):
+    """A few ids of a pack's records, as relays tell each other."""
+
+    keys: bytes
+    """One after the other."""
+    sent_ms: int
+
+
+def split_keys(keys: bytes) -> list[bytes]:
+    """Return the keys of ids that are stored one after the other."""
+    return [keys[at : at + ID_KEY_BYTES] for at in range(0, len(keys), ID_KEY_BYTES)]
+
+
+class PackIds(NamedTuple):
+    """The ids of a pack's records, with what the group's table has of them."""
+
+    keys: Mapping[int, bytes]
+    """By index."""
+    sent_ms: int
+    finished: Collection[bytes] = ()
+    first_due_ms: Mapping[bytes, int] = {}
+    """As in `JobMetadata`, by key."""
+
+
 class JobMetadata(NamedTuple):
     """The id and the delay of a message, with what the group's table has of that id."""
 
@@ -319,8 +354,9 @@ class JobMetadata(NamedTuple):
     """When the job that runs for the id is due, if it waits in the table."""
     is_foreign: bool = False
     """It is the retry of another group's dead letter."""
-    records: Mapping[int, JobMetadata] = {}
-    """Those of a pack's records that have an id, by index."""
+    records: PackIds | None = None
+    may_repeat: bool = False
+    """The table has had to delete ids of its time."""
 
 
 class WaitingRow(NamedTuple):
@@ -505,8 +541,19 @@ class FinishedMessage(NamedTuple):
     content_id: ContentId
     job_id: JobId | None = None
     """If it has run for an id."""
-    is_record: bool = False
-    """Only a record of this pack has run for that id; the message itself may be unfinished."""
+    records: RecordIds | None = None
+    """Only records of this pack have run, for these ids; the message itself may be unfinished."""
+
+    @property
+    def is_record(self) -> bool:
+        """Whether it has ``records``."""
+        return self.records is not None
+
+    @classmethod
+    def of_records(cls, slot: Slot, ids: FinishedIds) -> list[FinishedMessage]:
+        """Return what names the ids for which records have run."""
+        parts = map(b"".join, batched(ids.keys, RECORD_IDS_MAX, strict=False))
+        return [cls(*slot, ids.content_id, None, RecordIds(keys, ids.sent_ms)) for keys in parts]
 
 
 class Deleted(NamedTuple):

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import MAX_U64
-from luxrelay.node.core.groups.values import JobId, JobMetadata, TableVersion, WaitingRow
+from luxrelay.node.core.groups.values import TableVersion, WaitingRow
 from luxrelay.node.core.groups.waiting.table import WaitingTable
 
 LANE = NamespaceId(b"a" * 20)
@@ -44,18 +44,6 @@ def test_without_that_version_it_is_lost(tmp_path: Path, fault: str) -> None:
     with pytest.raises(OSError, match="table"):
         table.due(10, 9)
     assert table.lost
-
-
-def test_an_id_counts_within_its_window_until_it_is_forgotten(tmp_path: Path) -> None:
-    table = WaitingTable(tmp_path / "table", TableVersion(7), exists=False)
-    table.sync({JobId(b"k", 1000): ContentId(b"c")}, 0)
-
-    def finished(*times: int) -> list[bool]:
-        return [table.look_up(JobMetadata(JobId(b"k", each)), 100).is_finished for each in times]
-
-    assert finished(900, 901, 1099, 1100) == [False, True, True, False]
-    assert (table.forget_ids(1000, 9), table.forget_ids(1001, 9), finished(1000)) == (0, 1, [False])
-    table.close()
 
 
 FILL = """

@@ -13,13 +13,14 @@ the later process, and *reads ahead* until those of the earlier one end.
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.model.groups import REQUEST_LINE, id_of_job
+from luxrelay.bus.records.index_sets import bits_of, indexes_of
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
@@ -29,12 +30,15 @@ from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job
 from luxrelay.node.core.groups.values import (
+    FinishedIds,
     FinishedMessage,
     GroupPage,
     JobId,
     JobMetadata,
+    PackIds,
     SavedJob,
     WaitingRow,
+    split_keys,
 )
 from luxrelay.node.core.groups.waiting.ids import JobIds
 from luxrelay.node.store import StoredMessage
@@ -87,6 +91,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
             changed=lambda job: lanes.changed.add(job.order[1]),
             finish=self.finish,
             ids=ids,
+            has_run=self._records_have_run,
             offer=self._offer,
             withdrawn=self._record_withdrawn,
             epoch_ms=lambda: self.epoch_ms,
@@ -219,29 +224,31 @@ class OpenJobs(dict[ContentId, GroupJob]):
             return False
         if metadata.records and job.pack is not None:
             self._take_record_ids(job.pack, metadata.records, now)
+            if metadata.not_before_ms > now_ms:  # the ids may be gone when it is read again
+                self.packs.drop_repeats(job.pack)
         job.not_before_ms = metadata.not_before_ms
         if metadata.not_before_ms > now_ms:
             job.is_early, job.due = True, self._end_of_delay(job, now)
+        job.may_repeat |= metadata.may_repeat
         if (job_id := metadata.job_id) is None:
             return True
         if metadata.is_finished or self.ids.is_finished(job_id):
             self._finish_copy(job, now)
             return False
+        self.packs.watch_ids([job_id.key])
         self.ids.add(job, job_id)
         job.first_due_ms = metadata.first_due_ms
         return True
 
-    def _take_record_ids(
-        self, pack: PackOfJobs, records: Mapping[int, JobMetadata], now: float
-    ) -> None:
-        self.packs.take_ids(pack, records)
+    def _take_record_ids(self, pack: PackOfJobs, ids: PackIds, now: float) -> None:
+        self.packs.take_ids(pack, ids)
         pack_id = pack.job.content_id
-        for index, metadata in records.items():
-            # It has run at a peer that could not say so, or was acknowledged before this read.
-            has_run = index not in pack.ids or id_of_job(pack_id, index) in self.finished
-            job_id = metadata.job_id
-            if has_run and job_id and not (metadata.is_finished or self.ids.is_finished(job_id)):
-                self._record_has_run(pack.job, job_id, id_of_job(pack_id, index), now)
+        # These have run at a peer that could not say so, or were acknowledged before this read.
+        acknowledged = bits_of(x for x in pack.ids if id_of_job(pack_id, x) in self.finished)
+        have_run = indexes_of(acknowledged | (pack.stored & ~pack.unfinished))
+        keys = set(filter(None, map(ids.keys.get, have_run)))
+        if keys := keys - self.ids.finished_among(keys, ids):
+            self._records_have_run(pack.job, FinishedIds(pack_id, ids.sent_ms, sorted(keys)), now)
 
     def _end_of_delay(self, job: GroupJob, now: float) -> float:
         # Never now or earlier, whatever the rounding: only `wake` ends a delay, by the wall clock.
@@ -284,36 +291,45 @@ class OpenJobs(dict[ContentId, GroupJob]):
                 self._finish_id(job.job_id, content_id, now)
             if job.pack is not None:  # it has run whole
                 for record in list(job.pack.ids.values()):
-                    self._record_has_run(job, record.job_id, content_id, now)
+                    self._records_have_run(job, _as_finished(record.job_id, content_id), now)
+                self.packs.finish_unique_ids(job.pack, job.pack.unfinished, now)
         else:
             if (found := self.packs.id_of(content_id)) is not None:
-                self._record_has_run(*found, content_id, now)
+                pack, job_id = found
+                self._records_have_run(pack, _as_finished(job_id, pack.content_id), now, content_id)
             if self.packs.finish(content_id, now):
                 return
         self.close(content_id, now)
 
-    def _record_has_run(self, pack: GroupJob, job_id: JobId, run: ContentId, now: float) -> None:
-        self._handled(FinishedMessage(pack.order[1], pack.seq, pack.content_id, job_id, True))
-        self._finish_id(job_id, pack.content_id, now, run)
+    def _records_have_run(
+        self, pack: GroupJob, ids: FinishedIds, now: float, run: ContentId | None = None
+    ) -> None:
+        for each in FinishedMessage.of_records((pack.order[1], pack.seq), ids):
+            self._handled(each)
+        self._finish_ids(ids, now, run)
 
     def finished_elsewhere(self, messages: Iterable[FinishedMessage], now: float) -> None:
         """End the jobs that a peer has finished, and the copies of those that have run there."""
         for each in messages:
             if each.job_id is not None:
                 self._finish_id(each.job_id, each.content_id, now)
-            if not each.is_record:
+            if each.records is None:
                 self.close(each.content_id, now)
+            else:
+                keys, sent_ms = each.records
+                self._finish_ids(FinishedIds(each.content_id, sent_ms, split_keys(keys)), now)
 
-    def _finish_id(
-        self, job_id: JobId, content_id: ContentId, now: float, run: ContentId | None = None
-    ) -> None:
-        """Learn that an id has run in a message; finish the copies that no member works on.
+    def _finish_id(self, job_id: JobId, content_id: ContentId, now: float) -> None:
+        self._finish_ids(_as_finished(job_id, content_id), now)
+
+    def _finish_ids(self, ids: FinishedIds, now: float, run: ContentId | None = None) -> None:
+        """Learn that ids have run in a message; finish the copies that no member works on.
 
         ``run`` is the job that has run, if that is not the message itself.
         """
-        self.ids.finish(job_id, content_id)
-        for copy in self.ids.copies(job_id):
-            if copy.content_id == (run or content_id) or copy.holder is not None:
+        self.packs.watch_ids(ids.keys)
+        for copy in (x for job_id in self.ids.finish(ids) for x in self.ids.copies(job_id)):
+            if copy.content_id == (run or ids.content_id) or copy.holder is not None:
                 continue
             if copy.content_id in self:
                 self._finish_copy(copy, now)
@@ -461,6 +477,10 @@ class OpenJobs(dict[ContentId, GroupJob]):
             job.is_early = job.not_before_ms > now_ms
             job.due = self._end_of_delay(job, now) if job.is_early else now
         self._doubt(job for job in delayed if job.is_copy and job.due <= now)
+
+
+def _as_finished(job_id: JobId, content_id: ContentId) -> FinishedIds:
+    return FinishedIds(content_id, job_id.sent_ms, [job_id.key])
 
 
 def _by_slot(headers: Iterable[MsgHeader], seqs: Collection[int]) -> dict[int, list[MsgHeader]]:

@@ -13,7 +13,7 @@ records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other recor
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Final
 
 from luxrelay.bus import ContentId
@@ -25,7 +25,7 @@ from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, MemberRecord, PackOfJobs
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job, save_jobs, saved_pack
-from luxrelay.node.core.groups.values import JobId, JobMetadata, SavedJob, SavedPack
+from luxrelay.node.core.groups.values import FinishedIds, JobId, PackIds, SavedJob, SavedPack
 from luxrelay.node.core.groups.waiting.ids import JobIds
 from luxrelay.node.core.groups.waiting.record_ids import RECORD_ID_BYTES
 from luxrelay.node.store import StoredMessage
@@ -48,6 +48,7 @@ class OpenPacks:
         changed: Called with each pack whose state is to be saved.
         finish: Called with the content id of each pack whose last record is finished.
         ids: Learns the ids of the records.
+        has_run: Called with a pack and the unique ids for which its records have run.
         offer: Called with each new job of a record, to give it to the dispatcher.
         withdrawn: Called with each such job that has an id, when it leaves.
         epoch_ms: Returns the Unix milliseconds at which the monotonic clock was 0.
@@ -62,11 +63,13 @@ class OpenPacks:
         changed: Callable[[GroupJob], None],
         finish: Callable[[ContentId, float], None],
         ids: JobIds,
+        has_run: Callable[[GroupJob, FinishedIds, float], None],
         offer: Callable[[GroupJob, float], None],
         withdrawn: Callable[[GroupJob], None],
         epoch_ms: Callable[[], int],
     ) -> None:
         self._ids = ids
+        self._has_run = has_run
         self._offer = offer
         self._withdrawn = withdrawn
         self._dispatcher = dispatcher
@@ -121,7 +124,7 @@ class OpenPacks:
             self._dispatcher.divide(run, records)
 
     def id_of(self, record_id: ContentId) -> tuple[GroupJob, JobId] | None:
-        """Return the pack and the id of an unfinished record that has one."""
+        """Return the pack and the id of an unfinished record, unless that id is unique."""
         if (found := self._find(record_id)) is None:
             return None
         pack, index = found
@@ -151,23 +154,39 @@ class OpenPacks:
             pack.keep(stored)
             self._count_bytes(pack)
 
-    def take_ids(self, pack: PackOfJobs, records: Mapping[int, JobMetadata]) -> None:
+    def take_ids(self, pack: PackOfJobs, ids: PackIds) -> None:
         """Take the ids of a pack's records, once `take` has had its payload."""
-        for index in records.keys() & set(indexes_of(pack.unfinished)):
-            pack.ids[index] = self._ids.add_record(records[index])
+        self.watch_ids(ids.keys.values())
+        self._ids.add_pack(pack, ids, watched=self._dispatcher.was_named(pack.job))
         self._count_bytes(pack)
+
+    def watch_ids(self, keys: Collection[bytes]) -> None:
+        """Learn that other jobs have these ids; a record's job is then the first of its id."""
+        found = self._ids.watch(keys)
+        self.single_out(id_of_job(pack.job.content_id, index) for pack, index in found)
+        for pack, index in found:
+            if (job := pack.jobs.get(index)) is not None:
+                self._ids.add(job, pack.ids[index].job_id)
+                job.is_first = True
+
+    def drop_repeats(self, pack: PackOfJobs) -> None:
+        """Finish the records of a pack that is not open whose ids have run."""
+        repeats = bits_of(index for index, record in pack.ids.items() if record.is_finished)
+        self._ids.duplicates += repeats.bit_count()
+        self._ids.remove_records(pack, repeats)
+        pack.keep(~repeats)
 
     def _count_bytes(self, pack: PackOfJobs) -> None:
         message = pack.job.message
         self.size_bytes -= pack.size_bytes
-        pack.size_bytes = len(message.blob or message.excerpt) + RECORD_ID_BYTES * len(pack.ids)
+        ids_bytes = RECORD_ID_BYTES * (len(pack.ids) + len(pack.unique_ids))
+        pack.size_bytes = len(message.blob or message.excerpt) + ids_bytes
         self.size_bytes += pack.size_bytes
 
     def discard(self, pack: PackOfJobs, now: float) -> None:
         """Forget a pack and the jobs of its records."""
         self.shut(pack, now)
-        for record in pack.ids.values():
-            self._ids.remove_record(record)
+        self._ids.remove_records(pack, pack.unfinished)
         del self._packs[pack.job.content_id[INDEX_BYTES:]]
         self.size_bytes -= pack.size_bytes
         pack.job.pack = None  # or only the garbage collector would free its payload
@@ -376,7 +395,13 @@ class OpenPacks:
 
     def _finish_records(self, pack: PackOfJobs, records: int, now: float) -> None:
         self.advanced[pack] = None
+        self.finish_unique_ids(pack, records, now)
         self._end(pack, records, now)
+
+    def finish_unique_ids(self, pack: PackOfJobs, records: int, now: float) -> None:
+        """Forget the ids of records that have run, and have the unique ones remembered."""
+        if keys := self._ids.remove_records(pack, records):
+            self._has_run(pack.job, FinishedIds(pack.job.content_id, pack.sent_ms, keys), now)
 
     def _end(self, pack: PackOfJobs, records: int, now: float) -> None:
         records &= pack.unfinished
@@ -384,7 +409,9 @@ class OpenPacks:
         pack.unmade &= pack.unfinished
         for run in [each for each in pack.runs if each.run & records]:
             self._dispatcher.shorten(run, records, now)
-        if pack.jobs or pack.attempts or pack.states or pack.ids:
+        if pack.ids or pack.unique_ids:
+            self._ids.remove_records(pack, records)
+        if pack.jobs or pack.attempts or pack.states:
             for index in indexes_of(records):
                 self._forget(pack, index, now)
         if not pack.free:
@@ -396,8 +423,6 @@ class OpenPacks:
             self._dispatcher.reopen(pack.job)
 
     def _forget(self, pack: PackOfJobs, index: int, now: float) -> None:
-        if (record := pack.ids.pop(index, None)) is not None:
-            self._ids.remove_record(record)
         if (job := pack.jobs.pop(index, None)) is not None:
             self._remove(job, now)
         pack.attempts.pop(index, None)

@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -164,6 +164,10 @@ class PackOfJobs:
     """Like ``states``, of records that have no job."""
     states: dict[int, SavedJob] = field(default_factory=dict)
     ids: dict[int, RecordId] = field(default_factory=dict)
+    """Of the records that have a copy, or may have one; `JobIds` changes this and the next two."""
+    unique_ids: dict[int, bytes] = field(default_factory=dict)
+    """The keys of the ids of all others."""
+    sent_ms: int = 0
     size_bytes: int = 0
 
     def __post_init__(self) -> None:
@@ -308,6 +312,11 @@ class Delivery(NamedTuple):
     def content_id(self) -> ContentId:
         """The id by which the member reports it, unless it is a run."""
         return id_of_job(self.message.header.content_id, self.record)
+
+    @property
+    def indexes(self) -> Sequence[int]:
+        """The records that it delivers; none for a whole message."""
+        return () if self.record is None else indexes_of(self.run) or [self.record]
 
     def singles(self) -> list[Delivery]:
         """Return itself, or a delivery for each record of a run; the first has the payload."""

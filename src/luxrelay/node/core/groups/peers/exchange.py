@@ -26,6 +26,7 @@ from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
 from luxrelay.node.core.groups.values import (
     ID_KEY_BYTES,
+    RECORD_IDS_MAX,
     TIME_MS_MAX,
     Deleted,
     FinishedMessage,
@@ -36,6 +37,7 @@ from luxrelay.node.core.groups.values import (
     JobId,
     LostJobs,
     LostPeriod,
+    RecordIds,
     RetriedRange,
     Totals,
 )
@@ -58,6 +60,7 @@ RETRIED_MAX: Final = 8192
 """Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288
 """Marks of deleted lanes in a frame; the latest are sent."""
+_RECORD_IDS_BYTES: Final = range(ID_KEY_BYTES, ID_KEY_BYTES * RECORD_IDS_MAX + 1, ID_KEY_BYTES)
 _NUMBER_MAX: Final = 2**53
 _REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
 
@@ -138,9 +141,9 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
                 if each.job_id is not None
             ],
             record_ids=[
-                pb.GroupJobId(pack_id=x.content_id, key=x.job_id.key, sent_ms=x.job_id.sent_ms)
+                pb.GroupJobId(pack_id=x.content_id, key=x.records.keys, sent_ms=x.records.sent_ms)
                 for x in lane.records
-                if x.job_id is not None
+                if x.records is not None
             ],
             newest_ms=lane.newest_ms,
             deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
@@ -295,10 +298,9 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
         len(name) == NAMESPACE_BYTES
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
-        and all(
-            len(x.key) == ID_KEY_BYTES and x.sent_ms <= TIME_MS_MAX
-            for x in (*lane.ids, *lane.record_ids)
-        )
+        and all(each.sent_ms <= TIME_MS_MAX for each in (*lane.ids, *lane.record_ids))
+        and all(len(each.key) == ID_KEY_BYTES for each in lane.ids)
+        and all(len(each.key) in _RECORD_IDS_BYTES for each in lane.record_ids)
         and all(len(each.pack_id) == HASH_BYTES for each in lane.record_ids)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
         and len(numbers) == 3 * len(runs) <= 3 * RELEASED_MAX
@@ -316,7 +318,7 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
     word, jobs = deleted if gone.seq or runs else None, _to_ranges(lane.deleted_jobs)
     records = [
-        FinishedMessage(name, 0, ContentId(x.pack_id), JobId(x.key, x.sent_ms), is_record=True)
+        FinishedMessage(name, 0, ContentId(x.pack_id), None, RecordIds(x.key, x.sent_ms))
         for x in lane.record_ids
     ]
     return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or (), records or ())

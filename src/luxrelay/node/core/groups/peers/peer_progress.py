@@ -18,9 +18,12 @@ from luxrelay.node.core.groups.peers.exchange import RANGES_MAX, RELEASED_MAX, L
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import (
     Deleted,
+    FinishedIds,
     FinishedMessage,
+    JobId,
     Known,
     LostJobs,
+    Slot,
     StoredSlots,
 )
 from luxrelay.node.core.groups.waiting.driver import WaitingDriver
@@ -124,10 +127,7 @@ class PeerProgress:
         for seq, own in found.items():
             if inside(finished, seq) and seq <= (cut or seq):
                 for content_id in (each for each in own if each not in unsure):
-                    more = iter(ids.get(content_id, ()))
-                    first = next(more, None)
-                    contents.append(FinishedMessage(name, seq, content_id, first))
-                    contents += (FinishedMessage(name, seq, content_id, x, True) for x in more)
+                    contents += _named((name, seq), content_id, ids.get(content_id))
         return contents, cut or (max(found) if len(found) >= limit else 0)
 
     async def merge(self, offers: Sequence[LaneOffer]) -> list[LaneOffer]:
@@ -309,3 +309,11 @@ class PeerProgress:
                 for answer, offer in zip(answers, offers, strict=True)
                 if len(offer.contents) >= _DELETED_SLOTS_MAX
             ]
+
+
+def _named(slot: Slot, content_id: ContentId, ids: FinishedIds | None) -> list[FinishedMessage]:
+    """Return a finished message, with the ids for which it or its records have run."""
+    if ids is None:
+        return [FinishedMessage(*slot, content_id)]
+    whole = FinishedMessage(*slot, content_id, JobId(ids.keys[0], ids.sent_ms))
+    return [whole, *FinishedMessage.of_records(slot, ids._replace(keys=ids.keys[1:]))]

@@ -2,7 +2,7 @@
 
 import sys
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -23,12 +23,13 @@ from luxrelay.node.core.groups.lanes.lane_reader import READ_MAX
 from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import (
+    RECORD_IDS_MAX,
+    FinishedIds,
     GroupPage,
     GroupRead,
     GroupRecord,
     GroupTurn,
     JobFailure,
-    JobId,
     JobMetadata,
     SavedPack,
     Slot,
@@ -37,6 +38,8 @@ from luxrelay.node.core.groups.values import (
     packs_in,
 )
 from luxrelay.node.core.groups.waiting.finished_slots import FinishedSlots
+from luxrelay.node.core.groups.waiting.id_keeper import IdKeeper
+from luxrelay.node.core.groups.waiting.id_room import IdRoom
 from luxrelay.node.core.groups.waiting.ids import metadata_of, since_ms
 from luxrelay.node.core.groups.waiting.jobs import by_lane
 from luxrelay.node.core.groups.waiting.record_ids import RECORD_ID_BYTES, most_ids, record_ids_of
@@ -50,7 +53,7 @@ from luxrelay.node.store import NamespaceHead, StoredMessage
 TAKEN_MAX: Final = 2048
 """Rows of a lane that one step takes because they have expired, or a peer has finished them."""
 FORGOTTEN_MAX: Final = 8192
-"""Ids that are deleted in one transaction, for which saves wait."""
+"""Finished slots that are deleted in one transaction, for which saves wait."""
 GAPS_MAX: Final = 65_536
 """Gaps after which a check for expired rows leaves the rest to the next one."""
 READ_IDS_MAX: Final = 32_768
@@ -82,6 +85,7 @@ class WaitingDriver:
         record: Returns the group's.
         warn: Logs what the disk refuses.
         is_queue: The topic is a queue for this group.
+        room: What it shares with other groups for its finished ids.
 
     """
 
@@ -96,6 +100,7 @@ class WaitingDriver:
         record: Callable[[], GroupRecord],
         warn: WaitingLog,
         is_queue: bool,
+        room: IdRoom,
     ) -> None:
         self._record, self._is_queue = record, is_queue
         self._parts, self._work, self._state, self._warn = parts, work, state, warn
@@ -108,6 +113,8 @@ class WaitingDriver:
         """The table that the group's file names; None between a new one and the next save."""
         self._retry_at = 0.0
         self.census = JobCensus(state, parts.store, lambda: self.table)
+        self.ids = IdKeeper(parts, state, lambda: self.table, room)
+        self._warned_ms = 0
         self.finished = FinishedSlots(lambda: self.table, parts.clock_ms())
         """Stays empty unless the topic is a queue for this group, and the relay has peers."""
 
@@ -119,6 +126,8 @@ class WaitingDriver:
             return self._recover
         if trio.current_time() < self._retry_at:
             return None
+        if self.ids.is_urgent:
+            return self._tidy_ids
         if self._state.waiting.has_surplus:
             return self._move_out
         due_ms = self.table.next_due_ms
@@ -139,6 +148,12 @@ class WaitingDriver:
             self._retry_at = trio.current_time() + _RETRY_S
             self._warn("the table of a group's waiting jobs cannot be used", why=error.strerror)
             return None
+
+    async def _tidy_ids(self) -> Sequence[Gap]:
+        self._state.jobs.ids.forget_saved()
+        await self._try(self.ids.tidy)
+        self.ids.check()
+        return ()
 
     async def _move_out(self) -> Sequence[Gap]:
         waiting, number = self._state.waiting, self._version.number + 1
@@ -266,19 +281,11 @@ class WaitingDriver:
                 message, per_sender=per_sender, group=record.name, cluster=cluster
             )
             if metadata is not None:
-                with suppress(OSError):  # a repeated job is better than a group that stands still
-                    metadata = self.table.look_up(metadata, self._state.jobs.ids.window_ms)
-                found[message.header.content_id] = metadata
+                found[message.header.content_id] = metadata = self.ids.look_up(metadata)
             if ids := record_ids_of(message, per_sender=per_sender):
                 own = metadata or JobMetadata(None)
-                found[message.header.content_id] = own._replace(records=self._of_records(ids))
+                found[message.header.content_id] = self.ids.look_up_records(own, ids)
         return found
-
-    def _of_records(self, ids: Mapping[int, JobId]) -> dict[int, JobMetadata]:
-        try:
-            return self.table.look_up_records(ids, self._state.jobs.ids.window_ms)
-        except OSError:  # as for a message
-            return {index: JobMetadata(job_id) for index, job_id in ids.items()}
 
     # Peers.
 
@@ -341,15 +348,15 @@ class WaitingDriver:
 
     async def describe(
         self, name: NamespaceId, slots: Mapping[int, Sequence[ContentId]], ids_max: int
-    ) -> tuple[SeqRanges, Mapping[ContentId, Collection[JobId]], int]:
+    ) -> tuple[SeqRanges, Mapping[ContentId, FinishedIds], int]:
         """Return which of some slots may have rows, and the ids for which their contents ran.
 
-        The third value is the slot at which ``ids_max`` has ended the search, or else 0.
+        The third value is the slot at which ``ids_max`` `RecordIds` have ended the search, or 0.
         """
         lane, table = self._state.lanes[name], self.table
-        ids = defaultdict[ContentId, set[JobId]](set)
-        for job_id, content_id in self._state.jobs.ids.unsaved.items():
-            ids[content_id].add(job_id)
+        unsaved, ids = defaultdict[ContentId, list[FinishedIds]](list), {}
+        for each in self._state.jobs.ids.unsaved.values():
+            unsaved[each.content_id].append(each)
         asked = within(of_seqs(slots), *lane.on_disk.span) if table.exists else ()
 
         def read() -> tuple[SeqRanges, int]:
@@ -357,9 +364,12 @@ class WaitingDriver:
             count = 0
             for seq, contents in slots.items():
                 for content_id in contents:
+                    own = unsaved[content_id]
                     with suppress(OSError):
-                        ids[content_id].update(table.ids_of(content_id))
-                    count += len(ids[content_id])
+                        own += table.ids.of_message(content_id)
+                    if keys := sorted({key for each in own for key in each.keys}):
+                        ids[content_id] = own[0]._replace(keys=keys)
+                        count += 2 + len(keys) // RECORD_IDS_MAX
                 if count >= ids_max:
                     return rows, seq
             return rows, 0
@@ -374,8 +384,12 @@ class WaitingDriver:
         """Give up the rows whose messages have left the store, and old ids; return the gaps."""
         heads, gaps = dict[NamespaceId, NamespaceHead](), list[Gap]()
         self._state.jobs.ids.forget_saved()
+        if self.ids.unsure_at_ms != self._warned_ms:
+            self._warned_ms = self.ids.unsure_at_ms
+            self._warn("a group has no room for the ids of a whole window; repeats may run again")
+        if self.ids.check() and self.table.exists:
+            await self._try(self.ids.tidy)
         if self.table.exists:
-            await self._try(self._forget_ids)
             while len(gaps) < GAPS_MAX and (
                 rows := self._account(await self._try(partial(self._take_gone, heads)))
             ):
@@ -410,23 +424,6 @@ class WaitingDriver:
                 slots += self.table.slots(name, gone, TAKEN_MAX)
         return self._take(slots)
 
-    def _forget_ids(self) -> None:
-        """Delete the ids that are a window older than every job that may still be read."""
-        store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
-        # A second window is for the copies that a catch-up brings late.
-        before_ms = now_ms - 2 * state.jobs.ids.window_ms
-        if (oldest_ms := self.table.oldest_id_ms()) is None or oldest_ms >= before_ms:
-            return
-        now = state.jobs.time_of(now_ms)
-        oldest = self.census.oldest_read(now, now_ms)
-        # A group reads the oldest messages first, but only while it has members.
-        if oldest is None or not state.dispatcher.members:
-            oldest = self.census.count(reading.heads_of(store, self._topic), now, now_ms).oldest
-        if oldest is not None:
-            before_ms -= max(0, now_ms - oldest.header.timestamp)
-        while self.table.forget_ids(before_ms, FORGOTTEN_MAX) == FORGOTTEN_MAX:
-            pass
-
     # Saving.
 
     def saved_seqs(self, name: NamespaceId, first: int, last: int, limit: int) -> list[int] | None:
@@ -449,7 +446,7 @@ class WaitingDriver:
 
         def before() -> None:
             if is_due:
-                table.sync(unsaved, saved, finished, self._parts.clock_ms())
+                table.sync(unsaved.values(), saved, finished, self._parts.clock_ms())
 
         def after() -> None:
             ids.saved(unsaved)

@@ -8,24 +8,36 @@ when a job with their id was acknowledged or made a dead letter, here or at a pe
 lost instead, one of them takes its place. So no id ends without a run, even if two relays choose
 different firsts and exchange their progress.
 
-A record of a pack becomes a job only when a member has room for it. Until then it has a `RecordId`,
-which learns of the end of its id, since the table is not asked a second time.
+A record of a pack becomes a job only when a member has room for it, and the table is not asked a
+second time. Nearly every id is *unique*: no other job has it, so it is only a key here, and its
+record may be in a run. Any other has a `RecordId`, which learns of the end of its id. A unique one
+gets that as soon as a copy appears; see `watch`.
 """
 
-from collections import OrderedDict
-from collections.abc import Container, Iterable
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Container, Iterable, Sequence
 from hashlib import blake2b
+from itertools import count, repeat
 from typing import Final
 
-from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.envelope import MARKER, read_envelope
+from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import delay_of
-from luxrelay.node.core.groups.jobs.records import GroupJob, RecordId, sent_ms
-from luxrelay.node.core.groups.values import ID_KEY_BYTES, TIME_MS_MAX, JobId, JobMetadata
+from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, RecordId, sent_ms
+from luxrelay.node.core.groups.values import (
+    ID_KEY_BYTES,
+    TIME_MS_MAX,
+    FinishedIds,
+    JobId,
+    JobMetadata,
+    PackIds,
+)
+from luxrelay.node.core.groups.waiting.id_set import IdSet
 from luxrelay.node.store import StoredMessage
 
-UNSAVED_MAX: Final = 65_536
-"""Finished ids that wait for a disk that refuses them; a further one makes the oldest run again."""
+UNSAVED_MAX: Final = 262_144
+"""Finished ids that wait for a disk that refuses them; beyond it the oldest count as evicted."""
 
 
 def metadata_of(
@@ -53,10 +65,20 @@ def metadata_of(
 
 
 def job_id_of(text: str, header: MsgHeader, *, per_sender: bool) -> JobId:
-    """Return how a group knows the id of a message, or of one of its records."""
+    """Return how a group knows the id of a message."""
+    (key,) = id_keys([text], header, per_sender=per_sender)
+    return JobId(key, min(header.timestamp, TIME_MS_MAX))
+
+
+def id_keys(texts: Iterable[str], header: MsgHeader, *, per_sender: bool) -> list[bytes]:
+    """Return `JobId.key` for the ids of a message or its records."""
     scope = header.sender_address if per_sender else b""
-    digest = blake2b(text.encode(), digest_size=ID_KEY_BYTES, key=scope)
-    return JobId(digest.digest(), min(header.timestamp, TIME_MS_MAX))
+    empty, keys = blake2b(digest_size=ID_KEY_BYTES, key=scope), []
+    for text in texts:
+        digest = empty.copy()  # cheaper than a new one
+        digest.update(text.encode())
+        keys.append(digest.digest())
+    return keys
 
 
 def since_ms(message: StoredMessage, now_ms: int) -> int:
@@ -72,10 +94,16 @@ class JobIds:
         self.window_ms = window_ms
         self._jobs: dict[bytes, dict[GroupJob, JobId]] = {}
         self._records: dict[bytes, dict[RecordId, None]] = {}
-        self._finished: dict[bytes, dict[JobId, None]] = {}
-        self.unsaved: OrderedDict[JobId, ContentId] = OrderedDict()
-        """Each with the message that has run."""
-        self._saved: list[JobId] = []
+        self._unique: dict[bytes, tuple[PackOfJobs, int]] = {}
+        self._finished = IdSet()
+        self.unsaved = OrderedDict[int, FinishedIds]()
+        """By rising numbers."""
+        self._numbers = count()
+        self._unsaved_keys = 0
+        self._has_saved = False
+        """`_finished` has more than `unsaved`."""
+        self.dropped_ms = 0
+        """The latest timestamp of an id that has left `unsaved` for lack of room."""
         self.duplicates = 0
         """Copies that were finished without a delivery."""
 
@@ -90,19 +118,49 @@ class JobIds:
         if not same:
             del self._jobs[job_id.key]
 
-    def add_record(self, metadata: JobMetadata) -> RecordId:
-        """Learn of an unfinished record with an id."""
-        assert metadata.job_id is not None
-        is_finished = metadata.is_finished or self.is_finished(metadata.job_id)
-        record = RecordId(metadata.job_id, is_finished, metadata.first_due_ms)
-        self._records.setdefault(metadata.job_id.key, {})[record] = None
-        return record
+    def add_pack(self, pack: PackOfJobs, ids: PackIds, *, watched: bool) -> None:
+        """Learn the ids of a pack's unfinished records; `watch` must have had their keys.
 
-    def remove_record(self, record: RecordId) -> None:
-        """Forget a record."""
-        del (same := self._records[record.job_id.key])[record]
-        if not same:
-            del self._records[record.job_id.key]
+        With ``watched`` none of them counts as unique.
+        """
+        keys = {x: ids.keys[x] for x in indexes_of(pack.unfinished) if x in ids.keys}
+        own = set(keys.values())
+        finished = self.finished_among(own, ids)
+        shared = own if watched else finished | ids.first_due_ms.keys()
+        shared |= (self._jobs.keys() & own) | (self._records.keys() & own)
+        if len(own) < len(keys):
+            shared.update(key for key, times in Counter(keys.values()).items() if times > 1)
+        for index in [x for x, key in keys.items() if key in shared] if shared else ():
+            key = keys.pop(index)
+            record = RecordId(JobId(key, ids.sent_ms), key in finished, ids.first_due_ms.get(key))
+            self._add_record(pack, index, record)
+        pack.unique_ids, pack.sent_ms = keys, ids.sent_ms
+        self._unique.update(zip(keys.values(), zip(repeat(pack), keys), strict=True))
+
+    def _add_record(self, pack: PackOfJobs, index: int, record: RecordId) -> None:
+        pack.ids[index] = record
+        self._records.setdefault(record.job_id.key, {})[record] = None
+
+    def watch(self, keys: Collection[bytes]) -> list[tuple[PackOfJobs, int]]:
+        """Give the records whose ids are no longer unique a `RecordId`, and return them."""
+        found = [self._unique.pop(key) for key in self._unique.keys() & keys]
+        for pack, index in found:
+            job_id = JobId(pack.unique_ids.pop(index), pack.sent_ms)
+            self._add_record(pack, index, RecordId(job_id, is_finished=False, first_due_ms=None))
+        return found
+
+    def remove_records(self, pack: PackOfJobs, records: int) -> list[bytes]:
+        """Forget the ids of some records; return the keys of the unique ones."""
+        indexes = indexes_of(records) if pack.ids or pack.unique_ids else ()
+        for index in pack.ids.keys() & indexes if pack.ids else ():
+            record = pack.ids.pop(index)
+            del (same := self._records[record.job_id.key])[record]
+            if not same:
+                del self._records[record.job_id.key]
+        keys = list(filter(None, map(pack.unique_ids.pop, indexes, repeat(None))))
+        for key in keys:
+            del self._unique[key]
+        return keys
 
     def has_older_record(self, job_id: JobId) -> bool:
         """Return whether an earlier record is the same as a job with this id."""
@@ -113,10 +171,13 @@ class JobIds:
         """Forget all jobs; the finished ids stay."""
         self._jobs.clear()
         self._records.clear()
+        self._unique.clear()
 
     def forget_finished(self) -> None:
         """Forget the finished ids."""
-        self._finished, self.unsaved, self._saved = {}, OrderedDict(), []
+        self._finished = IdSet()
+        self.unsaved.clear()
+        self._unsaved_keys = self.dropped_ms = 0
 
     def copies(self, job_id: JobId) -> list[GroupJob]:
         """Return the jobs that are the same as one with this id."""
@@ -128,25 +189,41 @@ class JobIds:
 
     def is_finished(self, job_id: JobId) -> bool:
         """Return whether a copy was finished lately."""
-        return any(self._is_near(job_id, x) for x in self._finished.get(job_id.key, ()))
+        return bool(self._finished.near([job_id.key], job_id.sent_ms, self.window_ms))
 
-    def finish(self, job_id: JobId, content_id: ContentId) -> None:
-        """Remember that a job was acknowledged or made a dead letter."""
-        self._finished.setdefault(job_id.key, {})[job_id] = None
-        for record in self._records.get(job_id.key, ()):
-            record.is_finished |= self._is_near(job_id, record.job_id)
-        self.unsaved[job_id] = content_id
-        if len(self.unsaved) > UNSAVED_MAX:
-            self.saved([next(iter(self.unsaved))])
+    def finished_among(self, keys: set[bytes], ids: PackIds) -> set[bytes]:
+        """Return which of a pack's ids have run, lately or by the table."""
+        lately = self._finished.near(keys, ids.sent_ms, self.window_ms)
+        return lately | keys.intersection(ids.finished)
 
-    def saved(self, ids: Iterable[JobId]) -> None:
-        """Learn that the table has these ids."""
-        self._saved += [each for each in ids if self.unsaved.pop(each, None) is not None]
+    def finish(self, ids: FinishedIds) -> Sequence[JobId]:
+        """Remember ids whose jobs were acknowledged or made dead letters.
+
+        `watch` must have had their keys. Returns those that a job in memory has.
+        """
+        _, sent, keys = ids
+        self._finished.add(keys, sent)
+        for key in self._records.keys() & keys if self._records else ():
+            for record in self._records[key]:
+                record.is_finished |= self._is_near(JobId(key, sent), record.job_id)
+        self.unsaved[next(self._numbers)] = ids
+        self._unsaved_keys += len(keys)
+        while self._unsaved_keys > UNSAVED_MAX:
+            oldest = next(iter(self.unsaved))
+            self.dropped_ms = max(self.dropped_ms, self.unsaved[oldest].sent_ms)
+            self.saved([oldest])
+        return [JobId(key, sent) for key in self._jobs.keys() & keys] if self._jobs else ()
+
+    def saved(self, numbers: Iterable[int]) -> None:
+        """Learn that the table has these of `unsaved`."""
+        for ids in filter(None, map(self.unsaved.pop, numbers, repeat(None))):
+            self._unsaved_keys -= len(ids.keys)
+            self._has_saved = True
 
     def forget_saved(self) -> None:
         """Forget what the table has. No look-up may be under way, since it may have missed that."""
-        for each in self._saved:
-            (same := self._finished.get(each.key, {})).pop(each, None)
-            if not same:
-                self._finished.pop(each.key, None)
-        self._saved = []
+        if self._has_saved:
+            self._finished = IdSet()
+            self._has_saved = False
+            for _, sent, keys in self.unsaved.values():
+                self._finished.add(keys, sent)

@@ -3,11 +3,11 @@
 from typing import Final
 
 from luxrelay.bus.records.announcement import is_new_pack
-from luxrelay.bus.records.fields import decode_fields
+from luxrelay.bus.records.fields import decode_fields, id_and_key
 from luxrelay.bus.records.pack import excerpt_shape, pack_head
 from luxrelay.bus.records.stored_records import rows_by_index
-from luxrelay.node.core.groups.values import JobId
-from luxrelay.node.core.groups.waiting.ids import job_id_of
+from luxrelay.node.core.groups.values import TIME_MS_MAX, PackIds
+from luxrelay.node.core.groups.waiting.ids import id_keys
 from luxrelay.node.store import StoredMessage
 
 RECORD_ID_BYTES: Final = 512
@@ -25,11 +25,15 @@ def most_ids(message: StoredMessage) -> int:
     return head.records
 
 
-def record_ids_of(message: StoredMessage, *, per_sender: bool) -> dict[int, JobId]:
-    """Return the ids in a pack or an excerpt, by index."""
+def record_ids_of(message: StoredMessage, *, per_sender: bool) -> PackIds | None:
+    """Return the ids in a pack or an excerpt; None if it has none."""
     if not most_ids(message):
-        return {}
+        return None
     header = message.header
-    rows = rows_by_index(header, message.blob, message.excerpt)
-    texts = ((index, decode_fields(cell).id) for index, (_, cell) in rows.items() if cell)
-    return {index: job_id_of(text, header, per_sender=per_sender) for index, text in texts if text}
+    texts = {
+        index: text
+        for index, (_, cell) in rows_by_index(header, message.blob, message.excerpt).items()
+        if cell and (text := usual[0] if (usual := id_and_key(cell)) else decode_fields(cell).id)
+    }
+    keys = dict(zip(texts, id_keys(texts.values(), header, per_sender=per_sender), strict=True))
+    return PackIds(keys, min(header.timestamp, TIME_MS_MAX)) if keys else None

@@ -14,7 +14,7 @@ import json
 import os
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -27,13 +27,13 @@ from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.node.core.groups.storage.saved_jobs import pack_json, pack_of
 from luxrelay.node.core.groups.values import (
+    FinishedIds,
     FinishedMessage,
-    JobId,
-    JobMetadata,
     Slot,
     TableVersion,
     WaitingRow,
 )
+from luxrelay.node.core.groups.waiting.id_table import IdTable
 
 CACHE_KIB: Final = 1024
 """All that a table keeps in memory, however many rows it has."""
@@ -56,9 +56,6 @@ _SCHEMA: Final = (
     "CREATE INDEX by_age ON jobs (since_ms) WHERE taken = 0 AND since_ms > 0",
     "CREATE INDEX by_id ON jobs (id_key, is_copy) WHERE id_key IS NOT NULL",
     "CREATE INDEX by_taken ON jobs (taken) WHERE taken > 0",
-    "CREATE TABLE ids (id_key, sent_ms, content_id, PRIMARY KEY (id_key, sent_ms)) WITHOUT ROWID",
-    "CREATE INDEX ids_by_content ON ids (content_id)",
-    "CREATE INDEX ids_by_age ON ids (sent_ms)",
     # The rowids are in the order of arrival.
     "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
 )
@@ -76,9 +73,6 @@ _ROWS: Final = (
     " WHERE taken = 0 AND "
 )
 _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? ORDER BY slot "
-_WAKE_COPIES: Final = (
-    "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE id_key = ? AND is_copy = 1 AND due_ms > 0"
-)
 _SURPLUS: Final = (
     " FROM finished WHERE rowid"
     " BETWEEN (SELECT min(rowid) FROM finished) + ? AND (SELECT max(rowid) FROM finished) - ?"
@@ -87,7 +81,6 @@ _WIDEN_DROPPED: Final = (
     "INSERT INTO dropped VALUES (?1, ?2, ?2, ?3) ON CONFLICT (lane)"
     " DO UPDATE SET low = min(low, ?2), high = max(high, ?2), at_ms = ?3"
 )
-_NEAR: Final = "id_key = ?1 AND sent_ms > ?2 - ?3 AND sent_ms < ?2 + ?3"
 
 
 class WaitingTable:
@@ -108,6 +101,7 @@ class WaitingTable:
         """It is of no further use, and the group needs a new one."""
         self.next_due_ms: int | None = 0 if exists else None
         """When the first row is due; None without one, and 0 until the table is opened."""
+        self.ids = IdTable(lambda: self.exists, self._using, self._changing)
 
     # Waiting jobs.
 
@@ -178,6 +172,12 @@ class WaitingTable:
         found = self._select(_ROWS + query, now_ms)
         return _row(found[0]) if found else None
 
+    def first_since(self, time_ms: int) -> int | None:
+        """Return the lowest ``since_ms`` of a row from a time on."""
+        query = "SELECT since_ms FROM jobs WHERE taken = 0 AND since_ms > 0 AND since_ms >= ?"
+        found = self._select(query + " ORDER BY since_ms LIMIT 1", time_ms)
+        return found[0][0] if found else None
+
     def count_delayed(self, now_ms: int) -> int:
         """Return how many jobs are not due; a row never read has its delay in ``since_ms``."""
         query = "SELECT sum(records) FROM jobs WHERE taken = 0 AND max(due_ms, since_ms) > ?"
@@ -187,52 +187,6 @@ class WaitingTable:
         """Return how many records the rows have beyond one each."""
         query = "SELECT sum(records - 1) FROM jobs WHERE taken = 0 AND pack IS NOT NULL"
         return sum(count or 0 for (count,) in self._select(query))
-
-    # Ids.
-
-    def look_up(self, metadata: JobMetadata, window_ms: int) -> JobMetadata:
-        """Return the metadata of a message with what the table has of its id."""
-        if metadata.job_id is None:
-            return metadata
-        near = *metadata.job_id, window_ms
-        if self._select("SELECT 1 FROM ids WHERE " + _NEAR, *near):  # noqa: S608  constants
-            return metadata._replace(is_finished=True)
-        query = "SELECT due_ms FROM jobs INDEXED BY by_id WHERE taken = 0 AND is_copy = 0 AND "
-        found = self._select(query + _NEAR, *near)
-        return metadata._replace(first_due_ms=found[0][0]) if found else metadata
-
-    def look_up_records(self, ids: Mapping[int, JobId], window_ms: int) -> dict[int, JobMetadata]:
-        """Return the metadata of a pack's records, which have one timestamp, as `look_up` does."""
-        keys = [each.key for each in ids.values()]
-        values = next(iter(ids.values())).sent_ms, window_ms, *keys
-        near = (
-            f"sent_ms > ?1 - ?2 AND sent_ms < ?1 + ?2 AND id_key IN ({','.join('?' * len(keys))})"
-        )
-        finished = {key for (key,) in self._select(f"SELECT id_key FROM ids WHERE {near}", *values)}  # noqa: S608
-        query = "SELECT id_key, due_ms FROM jobs INDEXED BY by_id WHERE taken = 0 AND is_copy = 0"
-        due_ms = dict(self._select(f"{query} AND id_key IS NOT NULL AND {near}", *values))
-        return {
-            at: JobMetadata(x, 0, x.key in finished, due_ms.get(x.key)) for at, x in ids.items()
-        }
-
-    def ids_of(self, content_id: ContentId) -> list[JobId]:
-        """Return the ids for which a message, or its records, have run."""
-        query = "SELECT id_key, sent_ms FROM ids WHERE content_id = ?"
-        return list(map(JobId._make, self._select(query, content_id)))
-
-    def oldest_id_ms(self) -> int | None:
-        """Return the lowest timestamp of a finished id."""
-        found = self._select("SELECT sent_ms FROM ids ORDER BY sent_ms LIMIT 1")
-        return found[0][0] if found else None
-
-    def forget_ids(self, before_ms: int, limit: int) -> int:
-        """Delete some finished ids that are dated before a time; return how many."""
-        query = (
-            "DELETE FROM ids WHERE (id_key, sent_ms) IN"
-            " (SELECT id_key, sent_ms FROM ids WHERE sent_ms < ? LIMIT ?)"
-        )
-        with self._changing() as database:
-            return database.execute(query, (before_ms, limit)).rowcount
 
     # Finished slots.
 
@@ -271,7 +225,7 @@ class WaitingTable:
 
     def sync(
         self,
-        ids: Mapping[JobId, ContentId],
+        ids: Iterable[FinishedIds],
         saved: int,
         finished: Sequence[FinishedMessage] = (),
         now_ms: int = 0,
@@ -282,9 +236,7 @@ class WaitingTable:
                 slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished)
                 database.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
                 _drop_finished(database, now_ms)
-            rows = [(*job_id, content_id) for job_id, content_id in ids.items()]
-            database.executemany("INSERT OR IGNORE INTO ids VALUES (?, ?, ?)", rows)
-            database.executemany(_WAKE_COPIES, ((each.key,) for each in ids))
+            self.ids.add(database, ids, now_ms)
             database.execute("DELETE FROM jobs WHERE taken > 0 AND taken <= ?", [saved])
             # The counter changes a page, without which a commit would sync nothing.
             database.execute("UPDATE version SET oldest = ?, syncs = syncs + 1", [saved])
@@ -365,6 +317,7 @@ class WaitingTable:
                 ):
                     for statement in _PACK_COLUMNS:
                         database.execute(statement)
+                self.ids.open(database)
                 next_due_ms = _next_due_ms(database)
         except BaseException:
             database.close()

@@ -1,0 +1,149 @@
+"""`IdKeeper`: looks up a group's finished ids in its table, and decides how long they stay there.
+
+An id stays for two windows, and longer only while it is near the timestamp of a message that may
+yet be checked against it. A job that is stuck therefore keeps its own hours at most, and not all
+that follow.
+
+A backlog or a flood can still need more than the group's share of the relay's room. The oldest ids
+are then *evicted*, since a group that stood still would lose jobs instead. No repeat runs unawares:
+a job that could be a copy of an evicted id is delivered as a later attempt, and the relay warns.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from typing import Final
+
+from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
+from luxrelay.errors import StoreError
+from luxrelay.node.core.groups.lanes import reading
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.values import TIME_MS_MAX, JobMetadata, PackIds
+from luxrelay.node.core.groups.waiting import id_table
+from luxrelay.node.core.groups.waiting.id_room import IdRoom
+from luxrelay.node.core.groups.waiting.table import WaitingTable
+from luxrelay.node.core.parts import RelayParts
+
+_CHECKS_MAX: Final = 12
+"""Checks for expiry from one `IdKeeper.tidy` to the next, which make its batches larger."""
+_WINDOW_MS_PER_CHECK: Final = 300_000
+_FREED_PART: Final = 16
+"""An eviction frees this part of the share too, so that the next is not due at once."""
+_HOLES_MAX: Final = 64
+"""Unread ranges of a lane that are dated one by one; more count as one range."""
+
+
+class IdKeeper:
+    """Of one group, on the loop unless a method blocks; ``table`` returns the present one."""
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        state: GroupMachine,
+        table: Callable[[], WaitingTable],
+        room: IdRoom,
+    ) -> None:
+        self._parts, self._state, self._table, self._room = parts, state, table, room
+        self._window_ms = state.jobs.ids.window_ms
+        self._share_bytes = room.share_of(self, 0)
+        self._checks_left = 0
+        self.unsure_at_ms = 0
+        """When a job was last read whose id may have been evicted."""
+
+    def close(self) -> None:
+        """Give up its share of the room."""
+        self._room.leave(self)
+
+    # Look-ups, which block.
+
+    def look_up(self, metadata: JobMetadata) -> JobMetadata:
+        """Return the metadata of a message with what the table has of its id."""
+        if metadata.job_id is None:
+            return metadata
+        key, sent_ms = metadata.job_id
+        finished, due_ms = self._find([key], sent_ms)
+        if finished:
+            return metadata._replace(is_finished=True)
+        return metadata._replace(first_due_ms=due_ms.get(key), may_repeat=self._is_unsure(sent_ms))
+
+    def look_up_records(self, metadata: JobMetadata, ids: PackIds) -> JobMetadata:
+        """Return the metadata of a pack with the ids of its records, and what the table has."""
+        finished, due_ms = self._find(ids.keys.values(), ids.sent_ms)
+        records = ids._replace(finished=finished, first_due_ms=due_ms)
+        return metadata._replace(records=records, may_repeat=self._is_unsure(ids.sent_ms))
+
+    def _find(self, keys: Collection[bytes], sent_ms: int) -> tuple[set[bytes], dict[bytes, int]]:
+        with suppress(OSError):  # a repeated job is better than a group that stands still
+            return self._table().ids.look_up(keys, sent_ms, self._window_ms)
+        return set(), {}
+
+    def _is_unsure(self, sent_ms: int) -> bool:
+        evicted_ms = max(self._table().ids.evicted_ms, self._state.jobs.ids.dropped_ms)
+        if is_unsure := evicted_ms > max(0, sent_ms - self._window_ms):
+            self.unsure_at_ms = self._parts.clock_ms()
+        return is_unsure
+
+    # Upkeep.
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether `tidy` cannot wait for a check."""
+        ids = self._table().ids
+        return len(ids.unindexed) >= id_table.BATCH_MAX or ids.size_bytes > self._share_bytes
+
+    def check(self) -> bool:
+        """Renew the group's share; return whether `tidy` is due at this check for expiry."""
+        self._share_bytes = self._room.share_of(self, self._table().ids.size_bytes)
+        self._checks_left -= 1
+        return self._checks_left <= 0
+
+    def tidy(self) -> None:
+        """Index the latest ids, and delete the old ones and those without room; blocks."""
+        ids, now_ms = self._table().ids, self._parts.clock_ms()
+        self._checks_left = min(_CHECKS_MAX, self._window_ms // _WINDOW_MS_PER_CHECK)
+        ids.index()
+        # A second window is for the copies that a catch-up brings late. It also runs from the end
+        # of a job, since the copies of one that has waited long may wait as long.
+        margin_ms = 2 * self._window_ms
+        before_ms = now_ms - margin_ms
+        if (oldest_ms := ids.oldest_ms()) is not None and oldest_ms < before_ms:
+            times = self._unchecked_times(oldest_ms - margin_ms, now_ms)
+            try:
+                needed = union((first - margin_ms, last + margin_ms) for first, last in times)
+            except StoreError:  # a read of the jobs will report it
+                needed = [(oldest_ms, before_ms)]
+            if ids.expire(minus([(oldest_ms, before_ms)], needed), before_ms):
+                self._checks_left = 0
+        if (excess_bytes := ids.size_bytes - self._share_bytes) > 0:
+            ids.evict(excess_bytes + self._share_bytes // _FREED_PART)
+
+    def _unchecked_times(self, from_ms: int, now_ms: int) -> Iterator[tuple[int, int]]:
+        """Yield the spans of the timestamps of messages that may yet need finished ids."""
+        state = self._state
+        for job in list(state.jobs.values()):
+            # These have not been looked up, or would be found to be copies again after a restart.
+            if job.lacks_payload or job.is_void or job.is_copy or (job.pack and job.pack.ids):
+                yield job.message.timestamp, job.message.timestamp
+        while (first_ms := self._table().first_since(from_ms)) is not None and first_ms <= now_ms:
+            from_ms = first_ms + self._window_ms
+            yield first_ms, from_ms
+        for head in reading.heads_of(self._parts.store, topic_namespace(state.topic)):
+            if state.lag([head]):
+                lane = state.lanes.get(head.namespace_id)
+                holes = lane.progress.unread if lane else ()
+                holes = [(holes[0][0], holes[-1][1])] if len(holes) > _HOLES_MAX else holes
+                ahead = (lane.progress.position + 1 if lane else 1), head.latest_seq
+                unread = within([*holes, ahead], head.earliest_seq, head.latest_seq)
+                yield from self._times_of(head.namespace_id, unread, now_ms)
+
+    def _times_of(
+        self, name: NamespaceId, ranges: SeqRanges, now_ms: int
+    ) -> Iterator[tuple[int, int]]:
+        def first_ms(first: int, last: int) -> int | None:
+            found = reading.messages_in(self._parts.store, name, [(first, last)], now_ms, page=1)
+            return next((each.timestamp for each in found), None)
+
+        for first, last in ranges:
+            if (begin_ms := first_ms(first, last)) is not None:
+                end_ms = begin_ms if first == last else first_ms(last, last) or TIME_MS_MAX
+                yield min(begin_ms, end_ms), max(begin_ms, end_ms)
