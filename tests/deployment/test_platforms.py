@@ -130,8 +130,10 @@ def test_a_running_cluster_is_probed_and_changed(shell, platform):
     assert status(f"{second}:9642/healthz", "other.example") == "200"
     assert status(f"{second}:9642/status", "other.example") == "403"
 
-    create = quoted("luxrelay node token new --config relay-1/relay.toml --scope read reader")
-    shell.type(f"{create} --out reader.token")
+    create = quoted("luxrelay token new --scope read reader")
+    at = f"--gateway https://{second}:9643 --token-file app.token"
+    shell.type(f"{create} --out reader.token {at}")
+    shell.type(f"{quoted('luxrelay topic create /jobs/1/billing')} {at}")
     shell.type(quoted("luxrelay cluster renew --dir ."))
     shell.type(quoted(platform.apply))
     read = (

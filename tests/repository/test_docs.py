@@ -65,6 +65,7 @@ TYPED = {
     "docs/how-to/prove-a-period.md": "manual/test_period_guide.py",
     "docs/how-to/backup.md": "manual/test_docs_commands.py",
     "docs/how-to/deploy.md": "manual/test_docs_commands.py",
+    "docs/how-to/topics-and-tokens.md": "cluster/test_changes.py",
     "docs/how-to/containers.md": "../deployment/test_platforms.py",
     "docs/how-to/certificates.md": "health/test_certificates.py",
     "docs/how-to/monitor.md": "manual/test_docs_commands.py",

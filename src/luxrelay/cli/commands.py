@@ -32,6 +32,8 @@ _SECTIONS: Final = {
         Command("doctor", "node.doctor", "check this installation or a relay, and suggest fixes"),
     ),
     "For operators of relays": (
+        Command("topic", "topic.command", "create, change, describe and delete a cluster's topics"),
+        Command("token", "token", "create a token that works at every relay of a cluster"),
         Command("cluster", "cluster.command", "set up and change relays that replicate each other"),
         Command(
             "consortium",

@@ -24,7 +24,7 @@ _EXTRAS: Final = {
 """The requirement that provides each library, by its import name."""
 _POSIX_ONLY: Final = frozenset({"fcntl", "resource", "termios"})
 _OF_THE_NODE: Final = frozenset(
-    {"cluster", "consortium", "demo", "dev", "node", "sim", "store", "sync", "vectors"}
+    {"cluster", "consortium", "demo", "dev", "node", "sim", "store", "sync", "token", "vectors"}
 )
 """Commands that need the extra ``node``."""
 _WITHOUT_NODE: Final = {"archive": "luxrelay[delta]", "head": _SPARK, "query": _SPARK}

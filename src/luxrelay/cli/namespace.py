@@ -5,6 +5,7 @@ Source: LP-6410 §2; LP-6420 §2.2, §8.2; decision G35.
 
 import argparse
 import secrets
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict
 
@@ -144,7 +145,12 @@ def _follow(arguments: argparse.Namespace) -> int:
     namespace = None if arguments.topic else _hex_id(arguments.namespace, "--namespace")
     with _admin(arguments) as client:
         entry = client.follow(namespace, content_topic=arguments.topic or "", documents=documents)
+        in_cluster = client.described("/admin/v1/namespaces").get("inCluster")
     _print_followed(arguments, [entry])
+    if in_cluster:
+        words = "the other relays of the cluster do not follow it; `luxrelay topic create` adds a "
+        words += "topic at every relay, and `luxrelay cluster adopt` those that are followed"
+        print(f"luxrelay: {words}", file=sys.stderr)
     return 0
 
 
@@ -180,7 +186,7 @@ def _print_followed(arguments: argparse.Namespace, entries: Sequence[FollowedNam
             printable(each.content_topic),
             each.origin,
             # Only those that came with a call are counted; 0 would read as no policy.
-            "as configured" if each.origin == "file" else each.documents,
+            "as configured" if each.origin in {"file", "cluster"} else each.documents,
         )
         for each in entries
     ]

@@ -5,6 +5,7 @@ import sys
 from itertools import islice
 from typing import Final
 
+from luxrelay.base.settings.units import duration_text
 from luxrelay.base.times import utc_text
 from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
@@ -14,7 +15,15 @@ from luxrelay.client.io.failover import relays_of
 from luxrelay.client.io.probe import leave_impaired
 from luxrelay.client.wire import directory
 
-_HEADINGS: Final = ("topic", "messages", "bytes", "lanes", "last message (UTC)")
+_HEADINGS: Final = (
+    "topic",
+    "messages",
+    "bytes",
+    "lanes",
+    "retention",
+    "quota used",
+    "last message (UTC)",
+)
 
 
 def register(commands: SubParsers) -> None:
@@ -60,4 +69,6 @@ def _run(arguments: argparse.Namespace) -> int:
 def _row(topic: TopicInfo) -> tuple[object, ...]:
     last = utc_text(topic.last_timestamp) if topic.last_timestamp else "-"
     name = payload_line(topic.name.encode())
-    return name, topic.messages, topic.size_bytes, topic.lanes, last
+    retention = duration_text(topic.ttl_ms) if topic.ttl_ms else "-"
+    used = f"{100 * topic.used_bytes // topic.quota_bytes} %" if topic.quota_bytes else "-"
+    return name, topic.messages, topic.size_bytes, topic.lanes, retention, used, last

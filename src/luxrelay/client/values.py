@@ -193,7 +193,7 @@ class FollowedNamespace:
     content_topic: str
     """The topic from which the id is derived; empty if the relay knows only the id."""
     origin: str
-    """Who added it: ``file`` (configuration), ``call`` (operator) or ``demand`` (application)."""
+    """Who added it: ``file``, ``cluster``, ``call`` (operator) or ``demand`` (application)."""
     documents: int
     """Signed policies that came with it."""
 

@@ -14,9 +14,11 @@ from functools import partial
 import trio
 
 from luxrelay.bus import NamespaceId, SigningKey
+from luxrelay.gossip import PeerId
 from luxrelay.gossip.roles import NodeRole
 from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.certificates.in_use import Certificates
+from luxrelay.node.changes.keeper import ChangeKeeper
 from luxrelay.node.cluster.consortium.table import MemberTable
 from luxrelay.node.cluster.erasure.eraser import Eraser
 from luxrelay.node.cluster.erasure.lookup import OrderLookup
@@ -47,6 +49,7 @@ from luxrelay.node.core.resolved.notices import LossNotices
 from luxrelay.node.core.rounds import Rounds
 from luxrelay.node.core.seals.service import SealService
 from luxrelay.node.core.tables import TableService
+from luxrelay.node.core.topics.current import CurrentTopics
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.core.topics.pack_offer import PackOffer
@@ -85,7 +88,7 @@ from luxrelay.node.net.bans import steady_ms
 from luxrelay.node.net.driver import GossipDriver
 from luxrelay.node.net.host import RelayHost
 from luxrelay.node.net.reconcile import ReconcileStreams
-from luxrelay.node.parts.blobs import BlobSide, blob_side_of
+from luxrelay.node.parts.blobs import BlobSide, blob_side_of, blob_ttl_ms_of
 from luxrelay.node.parts.catch_up import (
     catch_up_context_of,
     catch_up_of,
@@ -93,6 +96,7 @@ from luxrelay.node.parts.catch_up import (
     displaced_sync_of,
     policy_streams_of,
 )
+from luxrelay.node.parts.changes import change_keeper_of
 from luxrelay.node.parts.consortium import consortium_of
 from luxrelay.node.parts.erasure import erasure_of, order_lookup_of
 from luxrelay.node.parts.foundation import BaseParts, base_of
@@ -150,6 +154,8 @@ class Parts:
     policies: CurrentPolicies
     policy_streams: PolicyStreams
     revocations: RevocationParts
+    changes: ChangeKeeper
+    topics: CurrentTopics
     eraser: Eraser
     erasure_orders: OrderLookup
     erasure_streams: ErasureStreams
@@ -206,6 +212,7 @@ def assemble(
     base = base_of(
         config, identity, store, policies, rng=rng, store_is_new=store_is_new, clock_ms=clock_ms
     )
+    changes = change_keeper_of(base)
     blobs, checks = blob_side_of(base), health_parts_of(base)
     seals, seal_streams = seals_of(base)
     progress, catch_up_due = catch_up_state_of(base), LoopWakeup()
@@ -225,7 +232,10 @@ def assemble(
         LoopSpread(driver, listed_peers(config)),
         GossipBlame(driver.app_score, steady_ms),
     )
-    replicas, policy_streams = replicas_of(base, ingest), policy_streams_of(base)
+    replicas, policy_streams = (
+        replicas_of(base, ingest, checks.peers.lacks),
+        policy_streams_of(base),
+    )
     notices = repair_notices_of(base, ingest)
     backlog = backlog_of(base, guards.rates, ingest.validator, notices)
     announcer = announcer_of(base, spread, blobs.topics, backlog)
@@ -242,7 +252,7 @@ def assemble(
         gossip=gossip_ingest,
         onward=onward,
         take_losses=displaced_sync.take_losses,
-        exchange_policies=policy_streams.before_messages,
+        exchange_policies=partial(_before_messages, changes, policy_streams),
     )
 
     # Catching up.
@@ -265,7 +275,7 @@ def assemble(
         announcer=announcer,
         only_copies=only_copies,
     )
-    revocations = RevocationParts(base)
+    revocations = RevocationParts(base, changes)
     subscriptions = subscriptions_of(base, ingest, feed)
     server = sync_server_of(
         base, client_ingest, subscriptions, replicas, blobs.uplink, sealer=seals.answer_in_thread
@@ -293,8 +303,10 @@ def assemble(
         rounds=rounds,
         repairer=repairer,
     )
-    eraser, erasure_streams = erasure_of(base, feed, refill, ingest, links.partners)
     tables, table_streams = tables_of(base, checks.fitness, refill)
+    eraser, erasure_streams = erasure_of(
+        base, feed, refill, ingest, links.partners, changes=changes.exchange
+    )
 
     parts = Parts(
         identity=identity,
@@ -323,6 +335,8 @@ def assemble(
         policy_streams=policy_streams,
         membership=base.membership,
         revocations=revocations,
+        changes=changes,
+        topics=base.topics,
         links=links,
         resolved=ResolvedKeeper(
             base.resolved, store, ingest, base.hosted, lambda: replicas.default_replicas
@@ -361,6 +375,11 @@ def assemble(
     return parts
 
 
+async def _before_messages(changes: ChangeKeeper, policies: PolicyStreams, peer: PeerId) -> None:
+    await changes.heard(peer)
+    await policies.before_messages(peer)
+
+
 def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
     return CommitFeed(
         trio.lowlevel.current_trio_token().run_sync_soon,
@@ -386,6 +405,9 @@ def _subscribe(parts: Parts) -> None:
     parts.ingest.commits.subscribe(parts.gossip_ingest.committed)
     parts.store.reopened.subscribe(parts.feed.store_reopened)
     parts.links.changed.subscribe(parts.catch_up_due.tell)
+    parts.changes.lengthened.subscribe(parts.links.compare_again)
+    wanted, topics = parts.blobs.wanted, parts.topics
+    topics.changed.subscribe(lambda: wanted.set_ttl(blob_ttl_ms_of(topics.config)))
     parts.displaced_sync.lost.subscribe(parts.feed.lost)
     parts.displaced_sync.lost.subscribe(lambda _: parts.links.server.changed(WorkKind.COMPARE))
 
@@ -397,6 +419,7 @@ def _add_health_checks(base: BaseParts, parts: Parts) -> None:
         parts.network.problems,
         parts.first.problems,
         parts.revocations.problems,
+        parts.changes.problems,
         lambda: provider_problems(provider) if provider else (),
         lambda: finality.problems() if finality else (),
         partial(parts.catch_up.loop.behind.problems, parts.load.is_high),

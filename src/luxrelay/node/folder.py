@@ -22,6 +22,7 @@ from luxrelay.bus.proofs.storage_receipt import peer_text
 from luxrelay.bus.topics.topic_names import TopicNames
 from luxrelay.errors import CATALOGUE, KeyFileError, NodeError
 from luxrelay.keyfile import create_key_file, read_or_create
+from luxrelay.node.changes.file import CHANGES_FILE
 from luxrelay.node.cluster.consortium.files import SAVED_FILES
 from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, ORDERS_LOCK
 from luxrelay.node.core.access.lane_file import LANES_FILE
@@ -279,7 +280,7 @@ def complete_folder(path: Path, old: Path | None = None) -> str:
 
 def _is_saved_state(folder: Path) -> bool:
     """Return whether a running relay has written a folder again after its data was deleted."""
-    files = {LANES_FILE, ORDERS_FILE, ORDERS_LOCK, *SAVED_FILES}
+    files = {CHANGES_FILE, LANES_FILE, ORDERS_FILE, ORDERS_LOCK, *SAVED_FILES}
     files.update(files_of(REVOKED_FILE), files_of(REVOKED_TOKENS_FILE))
     if folder.name in {*files, ONLY_COPIES_FILE}:
         return True

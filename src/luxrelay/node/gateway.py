@@ -19,6 +19,7 @@ from luxrelay.node.api.http.dashboard.state import DashboardSources
 from luxrelay.node.api.service import GatewayService
 from luxrelay.node.assembly import Parts
 from luxrelay.node.certificates.in_use import Certificates
+from luxrelay.node.changes.calls import ChangeCalls
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.core.blocks.calls import BlockCalls
@@ -93,7 +94,11 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         message_rates=node.guards.public,
         in_order=node.ingest.validator.in_order,
         group_peers=GroupPeers(host=node.host, listed=listed_peers(config)),
-        queues={x.content_topic: x.queue_groups for x in config.namespaces if x.queue_groups},
+        queues=node.topics.queues,
+        queues_changed=node.topics.changed,
+        changes=ChangeCalls(
+            node.changes, node.host.peer_text, node.peer_fitness.peer_names, node.clock_ms
+        ),
     )
     return Relay(parts)
 

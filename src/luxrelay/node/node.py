@@ -7,7 +7,7 @@ store and `Ingest`, which are thread-safe, and never the router.
 gateway. Then ``runtime.json`` lists the addresses. A failed start undoes what it has started.
 *Stop*: the modules end in reverse order, running batches finish, and the store closes. Signals are
 handled before anything is opened, and a second one ends the process at once.
-*Reload* (SIGHUP): rates, log levels and policies are applied; the log names what needs a restart.
+*Reload* (SIGHUP): rates, log levels and topics are applied; the log names what needs a restart.
 *Repair*: `run_node` stops the node and starts another in the process; see
 `luxrelay.node.lifecycle.repair`.
 
@@ -40,11 +40,14 @@ from luxrelay.bus.crypto import secp256k1
 from luxrelay.bus.crypto.hashes import keccak256
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.prepaid import PrepaidPayer
-from luxrelay.errors import ConfigError, LuxRelayError, MessagingError, NodeError
+from luxrelay.errors import ConfigError, LuxRelayError, MessagingError, NodeError, StoreError
 from luxrelay.keyfile import read_shared_key
 from luxrelay.node.api.ports import named
 from luxrelay.node.api.service import GatewayService, GatewayStats
 from luxrelay.node.assembly import Parts, assemble
+from luxrelay.node.changes.book import ChangeBook
+from luxrelay.node.changes.file import read_changes
+from luxrelay.node.changes.topics import as_written, with_changes
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.config.node import RELOADABLE
 from luxrelay.node.core.access.tokens import TokenFile
@@ -61,7 +64,7 @@ from luxrelay.node.lifecycle.following import apply_followed
 from luxrelay.node.lifecycle.modules import Module, Modules, ModulesConfig
 from luxrelay.node.lifecycle.process import be_prompt, collector_switch
 from luxrelay.node.lifecycle.record_counts import keep_counting
-from luxrelay.node.lifecycle.reload import changes_between, with_carried_namespaces
+from luxrelay.node.lifecycle.reload import changes_between, with_topics_of
 from luxrelay.node.lifecycle.repair import accept_request, repair_if_requested
 from luxrelay.node.lifecycle.shutdown import (
     ShutdownDeadline,
@@ -95,6 +98,7 @@ if TYPE_CHECKING:
 
 _LISTENERS: Final = ("sync", "http", "gateway", "admin", "grpc", "grpc_admin")
 """The listeners whose addresses `RuntimeInfo` has."""
+_REDUCTIONS_LOGGED: Final = 20
 _REPAIR_LOOK_S: Final = 1.0
 _ANNOUNCE_AGAIN_S: Final = 1.0
 
@@ -223,7 +227,12 @@ class Node:
         self._grace = ShutdownDeadline(
             config.stop_grace_ms / 1000, lambda: [*self._hanging(), *self._rounds.hanging()]
         )
-        self._tokens = TokenFile(config.tokens_dir, config.gateway.tokens_max)
+        self._changes: ChangeBook | None = None
+        self._tokens = TokenFile(
+            config.tokens_dir,
+            config.gateway.tokens_max,
+            signed=lambda: {} if self._changes is None else self._changes.state.tokens,
+        )
         """Of the gateway, checked at the start."""
         self._lend: Callable[[], MessagingPool] | None = None
         self._lent: MessagingPool | None = None
@@ -280,6 +289,7 @@ class Node:
 
     async def _live(self, outer: trio.Nursery, task_status: ReadyReport[RuntimeInfo]) -> None:
         """Open everything, serve, and close it; cancelled when a signal says so."""
+        self._config = with_changes(self._config, read_changes(self._config.data_dir).in_force())
         policies = CurrentPolicies(self._config)
         require_ephemeral(self._config, policies, self._clock_ms())
         require_no_eviction(self._config)
@@ -328,6 +338,7 @@ class Node:
             )
             stack.callback(parts.ingest.validator.close)
             apply_followed(self._config, parts, folder)
+            self._changes = parts.changes.book
             stack.callback(folder.withdraw)
 
             def lend() -> MessagingPool:
@@ -356,11 +367,13 @@ class Node:
         modules = self._modules(folder, parts)
         parts.health.add(partial(lifecycle_problems, self._readiness, modules))
         await parts.eraser.start()
+        await trio.to_thread.run_sync(parts.changes.settle)
         parts.fitness.look()  # before any port opens
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._faults.keep, "fitness", parts.fitness.keep)
             nursery.start_soon(self._faults.keep, "disk", parts.disk.keep)
             nursery.start_soon(self._faults.keep, "memory", parts.memory.keep)
+            nursery.start_soon(self._faults.keep, "changes", parts.changes.keep)
             nursery.start_soon(self._faults.keep, "erasure", parts.eraser.keep_sweeping)
             nursery.start_soon(self._faults.keep, "erased files", parts.eraser.keep_purging)
             if self._config.gateway.listen:
@@ -589,19 +602,21 @@ class Node:
             log(logging.WARNING, "nothing to read again: the configuration was not a file")
             return
         try:
-            new = self._reread()
-            changes = changes_between(self._config, new)
-            parts.policies.reload(with_carried_namespaces(self._config, new))
-        except ConfigError as error:
+            old, new = as_written(self._config), as_written(self._reread())
+            changes, file = changes_between(old, new), with_topics_of(old, new)
+            require_ephemeral(file, CurrentPolicies(file), self._clock_ms())
+            reductions = parts.changes.take_file(file)
+        except (ConfigError, StoreError) as error:
             log(logging.ERROR, "the changed file is invalid; nothing changes", error=str(error))
             return
         set_levels(new.log_level, new.log_levels)
         if "limits" in changes.taken:
             parts.guards.rates.reconfigure(new.limits)
         taken = {name: getattr(new, name) for name in changes.taken if name in RELOADABLE}
-        if "policies" in changes.taken:
-            taken["namespaces"] = new.namespaces
-        self._config = replace(self._config, **taken)
+        self._config = replace(file, **taken)
+        for each in reductions[:_REDUCTIONS_LOGGED]:
+            topic = parts.names.name_of(each.topic) or each.topic.hex()
+            log(logging.WARNING, "the file keeps less of a topic", topic=topic, how=each.how)
         log(logging.INFO, "reloaded", changed=changes.taken)
         _log_warnings(new)
         if changes.refused:

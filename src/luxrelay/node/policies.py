@@ -69,8 +69,8 @@ def load_registry(
     registry = PolicyRegistry(RegistryConfig(network=config.network))
     known = read_policies(config) if documents is None else documents
     for entry in config.namespaces:
-        for index, document in enumerate(known.get(entry.namespace_id, ())):
-            where = f"{entry.policy_file}, document {index + 1}"
+        for index, document in enumerate(entry.documents or known.get(entry.namespace_id, ())):
+            where = f"{entry.policy_file or entry.content_topic}, document {index + 1}"
             _check_namespace(document, entry.namespace_id, where)
             try:
                 if index:
@@ -92,6 +92,21 @@ def _check_namespace(document: SignedPolicy, expected: NamespaceId, where: str) 
         )
 
 
+def configured_of(config: NodeConfig) -> tuple[list[HostedNamespace], list[TopicPattern]]:
+    """Return the namespaces and the patterns that a configuration carries."""
+    written = {each.namespace_id for each in (config.file_topics or [config.namespaces])[0]}
+    namespaces = [
+        HostedNamespace(
+            namespace_id=entry.namespace_id,
+            content_topic=entry.content_topic,
+            policy_hash=entry.policy_hash,
+            origin="file" if entry.namespace_id in written else "cluster",
+        )
+        for entry in config.namespaces
+    ]
+    return namespaces, list(map(TopicPattern.parse, config.patterns))
+
+
 def hosted_of(
     config: NodeConfig,
     parent_held: Callable[[NamespaceId], NamespaceId | None] = lambda _: None,
@@ -110,16 +125,10 @@ def hosted_of(
 
     """
     following = config.following
+    configured, patterns = configured_of(config)
     return HostedNamespaces(
-        (
-            HostedNamespace(
-                namespace_id=entry.namespace_id,
-                content_topic=entry.content_topic,
-                policy_hash=entry.policy_hash,
-            )
-            for entry in config.namespaces
-        ),
-        patterns=map(TopicPattern.parse, config.patterns),
+        configured,
+        patterns=patterns,
         network=config.network,
         everything=following.carry == "open",
         followed_max=following.followed_max,
@@ -160,7 +169,6 @@ class CurrentPolicies(PoliciesInForce):
         """
         self.store.open(self._config.data_dir / CHAINS_FOLDER)
         self._hosted = hosted
-        self.derived = hosted.default_hashes if hosted.everything or hosted.patterns else None
         self.followed()
 
     def followed(self) -> None:
@@ -170,6 +178,11 @@ class CurrentPolicies(PoliciesInForce):
         """
         with self.store.lock:
             self._trust(self._config, self._documents)
+
+    def retain(self, config: NodeConfig) -> None:
+        """Take other topics, with the policy files as they were last read."""
+        with self.store.lock:
+            self._trust(config, self._documents)
 
     def reload(self, config: NodeConfig) -> None:
         """Read them again; nothing changes when one cannot be read.
@@ -184,6 +197,8 @@ class CurrentPolicies(PoliciesInForce):
         with self.store.lock:
             hashes, registry = _policies_of(config, documents, self._hosted)
             self._config, self._documents = config, documents
+            if self._hosted.everything or config.patterns:
+                self.derived = self._hosted.default_hashes
             self.store.trust({name: found for name in hashes if (found := registry.history(name))})
             self.replace(hashes, registry)
 
@@ -204,7 +219,9 @@ def _policies_of(
     registry = load_registry(config, documents)
     entries = {entry.namespace_id: entry.policy_hash for entry in config.namespaces}
     for followed in () if hosted is None else hosted.entries():
-        if followed.namespace_id not in entries:
+        # A topic that becomes the cluster's keeps the policy with which it was followed.
+        is_only_signed = followed.documents and not registry.history(followed.namespace_id)
+        if followed.namespace_id not in entries or is_only_signed:
             entries[followed.namespace_id] = followed.policy_hash
             add_documents(registry, followed)
     hashes = {name: frozenset({each} if each else ()) for name, each in entries.items()}

@@ -125,7 +125,7 @@ def views_of(
             "time_ms": parts.clock_ms(),
             "role": config.peering.role,
             "carry": config.following.carry,
-            "patterns": config.patterns,
+            "patterns": parts.topics.config.patterns,
             "topic_streams": parts.links.view(),
             "consortium": parts.consortium and parts.consortium.view(),
             "resolved": parts.resolved.report.view(),

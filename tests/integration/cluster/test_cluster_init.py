@@ -20,6 +20,7 @@ from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientFileError
 from luxrelay.node.config.loading import load_config
+from luxrelay.node.policies import hosted_of
 
 PAGE = "docs/tutorial/three-relays.md"
 DEPLOY = "docs/how-to/deploy.md"
@@ -333,3 +334,13 @@ def test_the_printed_advice_adds_the_authority_for_relays_alone(run: Any, monkey
         with relay.client() as client:
             assert client.head(topic_namespace(TOPIC))
     assert ssl.get_default_verify_paths() == trusted
+
+
+def test_a_relay_that_grows_keeps_the_topics_that_it_follows(run: Any) -> None:
+    run(f"luxrelay node init --topic {TOPIC}")
+    lone = load_config(Path("relay.toml"))
+    run("luxrelay node id --config relay.toml")
+    hosted_of(lone).follow(topic_namespace("/added"), content_topic="/added")
+    run("luxrelay cluster init --from relay.toml")
+    grown = load_config(Path("cluster/relay-3/relay.toml"))
+    assert [each.content_topic for each in grown.namespaces] == [TOPIC, "/added"]

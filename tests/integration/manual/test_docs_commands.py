@@ -276,7 +276,8 @@ def test_how_to_operate(terminal: Terminal, eventually: Callable[..., Any]) -> N
         "LUXRELAY_GATEWAY_ADMIN_LISTEN": terminal.moved("127.0.0.1:9644"),
     }
     terminal.run_node("luxrelay node run --config relay.toml", terminal.folder, eventually, gateway)
-    admin_token, *topics = (x for x in typed("docs/how-to/deploy.md") if "admin.token" in x)
+    one_relay = typed("docs/how-to/topics-and-tokens.md")
+    admin_token, *topics = (x for x in one_relay if "admin.token" in x)
     terminal.type(admin_token)
     for line in topics:
         terminal.type(f"{line} --gateway 127.0.0.1:9644")

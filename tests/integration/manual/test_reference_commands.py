@@ -38,6 +38,8 @@ ELSEWHERE = {
     "verify": ("tests/integration/cli/test_proof_files.py", '"verify"'),
     "topics": ("tests/integration/client/test_topic_names.py", '"topics"'),
     "table": ("docs/how-to/keep-the-latest.md", "luxrelay table"),  # that page is typed
+    "topic": ("docs/how-to/topics-and-tokens.md", "luxrelay topic create"),  # that page is typed
+    "token": ("docs/how-to/topics-and-tokens.md", "luxrelay token new"),  # that page is typed
     "peers": ("tests/integration/gateway/test_cli_peers.py", '"peers"'),
     "channel send": ("tests/integration/gateway/test_cli_gateway.py", '"send"'),
     "sim replay": ("docs/how-to/simulate.md", "sim replay"),  # that page is typed

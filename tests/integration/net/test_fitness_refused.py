@@ -21,9 +21,7 @@ async def test_it_is_asked_again_only_if_it_lists_us(world, lists_us):
         ours, theirs = [await world.host(nursery, name) for name in ("ours", "theirs")]
         theirs.handle(FITNESS, end)
         peer, hello = await ours.dial(theirs.addresses[0]), SimpleNamespace(names_you=lists_us)
-        fitness = PeerFitness(
-            ours, [peer], "", None, retention={}, names={}, hello_of=lambda _: hello
-        )
+        fitness = PeerFitness(ours, [peer], None, None, hello_of=lambda _: hello)
         nursery.start_soon(fitness.run, list)
 
         await world.until(lambda: len(asked) >= 3 or fitness._asking[peer].obstacle)

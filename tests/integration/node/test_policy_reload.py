@@ -36,7 +36,7 @@ def test_a_new_policy_applies_although_a_table_is_added(new_node, eventually, tm
     node.topics = [TOPIC, "/other/1/topic"]
     node.write_config()
     node.process.send_signal(signal.SIGHUP)
-    eventually(lambda: "these need a restart" in (node.folder / "log").read_text())
+    eventually(lambda: '"reloaded"' in (node.folder / "log").read_text())
 
     with pytest.raises(PublishError) as refused, Client(relay) as client:
         client.publish(TOPIC, "of another key")
@@ -44,5 +44,5 @@ def test_a_new_policy_applies_although_a_table_is_added(new_node, eventually, tm
     with Client(relay, key=owner) as client:
         client.publish(TOPIC, "after")
         assert [each.text for each in client.history(TOPIC)] == ["before", "after"]
-    with pytest.raises(PublishError), Client(relay) as client:
-        client.publish("/other/1/topic", "not carried yet")
+    with Client(relay) as client:
+        client.publish("/other/1/topic", "carried at once")

@@ -1,7 +1,7 @@
 """What a relay lists of its topics."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from luxrelay.base.parsing.wire import from_hex, to_hex
@@ -12,6 +12,8 @@ CHANGED_TOPICS_MAX: Final = 64
 """Topics in one question for `ChangedLanes`."""
 WATCHED_TOPICS_MAX: Final = 256
 """Topics of one stream of heads."""
+
+_BOUNDS: Final = ("ttlMs", "quotaBytes", "usedBytes")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,12 @@ class TopicInfo:
     """Lanes with stored messages; each sender has one."""
     last_timestamp: int = 0
     """The timestamp of the newest message, Unix milliseconds; 0 if there was none."""
+    ttl_ms: int = field(default=0, compare=False)
+    """How long the relay keeps its messages; 0 if it does not say, as to a limited token."""
+    quota_bytes: int = field(default=0, compare=False)
+    """Its quota, which it may share with the other topics of a pattern; 0 likewise."""
+    used_bytes: int = field(default=0, compare=False)
+    """What counts against that quota."""
 
     @property
     def namespace_id(self) -> NamespaceId:
@@ -36,6 +44,7 @@ class TopicInfo:
 
     def to_json(self) -> dict[str, Any]:
         """Return it as ``GET /v1/topics`` lists it."""
+        bounds = self.ttl_ms, self.quota_bytes, self.used_bytes
         return {
             "topic": self.name,
             "namespaceId": to_hex(self.namespace_id),
@@ -43,13 +52,15 @@ class TopicInfo:
             "sizeBytes": self.size_bytes,
             "lanes": self.lanes,
             "lastTimestamp": self.last_timestamp,
+            **(dict(zip(_BOUNDS, bounds, strict=True)) if self.ttl_ms else {}),
         }
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> TopicInfo:
         """Parse a JSON object; a malformed one raises the built-in error that it causes."""
         numbers = (int(value[x]) for x in ("messages", "sizeBytes", "lanes", "lastTimestamp"))
-        return cls(value["topic"].encode().decode(), *numbers)
+        bounds = (int(value.get(each, 0)) for each in _BOUNDS)
+        return cls(value["topic"].encode().decode(), *numbers, *bounds)
 
 
 class TopicPage(NamedTuple):

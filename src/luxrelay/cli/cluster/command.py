@@ -7,7 +7,7 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,7 +16,9 @@ from typing import Final, NamedTuple
 from luxrelay import __version__
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import make_folder, sync_folder, write_whole
+from luxrelay.bus.changes.change import OPERATOR_KEY_FILE
 from luxrelay.bus.model.groups import DEAD_LETTERS, GROUP_NAME, GROUP_NAME_RULE
+from luxrelay.cli.cluster import adopt as _cluster_adopt
 from luxrelay.cli.cluster import certificates as _cluster_certificates
 from luxrelay.cli.cluster import changes as _cluster_changes
 from luxrelay.cli.cluster import retire as _cluster_retire
@@ -30,6 +32,7 @@ from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.config.retention import bounds_text
 from luxrelay.node.core.access.tokens import TOKENS_FILE, TokenFile
+from luxrelay.node.core.topics.hosted import HostedNamespace
 from luxrelay.node.deployment.authority import CERTIFICATE_DAYS
 from luxrelay.node.deployment.certificates import CertificateHolder, create
 from luxrelay.node.deployment.compose import compose_deployment, compose_relays
@@ -48,6 +51,7 @@ from luxrelay.node.deployment.plan import (
     plan_relays,
 )
 from luxrelay.node.folder import IDENTITY_FILE, peer_id_of
+from luxrelay.node.policies import hosted_of
 
 _RELAYS: Final = 3
 _DATA_DIR: Final = Path("data")
@@ -63,6 +67,7 @@ def register(commands: SubParsers) -> None:
     _register_init(actions)
     _cluster_changes.register(actions)
     _cluster_retire.register(actions)
+    _cluster_adopt.register(actions)
     _cluster_certificates.register(actions)
 
 
@@ -220,6 +225,7 @@ def _init(arguments: argparse.Namespace) -> int:
     if lone is not None:
         config = lone.config
         named = [each.content_topic for each in config.namespaces if each.content_topic]
+        named += [each.content_topic for each in lone.followed if each.content_topic]
         plan = replace(plan, topics=named, patterns=config.patterns)
         plan = replace(plan, network=config.network, network_id=config.network_id)
     deployment = _deployment(plan, arguments)
@@ -232,6 +238,8 @@ def _init(arguments: argparse.Namespace) -> int:
 class _LoneRelay(NamedTuple):
     path: Path
     config: NodeConfig
+    followed: Sequence[HostedNamespace]
+    """What its operator has had it follow at run time."""
 
 
 def _lone_relay(arguments: argparse.Namespace, topics: list[str]) -> _LoneRelay | None:
@@ -247,7 +255,8 @@ def _lone_relay(arguments: argparse.Namespace, topics: list[str]) -> _LoneRelay 
     if config.gossip_peers or config.sync_peers:
         hint = "`luxrelay cluster add` adds a relay to a cluster"
         raise UsageError("the relay has peers already", where=str(arguments.source), hint=hint)
-    return _LoneRelay(arguments.source, config)
+    followed = [each for each in hosted_of(config).entries() if each.origin == "call"]
+    return _LoneRelay(arguments.source, config, followed)
 
 
 def _on_hosts(arguments: argparse.Namespace) -> list[PlannedRelay]:
@@ -320,6 +329,9 @@ def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, s
     erase_key = read_or_create(out / ERASE_KEY_FILE).public_field
     earlier = lone.config.erase_keys if lone else ()  # the new relays must take its orders
     plan, peer_ids = replace(plan, erase_keys=[x.hex() for x in (*earlier, erase_key)]), {}
+    operator_key = read_or_create(out / OPERATOR_KEY_FILE).public_field
+    earlier = lone.config.operator_keys if lone else ()  # and its changes
+    plan = replace(plan, operator_keys=[x.hex() for x in (*earlier, operator_key)])
     first, *others = (out / relay.name / KEYS_FOLDER for relay in plan.relays)
     if lone is not None:
         make_folder(first)
@@ -344,7 +356,7 @@ def _write(plan: ClusterPlan, out: Path, lone: _LoneRelay | None) -> dict[str, s
         text = plan.configuration(relay, peer_ids)
         if lone is not None:
             data_dir = lone.config.data_dir if relay is plan.relays[0] else None
-            text = grown_file(lone.path, text, path.parent, data_dir)
+            text = grown_file(lone.path, text, path.parent, data_dir, lone.followed)
         write_whole(path, text.encode())
         try:
             load_config(path)
@@ -407,7 +419,10 @@ def _report(
     matched = (re.sub(r"\*+", "first", x) for x in (*plan.share, *plan.patterns))
     topic = [*plan.topics, *matched, "TOPIC"][0]
     lines += [f"  luxrelay pub {shlex.quote(topic)} hello"]
-    lines += [f"{out / ERASE_KEY_FILE} is for `luxrelay node erase`; keep it off the relays."]
+    lines += [
+        f"{out / OPERATOR_KEY_FILE} is for `luxrelay topic` and `luxrelay token`, and",
+        f"{out / ERASE_KEY_FILE} for what deletes messages; keep both off the relays.",
+    ]
     if plan.tls:
         lines += _cluster_certificates.spark_lines(spark)
         lines.append(

@@ -22,6 +22,7 @@ from luxrelay.errors import UsageError
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.core.resolved.retirement import RETIRED_FILE
 from luxrelay.node.folder import STORE_FOLDER
+from luxrelay.node.policies import hosted_of
 
 _AGAIN_S: Final = 0.5
 _YOUNG_STORES: Final = (
@@ -78,6 +79,7 @@ def _retire(arguments: argparse.Namespace) -> int:
             pass
         done = [f"yes: {config.name} is retired; stop it, then remove it or replace its disk"]
         done += [] if _retirement_of(config).get("successors") else [_LAST_RELAY]
+        done += _followed_lines(config)
         stays = f"{config.name} refuses publishers meanwhile. Run this again, or with --undo."
         lines = [*(f"no: {each}" for each in objections), stays] if objections else done
     if arguments.json:
@@ -85,6 +87,13 @@ def _retire(arguments: argparse.Namespace) -> int:
     else:
         print_lines(lines)
     return 1 if objections else 0
+
+
+def _followed_lines(config: NodeConfig) -> list[str]:
+    followed = [each for each in hosted_of(config).entries() if each.origin == "call"]
+    names = ", ".join(each.content_topic or each.namespace_id.hex() for each in followed)
+    text = f"A new disk will not follow {names}; first run `luxrelay cluster adopt`."
+    return [text] if followed else []
 
 
 def _undo(order: Path) -> None:

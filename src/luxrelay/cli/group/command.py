@@ -13,7 +13,7 @@ from luxrelay.cli.group import work as _group_work
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
 from luxrelay.cli.process.output import print_json, printable, table
-from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse
+from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse, described
 from luxrelay.client.connection import Connection
 from luxrelay.errors import ClientRefusedError, LuxRelayError, UsageError
 
@@ -39,12 +39,13 @@ def register(commands: SubParsers) -> None:
     listing = add_command(
         actions,
         "list",
-        "list the consumer groups of each relay, with their lag and their oldest job",
+        "list each consumer group once, with its lag in records and its oldest job",
         "luxrelay group list /orders/1/new",
         _list,
     )
     add_gateway(listing)
     listing.add_argument("topic", nargs="?", metavar="TOPIC", help="only the groups of this topic")
+    listing.add_argument("--each-relay", action="store_true", help="a row for each relay's view")
     listing.add_argument("--json", action="store_true", help="print JSON, with their settings")
     reset = add_command(
         actions,
@@ -78,11 +79,13 @@ def register(commands: SubParsers) -> None:
 def _list(arguments: argparse.Namespace) -> int:
     """Ask every relay, since each has its own members and counters."""
     relays, rows, failures = chosen_relays(arguments), list[dict[str, Any]](), 0
+    firms: dict[str, str] = {}
     for url in relays.urls:
         try:
-            found = _call(
-                replace(relays, url=url, fallbacks=()), Call(target="/v1/groups", read=_read)
-            )
+            relay = replace(relays, url=url, fallbacks=())
+            found = _call(relay, Call(target="/v1/groups", read=_read))
+            if relays.fallbacks:
+                firms[url] = str(_call(relay, described("/v1/limits")).get("firm"))
         except LuxRelayError as error:
             if not relays.fallbacks:
                 raise
@@ -90,13 +93,32 @@ def _list(arguments: argparse.Namespace) -> int:
             print(f"luxrelay: {printable(f'{url}: {error}')}", file=sys.stderr)
         else:
             rows += [{**x, "relay": url} for x in found if arguments.topic in {None, x["topic"]}]
+    if relays.fallbacks and not arguments.each_relay:
+        rows = _merged(rows, firms)
     if arguments.json:
         print_json(rows)
     elif rows:
-        _print_groups(rows, with_relay=bool(relays.fallbacks))
+        with_relay = arguments.each_relay or len(set(firms.values())) > 1
+        _print_groups(rows, with_relay=with_relay)
     elif not failures:
         print("no consumer groups")
     return 1 if failures else 0
+
+
+def _merged(rows: list[dict[str, Any]], firms: dict[str, str]) -> list[dict[str, Any]]:
+    """Return each group once; the relays of another firm have groups of their own."""
+    views: dict[tuple[str, str, str], list[dict[str, Any]]] = {}
+    for row in rows:
+        views.setdefault((row["topic"], str(row["group"]), firms[row["relay"]]), []).append(row)
+    merged = []
+    for _, own in sorted(views.items()):
+        # A relay that is cut off, or has not heard the latest acknowledgements, shows more lag.
+        row = min(own, key=lambda x: (not x.get("blocked"), not x.get("coordinator"), x["lag"]))
+        known = (each["members"] + int(each.get("peerMembers", 0)) for each in own)
+        members = max(sum(each["members"] for each in own), *known)
+        expired = max(each["expired"] for each in own)
+        merged.append(row | {"members": members, "peerMembers": 0, "expired": expired})
+    return merged
 
 
 def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:

@@ -22,6 +22,7 @@ from luxrelay.cli.process.loading import lasting_imports
 from luxrelay.client.connection import Contexts, RelayContext, _user_folder, file_errors
 from luxrelay.errors import GatewayError, LuxRelayError, UsageError
 from luxrelay.keyfile import read_or_create
+from luxrelay.node.changes.topics import as_written
 from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE
 from luxrelay.node.config.loading import NodeConfig, load_config, unknown_variables
 from luxrelay.node.config.retention import bounds_text
@@ -166,6 +167,7 @@ def _with_every_name(config: NodeConfig) -> NodeConfig:
     A relay alone has no use for meshes, of which it could keep only ``gossip.followed_max``.
     """
     has_peers = config.gossip_peers or config.sync_peers or config.peering.bootstrap
+    config = as_written(config)  # the relay adds the changes again
     if config.patterns or has_peers or config.following.carry != "open":
         return config
     return replace(config, topic_rules=TopicRules((TopicRule(EVERY_NAME.text),)))

@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
@@ -19,8 +20,10 @@ from luxrelay.base.times import iso_text, time_text
 from luxrelay.cli.node.revocation_confirmations import unconfirmed
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.process.output import print_json, printable, table
-from luxrelay.errors import TokenFileError, UsageError
-from luxrelay.node.config.loading import load_config
+from luxrelay.errors import GatewayError, TokenFileError, UsageError
+from luxrelay.node.changes.book import cluster_tokens
+from luxrelay.node.changes.file import read_changes
+from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.core.access.revocations import USER_ID, Revocations, user_id
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
 from luxrelay.node.core.access.tokens import Token, TokenFile
@@ -34,10 +37,71 @@ def register(actions: SubParsers) -> None:
     new = add_command(
         commands,
         "new",
-        "create a token and print it; it cannot be shown again",
+        "create a token for this relay and print it; it cannot be shown again",
         "luxrelay node token new --config relay.toml --scope read --scope publish phone",
         _new,
     )
+    add_token_options(new)
+    shown = add_command(
+        commands, "list", "list the tokens", "luxrelay node token list --config relay.toml", _list
+    )
+    revoke = add_command(
+        commands,
+        "revoke",
+        "revoke a token, at this relay and its peers",
+        "luxrelay node token revoke --config relay.toml 5f3a90c1",
+        _revoke,
+    )
+    revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
+    revoke_user = add_command(
+        commands,
+        "revoke-user",
+        "end the tokens and connections of one end user, at this relay and its peers",
+        "luxrelay node token revoke-user --config relay.toml alice",
+        _revoke_user,
+    )
+    revoke_user.add_argument(
+        "user",
+        metavar="USER",
+        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
+    )
+    revoke_user.add_argument(
+        "--days",
+        type=whole_number(1, 3650),
+        default=0,
+        metavar="N",
+        help="also refuse the tokens that are issued in the next N days; the command without "
+        "this option lifts that",
+    )
+    for command in (revoke, revoke_user):
+        command.add_argument(
+            "--wait-s",
+            type=whole_number(0, 86_400),
+            default=15,
+            metavar="N",
+            help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
+        )
+    bans = add_command(
+        commands,
+        "bans",
+        "list the end users that `revoke-user --days` has banned, by the hashes of their names",
+        "luxrelay node token bans --config relay.toml alice",
+        _bans,
+    )
+    bans.add_argument("user", nargs="?", metavar="USER", help="only this user")
+    for command in (new, shown, revoke, revoke_user, bans):
+        command.add_argument(
+            "--config",
+            type=local_path,
+            required=True,
+            metavar="FILE",
+            help="the relay's configuration file",
+        )
+        command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def add_token_options(new: argparse.ArgumentParser) -> None:
+    """Add what describes a new token."""
     new.add_argument(
         "--out",
         type=local_path,
@@ -101,62 +165,25 @@ def register(actions: SubParsers) -> None:
         metavar="N",
         help="rate limit of this token (default: the gateway's)",
     )
-    shown = add_command(
-        commands, "list", "list the tokens", "luxrelay node token list --config relay.toml", _list
-    )
-    revoke = add_command(
-        commands,
-        "revoke",
-        "revoke a token, at this relay and its peers",
-        "luxrelay node token revoke --config relay.toml 5f3a90c1",
-        _revoke,
-    )
-    revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
-    revoke_user = add_command(
-        commands,
-        "revoke-user",
-        "end the tokens and connections of one end user, at this relay and its peers",
-        "luxrelay node token revoke-user --config relay.toml alice",
-        _revoke_user,
-    )
-    revoke_user.add_argument(
-        "user",
-        metavar="USER",
-        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
-    )
-    revoke_user.add_argument(
-        "--days",
-        type=whole_number(1, 3650),
-        default=0,
-        metavar="N",
-        help="also refuse the tokens that are issued in the next N days; the command without "
-        "this option lifts that",
-    )
-    for command in (revoke, revoke_user):
-        command.add_argument(
-            "--wait-s",
-            type=whole_number(0, 86_400),
-            default=15,
-            metavar="N",
-            help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
-        )
-    bans = add_command(
-        commands,
-        "bans",
-        "list the end users that `revoke-user --days` has banned, by the hashes of their names",
-        "luxrelay node token bans --config relay.toml alice",
-        _bans,
-    )
-    bans.add_argument("user", nargs="?", metavar="USER", help="only this user")
-    for command in (new, shown, revoke, revoke_user, bans):
-        command.add_argument(
-            "--config",
-            type=local_path,
-            required=True,
-            metavar="FILE",
-            help="the relay's configuration file",
-        )
-        command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def token_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the keyword arguments of `new_token`."""
+    return {
+        "days": arguments.days,
+        "requests_per_s": arguments.requests_per_s,
+        "publish_bytes_per_s": arguments.publish_bytes_per_s,
+        "topics": arguments.topic,
+        "topic_prefixes": arguments.topic_prefix,
+        "read_topics": arguments.read_topic,
+        "read_topic_prefixes": arguments.read_topic_prefix,
+    }
+
+
+def _with_revocations(config: NodeConfig, tokens: TokenFile) -> RevokedTokens:
+    signed = cluster_tokens(config, read_changes(config.data_dir).changes)
+    has_peers = bool(config.gossip_peers)
+    return RevokedTokens(config.data_dir, tokens, has_peers=has_peers, signed=lambda: signed)
 
 
 def _file(arguments: argparse.Namespace) -> TokenFile:
@@ -182,38 +209,38 @@ def _new(arguments: argparse.Namespace) -> int:
     tokens = _file(arguments)
     if arguments.out is not None and fs.exists(arguments.out):
         raise _exists(arguments.out)
-    text, token = tokens.new(
-        arguments.name,
-        arguments.scope,
-        time.time_ns() // 1_000_000,
-        days=arguments.days,
-        requests_per_s=arguments.requests_per_s,
-        publish_bytes_per_s=arguments.publish_bytes_per_s,
-        topics=arguments.topic,
-        topic_prefixes=arguments.topic_prefix,
-        read_topics=arguments.read_topic,
-        read_topic_prefixes=arguments.read_topic_prefix,
-    )
+    text, token = tokens.new(arguments.name, arguments.scope, _now_ms(), **token_options(arguments))
     if arguments.out is not None:
-        _keep(tokens, text, token, arguments.out)
+        try:
+            save_token(text, arguments.out)
+        except UsageError:
+            tokens.revoke(token.id)
+            raise
+    print_token(arguments, text, token)
+    if load_config(arguments.config).in_cluster:
+        words = "the token is in this relay's file only; `luxrelay token new` makes one for all"
+        print(f"luxrelay: {words}", file=sys.stderr)
+    return 0
+
+
+def save_token(text: str, out: Path) -> None:
+    """Write a token to a new file; raises `UsageError`."""
+    try:
+        write_whole(out, text.encode() + b"\n", fresh=True)
+    except FileExistsError as error:
+        raise _exists(out) from error
+    except OSError as error:
+        raise UsageError(
+            f"cannot write the token: {error.strerror}", where=str(out), hint="no token was created"
+        ) from error
+
+
+def print_token(arguments: argparse.Namespace, text: str, token: Token) -> None:
+    """Print a new token, or the name of its file."""
     if arguments.json:
         print_json(token.view() if arguments.out else {**token.view(), "token": text})
     else:
         print(arguments.out or text)
-    return 0
-
-
-def _keep(tokens: TokenFile, text: str, token: Token, out: Path) -> None:
-    """Write the token to its file; if that fails, revoke it."""
-    try:
-        write_whole(out, text.encode() + b"\n", fresh=True)
-    except OSError as error:
-        tokens.revoke(token.id)
-        if isinstance(error, FileExistsError):
-            raise _exists(out) from error
-        raise UsageError(
-            f"cannot write the token: {error.strerror}", where=str(out), hint="no token was created"
-        ) from error
 
 
 def _exists(out: Path) -> UsageError:
@@ -225,7 +252,7 @@ def _exists(out: Path) -> UsageError:
 
 
 def _list(arguments: argparse.Namespace) -> int:
-    tokens = _file(arguments).list()
+    tokens = _with_revocations(load_config(arguments.config, os.environ), _file(arguments)).valid()
     if arguments.json:
         print_json([token.view() for token in tokens])
         return 0
@@ -238,7 +265,7 @@ def _revoke(arguments: argparse.Namespace) -> int:
     tokens, config = _file(arguments), load_config(arguments.config, os.environ)
     if config.gossip_peers:
         DataFolder(config.data_dir, config.keys_dir).identity()
-    revoked = RevokedTokens(config.data_dir, tokens, has_peers=bool(config.gossip_peers))
+    revoked = _with_revocations(config, tokens)
     # A repeated command only waits again.
     token = None if revoked.has(arguments.id) else revoked.revoke_token(arguments.id, _now_ms())
     failures = unconfirmed(config, revoked, arguments.wait_s)
@@ -272,10 +299,13 @@ def _revoke_user(arguments: argparse.Namespace) -> int:
         )
     # Also from the token file, which may outlast the data folder.
     tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
-    named = [token for token in tokens.list() if user_id(token.name) in users]
+    named = [
+        token for token in _with_revocations(config, tokens).valid() if user_id(token.name) in users
+    ]
     limited, spared = [x.id for x in named if x.limit], [x.id for x in named if not x.limit]
     for token_id in limited:
-        with suppress(TokenFileError):  # in a container the file is read-only
+        # In a container the file is read-only, and a token of the cluster is in none.
+        with suppress(TokenFileError, GatewayError):
             removed.append(tokens.revoke(token_id).id)
     lifted_ms = banned_ms if banned_ms > made.until_ms else None
     kinds = ["JWTs"] * bool(gateway.jwt_issuer) + ["limited tokens"] * bool(

@@ -2,16 +2,30 @@
 
 import argparse
 import sys
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
+from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.changes.change import CARRIED, POLICY, ChangeSubject, SubjectKind
 from luxrelay.bus.policies.policy_file import TEXT_BYTES_MAX, parse_policy_file
 from luxrelay.cli.options.arguments import SubParsers, add_command, add_namespace, chosen_namespace
 from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.cli.process.input import input_name, read_input
 from luxrelay.cli.process.output import print_json, printable, table
-from luxrelay.errors import ClientRemoteError, ConfigError, InputError, PolicyError
+from luxrelay.cli.topic.changing import ClusterSession, Outcome, add_signing, has_key, well_formed
+from luxrelay.client.http import RelayClient
+from luxrelay.client.wire import directory
+from luxrelay.errors import (
+    ClientRefusedError,
+    ClientRemoteError,
+    ConfigError,
+    InputError,
+    PolicyError,
+    UsageError,
+)
 
 _LOST: Final = "lost"
 
@@ -21,7 +35,7 @@ def register(actions: SubParsers) -> None:
     publish = add_command(
         actions,
         "publish",
-        "give later versions of a policy to one relay, which passes them on to the others",
+        "give a policy to one relay, which passes it on; its first version needs an operator's key",
         "luxrelay policy publish room-2.policy",
         _publish,
     )
@@ -37,6 +51,10 @@ def register(actions: SubParsers) -> None:
         action="store_true",
         help="allow a start over 30 s ago; removed writers' messages since then become invalid",
     )
+    publish.add_argument(
+        "--topic", metavar="TEXT", help="for the first version: its topic, if no relay knows it yet"
+    )
+    add_signing(publish, may_delete=False)
     show = add_command(
         actions,
         "show",
@@ -60,14 +78,35 @@ def _publish(arguments: argparse.Namespace) -> int:
         raise InputError(error.what, where=error.where, hint=hint) from error
     name, encoded = documents[0].namespace_id, [each.encode() for each in documents]
     with chosen_relays(arguments).client() as client:
-        answer = client.publish_policy(name, encoded, backdate=arguments.backdate)
+        publish = partial(client.publish_policy, name, encoded, backdate=arguments.backdate)
+        outcome = None
+        try:
+            answer = publish()
+        except ClientRefusedError as error:
+            if error.problem.get("code") != "gateway.absent" or not has_key(arguments):
+                raise
+            outcome = _give_first(arguments, client, name, encoded)
+            answer = publish()
     print_versions(arguments, answer)
     newest = max((each.policy for each in documents), key=lambda each: each.version)
     winners = (x["policyHash"] for x in answer["versions"] if x["version"] == newest.version)
     if any(each != to_hex(newest.policy_hash) for each in winners):
         hint = "sign your policy again with a higher version"
         raise PolicyError(f"another document is version {newest.version}", hint=hint)
-    return 0
+    return 0 if outcome is None else outcome.report()
+
+
+def _give_first(
+    arguments: argparse.Namespace, client: RelayClient, name: NamespaceId, encoded: Sequence[bytes]
+) -> Outcome:
+    """Have the operator's key say which owner the cluster trusts for a topic."""
+    topic = arguments.topic or client.call(directory.name_of(name))
+    if not topic or topic_namespace(topic) != name:
+        raise UsageError(f"expected the topic whose id is {name.hex()}", where="--topic", hint="")
+    session, subject = ClusterSession(client, arguments), ChangeSubject(SubjectKind.TOPIC, topic)
+    values = {CARRIED: True, POLICY: [each.hex() for each in encoded]}
+    with well_formed(arguments.gateway):
+        return session.make([session.change(subject, values, session.describe(topic)[0]["latest"])])
 
 
 def _show(arguments: argparse.Namespace) -> int:

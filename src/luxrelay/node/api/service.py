@@ -17,6 +17,7 @@ from luxrelay.node.api.http.admin import AdminHandlers, admin_routes
 from luxrelay.node.api.http.app import RoutedApp
 from luxrelay.node.api.http.block_routes import BlockRoutes
 from luxrelay.node.api.http.bodies import Bodies
+from luxrelay.node.api.http.change_routes import change_routes
 from luxrelay.node.api.http.connection import ServerCounters
 from luxrelay.node.api.http.dashboard.live import Dashboard
 from luxrelay.node.api.http.directory_routes import directory_routes
@@ -119,6 +120,7 @@ class GatewayService:
         groups = GroupRoutes(relay)
         public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
         public += [*directory_routes(relay), *period_routes(relay), *table_routes(relay)]
+        public += change_routes(relay)
         blocks = BlockRoutes(relay, self._streams)
         public += [blocks.public(), *dashboard.routes()]
         public.append(document_route(public, "LuxRelay gateway", version))

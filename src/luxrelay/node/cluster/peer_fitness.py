@@ -8,7 +8,8 @@ known of a peer that is silent, carries other topics, has no gateway, does not n
 declines the protocol.
 
 It also knows which of them it reaches. Messages go round a broken link, so nothing else shows one.
-The first question on a stream also asks the peer's name, and how much it keeps (`retention.py`).
+The first question on a stream also asks the peer's name, and how much it keeps (`retention.py`);
+it is repeated when that has changed.
 
 Source: docs/reference/wire-formats.md.
 """
@@ -18,16 +19,16 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from hashlib import sha3_256
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 import trio
 
 from luxrelay.base.parsing.text import parse_json
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.model.fitness import Service
 from luxrelay.errors import FrameError
 from luxrelay.gossip import PeerId
-from luxrelay.node.cluster.retention import Retention, difference, retention_in
+from luxrelay.node.cluster.retention import KeptTopics, OwnTopics, difference, kept_in
 from luxrelay.node.core.fitness.assessment import Offers, Problem
 from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.net.hello import Hello
@@ -35,9 +36,6 @@ from luxrelay.node.net.host import RelayHost
 from luxrelay.node.net.peer_clocks import PeerClocks
 from luxrelay.node.net.peer_streams import BROKEN, InboundStreams, Obstacle, OutboundStream
 from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
-
-if TYPE_CHECKING:
-    from luxrelay.node.config.loading import NodeConfig
 
 FITNESS: Final = "/lux/relay/fitness/1.0.0"
 FRAME_BYTES_MAX: Final = 4096
@@ -55,23 +53,14 @@ _TIME_MAX_MS: Final = 2**53
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
-def topics_digest(config: NodeConfig) -> str:
-    """Return a text that is the same at relays whose files carry the same topics."""
-    names = sorted(each.namespace_id.hex() for each in config.namespaces)
-    carried = [config.following.carry, sorted(config.patterns), names]
-    return sha3_256(json.dumps(carried).encode()).hexdigest()[:32]
-
-
 class PeerFitness:
     """Both sides of the exchange; on the loop, but any thread may call the plain methods.
 
     Args:
         host: Connects to the peers.
         listed: The ids of the configured ones.
-        topics: This relay's `topics_digest`.
+        own: Returns what this relay carries and keeps now.
         clocks: Gets the time of each answer.
-        retention: This relay's.
-        names: Of its topics, by their ids in hex.
         hello_of: Returns what a connected peer has said of itself.
         name: This relay's ``node.name``.
 
@@ -81,20 +70,18 @@ class PeerFitness:
         self,
         host: RelayHost,
         listed: Collection[bytes],
-        topics: str,
+        own: Callable[[], OwnTopics],
         clocks: PeerClocks,
         *,
-        retention: Retention,
-        names: Mapping[str, str],
         hello_of: Callable[[PeerId], Hello | None],
         name: str = "",
     ) -> None:
         self._name = name
         self._peer_names: dict[str, str] = {}
         self._hello_of = hello_of
-        self._retention, self._names = retention, names
+        self._kept: dict[PeerId, KeptTopics] = {}
         self._differences: dict[PeerId, str] = {}
-        self._host, self._topics, self._clocks = host, topics, clocks
+        self._host, self._own, self._clocks = host, own, clocks
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._offers: dict[PeerId, frozenset[Service]] = {}
         self._offered = Offers()
@@ -118,6 +105,11 @@ class PeerFitness:
         """Return whether a peer is configured and connected."""
         return peer_id in self._reached
 
+    def lacks(self, peer_id: bytes, topic: NamespaceId, name: str) -> bool:
+        """Return whether a connected peer is known not to carry a topic."""
+        kept = self._kept.get(PeerId(peer_id))
+        return kept is not None and kept.lacks(topic, name)
+
     def unreached(self) -> list[str]:
         """Return the ids of the configured peers that have not been reached for a while."""
         return list(map(peer_text, self._unreached))
@@ -129,7 +121,8 @@ class PeerFitness:
         ]:
             # The defaults differ between releases, and equal values would pin the older ones.
             remedy = "unless an upgrade is under way, "
-            remedy += "give all relays the same times to live, quotas and patterns"
+            remedy += "give all relays the same topics, times to live and quotas; "
+            remedy += "`luxrelay topic create` and `topic set` do"
             yield Problem("peer-retention", "; ".join(sorted(differing)), remedy, failing=False)
         if peers := self.unreached():
             yield Problem(
@@ -172,20 +165,27 @@ class PeerFitness:
 
     async def _ask(self, stream: RelayStream) -> Obstacle:
         peer, question, most = stream.peer, _ASK_RETENTION, _FIRST_BYTES_MAX
+        compared: tuple[KeptTopics, OwnTopics] | None = None
         try:
             while True:
                 asked_ms = self._host.steady_ms()
                 with trio.fail_after(_ANSWER_S):
                     await stream.send_all(encode_frame(question))
                     frame = await read_frame(stream, most)
-                time_ms, topics, offers, retention, name = _decode(frame)
-                if name:
+                time_ms, topics, offers, rest = _decode(frame)
+                name, own = rest.get("name"), self._own()
+                if isinstance(name, str) and _NAME.fullmatch(name):
                     self._peer_names[peer_text(peer)] = name
-                if retention is not None:
-                    self._differences[peer] = difference(self._retention, retention, self._names)
+                if (kept := kept_in(rest) or self._kept.get(peer)) is not None:
+                    self._kept[peer] = kept
+                    if compared is None or compared[0] is not kept or compared[1] is not own:
+                        compared = kept, own
+                        self._differences[peer] = difference(own.kept, kept)
                 question, most = b"{}", FRAME_BYTES_MAX
+                if kept is not None and kept.version != rest.get("version", ""):
+                    question, most = _ASK_RETENTION, _FIRST_BYTES_MAX
                 self._clocks.hello(peer, time_ms, asked_ms, self._host.steady_ms())
-                self._offers[peer] = offers if topics == self._topics else frozenset()
+                self._offers[peer] = offers if topics == own.digest else frozenset()
                 self._sum_up()
                 await trio.sleep(ASK_S)
         except BROKEN:
@@ -196,6 +196,7 @@ class PeerFitness:
         finally:
             self._offers.pop(peer, None)
             self._differences.pop(peer, None)
+            self._kept.pop(peer, None)
             self._sum_up()
 
     async def _answer(self, own: Callable[[], Collection[Service]], stream: RelayStream) -> None:
@@ -206,22 +207,22 @@ class PeerFitness:
             while True:
                 with trio.fail_after(_ANSWER_S):
                     question = await read_frame(stream, FRAME_BYTES_MAX)
-                    said = {"time": self._host.wall_ms(), "topics": self._topics, "offers": own()}
+                    digest, kept = self._own()
+                    said = {"time": self._host.wall_ms(), "topics": digest, "offers": own()}
+                    said["version"] = kept.version
                     if question == _ASK_RETENTION:
-                        said |= {"retention": self._retention, "name": self._name}
+                        said |= {**kept.to_json(), "name": self._name}
                     await stream.send_all(encode_frame(json.dumps(said).encode()))
                 await trio.sleep(ASK_S / 2)
 
 
-def _decode(frame: bytes) -> tuple[int, str, frozenset[Service], Retention | None, str]:
-    """Return the time, digest, offers, retention and name of an answer; raises `FrameError`."""
+def _decode(frame: bytes) -> tuple[int, str, frozenset[Service], Mapping[Any, object]]:
+    """Return the time, digest, offers and other fields of an answer; raises `FrameError`."""
     with suppress(ValueError):
         match parse_json(frame):
             case {"time": int(time_ms), "topics": str(topics), "offers": list(offers), **rest} if (
                 0 < time_ms < _TIME_MAX_MS
             ):
                 services = frozenset(each for each in Service if each in offers)
-                name = rest.get("name")
-                name = name if isinstance(name, str) and _NAME.fullmatch(name) else ""
-                return time_ms, topics, services, retention_in(rest.get("retention")), name
+                return time_ms, topics, services, rest
     raise FrameError("the frame is malformed", where="fitness of a peer")

@@ -3,7 +3,8 @@
 A relay that starts asks each peer for its list, and takes tokens once they have answered.
 It does not wait long for a peer that is down, or one lost relay would lock every caller out. But a
 relay with a new or restored store waits until one peer has vouched for its list, all have answered,
-or the operator deletes its pending file. It vouches for nothing meanwhile.
+or the operator deletes its pending file. It vouches for nothing meanwhile. An answer counts only
+once that peer's changes are read too, so the same waits cover the cluster's topics and tokens.
 
 A relay at its very first start cannot know whether its cluster is new too. It takes that for
 granted once most relays of the cluster say the same of themselves. A peer without the protocol
@@ -18,7 +19,7 @@ Source: docs/reference/wire-formats.md.
 
 import json
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -73,9 +74,11 @@ class RevocationStreams:
         listed: Collection[bytes],
         revoked: Revocations,
         protocol: str,
+        changes_of: Callable[[PeerId], Awaitable[None]],
     ) -> None:
         self._host, self._revoked = host, revoked
         self._protocol = protocol
+        self._changes_of = changes_of
         self._listed = [PeerId(each) for each in listed if each != host.peer_id]
         self._unasked = set(self._listed)
         self._is_first_start = revoked.pending() is Pending.FIRST_START
@@ -187,6 +190,7 @@ class RevocationStreams:
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _REFUSED:
                     return Obstacle.REFUSED
                 if frame in {_VOUCHED, _UNSURE, _FIRST}:
+                    await self._changes_of(stream.peer)
                     self._answered(stream.peer, frame)
                     return None
                 await self._merge(_decode(frame))

@@ -57,7 +57,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         tuning=build(Tuning),
     )
     consortium = build(ConsortiumSection)
-    namespaces, topic_rules = namespaces_of(
+    namespaces, topic_rules, retention = namespaces_of(
         document, base, values["store.ttl_ms"], consortium.share
     )
     config = build(
@@ -76,6 +76,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         provider=build(ProviderConfig, folder=base),
         finality_signers=signers,
         erase_keys=_key_fields(values["node.erase_keys"], document, "node"),
+        operator_keys=_key_fields(values["node.operator_keys"], document, "node"),
         gateway=_gateway(values, document, base),
         channel=build(
             ChannelSection,
@@ -85,6 +86,7 @@ def config_of(document: Document, base: Path) -> NodeConfig:
         ),
         namespaces=namespaces,
         topic_rules=topic_rules,
+        retention=retention,
         consortium=consortium,
         given=frozenset(filter(document.sets, values)),
     )

@@ -4,12 +4,15 @@ An invalid value is reported with its file, its line and what was expected.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from luxrelay.base.parsing.textfile import NotTextError, read_text
 from luxrelay.base.settings.load import Document
-from luxrelay.errors import AddressError, ConfigError, KeyFileError
+from luxrelay.errors import AddressError, ConfigError, KeyFileError, NodeError
+from luxrelay.node.changes.file import read_changes
+from luxrelay.node.changes.topics import unlisted_key_warnings, with_changes
 from luxrelay.node.config.build import config_of
 from luxrelay.node.config.namespaces import NAMESPACES_MAX as NAMESPACES_MAX  # noqa: PLC0414
 from luxrelay.node.config.namespaces import NamespaceEntry as NamespaceEntry  # noqa: PLC0414
@@ -24,7 +27,7 @@ FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 def load_config(path: Path, environ: Mapping[str, str] | None = None) -> NodeConfig:
-    """Return the checked configuration of a TOML file.
+    """Return the checked configuration of a TOML file, with the topics of the relay's cluster.
 
     Args:
         path: The file.
@@ -34,7 +37,15 @@ def load_config(path: Path, environ: Mapping[str, str] | None = None) -> NodeCon
         ConfigError: the file cannot be read or a value is invalid; names file and line.
 
     """
-    return parse_config(_text_of(path), source=str(path), base=path.parent, environ=environ)
+    config = parse_config(_text_of(path), source=str(path), base=path.parent, environ=environ)
+    try:
+        changes = read_changes(config.data_dir).in_force()
+    except NodeError as error:
+        if isinstance(error.__cause__, PermissionError):  # this user cannot touch the store either
+            return config
+        raise ConfigError(error.what, where=error.where, hint=error.hint) from error
+    warnings = (*config.warnings, *unlisted_key_warnings(config, changes))
+    return replace(with_changes(config, changes), warnings=warnings)
 
 
 def problems_of(path: Path, environ: Mapping[str, str] | None = None) -> list[ConfigError]:

@@ -1,6 +1,6 @@
 """The ``[[namespace]]`` tables, and the ``[[retention]]`` tables that give them defaults."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -13,6 +13,7 @@ from luxrelay.base.settings.paths import path_text
 from luxrelay.base.settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import GROUP_NAME, GROUP_NAME_RULE
+from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
 from luxrelay.errors import BusArgumentError, ConfigError
@@ -84,8 +85,7 @@ class NamespaceTable:
     policy file must have the retention class Ephemeral."""
     ttl_ms: int = setting(0, key="namespace.ttl_ms", unit="milliseconds", high=YEAR_MS)
     """Time to live of its messages, a second or more; 0 for that of its prefix, else store.ttl_ms,
-    or that of a matching pattern if it is longer. A change applies to stored messages at the next
-    start."""
+    or that of a matching pattern if it is longer. A change also applies to stored messages."""
     queue_groups: tuple[str, ...] = setting(
         (),
         key="namespace.queue_groups",
@@ -109,6 +109,11 @@ class RetentionTable:
     """Time to live of their messages, a second or more; 0 for store.ttl_ms."""
     quota_bytes: int = setting(0, key="retention.quota_bytes", unit="bytes", high=2**50)
     """Maximum size of each of them; 0 for store.namespace_quota_bytes."""
+
+    @property
+    def rule(self) -> TopicRule:
+        """It as the store takes it."""
+        return TopicRule(self.prefix, self.ttl_ms, self.quota_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,12 +148,16 @@ class NamespaceEntry:
     """Whether they may compress; None likewise."""
     keep_latest: bool | None = field(default=None, compare=False)
     """Whether it has a table; None likewise."""
+    source: NamespaceTable = field(default=NamespaceTable(), compare=False, repr=False)
+    """The table that it was made of, without what prefixes and patterns add."""
+    documents: tuple[SignedPolicy, ...] = field(default=(), repr=False)
+    """The signed policy that a change of the cluster has given it."""
 
 
 def namespaces_of(
     document: Document, base: Path, ttl_ms: int, shared: Sequence[str] = ()
-) -> tuple[tuple[NamespaceEntry, ...], TopicRules]:
-    """Return the valid entries and patterns, and report the others to the document.
+) -> tuple[tuple[NamespaceEntry, ...], TopicRules, tuple[RetentionTable, ...]]:
+    """Return the valid entries, patterns and prefixes, and report the others to the document.
 
     ``ttl_ms`` is the store's. What is ``shared`` with partners is carried without a table too.
     """
@@ -159,9 +168,9 @@ def namespaces_of(
         try:
             table = NamespaceTable(**arguments_for(NamespaceTable, values, base))
             if table.pattern:
-                patterns.append(_pattern(table, patterns, where))
+                patterns.append(rule_of(table, patterns, where))
                 continue
-            entry = replace(_entry(table, where), table=index)
+            entry = replace(entry_of(table, where), table=index)
         except ConfigError as error:
             document.report(error)
             continue
@@ -173,14 +182,26 @@ def namespaces_of(
         if not looks_like_pattern(each):
             # A pattern's quota would no longer apply to a topic that has an entry.
             if not any(TopicPattern.parse(rule.text).matches(each) for rule in patterns):
-                entry = _entry(NamespaceTable(content_topic=each), document.where("consortium"))
+                entry = entry_of(NamespaceTable(content_topic=each), document.where("consortium"))
                 entries.setdefault(entry.namespace_id, replace(entry, table=NAMESPACES_MAX))
         elif all(rule.text != each for rule in patterns):
             patterns.append(TopicRule(each))
-    prefixes = _prefixes(list(entries.values()), patterns, document, base)
-    by_prefix = tuple(TopicRule(x.prefix, x.ttl_ms, x.quota_bytes) for x in prefixes.values())
-    rules = TopicRules(tuple(patterns), by_prefix, frozenset(entries)) if patterns else TopicRules()
-    return tuple(_completed(each, prefixes, rules, ttl_ms) for each in entries.values()), rules
+    prefixes = tuple(_prefixes(list(entries.values()), patterns, document, base).values())
+    return *topics_of(entries.values(), patterns, prefixes, ttl_ms), prefixes
+
+
+def topics_of(
+    entries: Collection[NamespaceEntry],
+    patterns: Sequence[TopicRule],
+    prefixes: Sequence[RetentionTable],
+    ttl_ms: int,
+) -> tuple[tuple[NamespaceEntry, ...], TopicRules]:
+    """Return the entries with what they inherit, and the rules for the topics of the patterns."""
+    exempt = frozenset(each.namespace_id for each in entries)
+    by_prefix = tuple(each.rule for each in prefixes)
+    rules = TopicRules(tuple(patterns), by_prefix, exempt) if patterns else TopicRules()
+    tables = {each.prefix: each for each in prefixes}
+    return tuple(_completed(each, tables, rules, ttl_ms) for each in entries), rules
 
 
 def _prefixes(
@@ -215,12 +236,19 @@ def _completed(
     inherited_ms = rules.inherited_ttl_ms(entry.namespace_id, name, prefix.ttl_ms or store_ms)
     return replace(
         entry,
-        ttl_ms=entry.ttl_ms or inherited_ms or prefix.ttl_ms,
-        quota_bytes=entry.quota_bytes or prefix.quota_bytes,
+        ttl_ms=entry.source.ttl_ms or inherited_ms or prefix.ttl_ms,
+        quota_bytes=entry.source.quota_bytes or prefix.quota_bytes,
     )
 
 
-def _pattern(table: NamespaceTable, earlier: list[TopicRule], where: str) -> TopicRule:
+def table_of_rule(rule: TopicRule) -> NamespaceTable:
+    """Undo `rule_of`."""
+    given = {name: value for name, value in rule._asdict().items() if value is not None}
+    return NamespaceTable(pattern=given.pop("text"), **given)
+
+
+def rule_of(table: NamespaceTable, earlier: Sequence[TopicRule], where: str) -> TopicRule:
+    """Return the rule of a table with a pattern; raises `ConfigError`."""
     choice = WhenFull(table.when_full) if table.when_full else None
     flags = _chosen(table.packs), _chosen(table.compress), _chosen(table.keep_latest)
     rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, *flags)
@@ -250,7 +278,8 @@ def _chosen(value: object) -> bool | None:
     return value if isinstance(value, bool) else None
 
 
-def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
+def entry_of(table: NamespaceTable, where: str) -> NamespaceEntry:
+    """Return the entry of a table without a pattern; raises `ConfigError`."""
     topic = table.content_topic
     if bool(topic) == bool(table.id):
         raise ConfigError(
@@ -294,4 +323,5 @@ def _entry(table: NamespaceTable, where: str) -> NamespaceEntry:
         packs=_chosen(table.packs),
         compress=_chosen(table.compress),
         keep_latest=_chosen(table.keep_latest),
+        source=table,
     )

@@ -22,7 +22,7 @@ from luxrelay.node.config.addresses import (
 from luxrelay.node.config.channel import ChannelSection
 from luxrelay.node.config.consortium import ConsortiumSection
 from luxrelay.node.config.gossip import Following, Peering
-from luxrelay.node.config.namespaces import NamespaceEntry
+from luxrelay.node.config.namespaces import NamespaceEntry, RetentionTable
 from luxrelay.node.config.store import StoreLimits
 from luxrelay.node.config.sync import SyncLimits
 from luxrelay.node.core.config import HOST_NAME, GatewayConfig
@@ -245,11 +245,22 @@ class NodeConfig:
     )
     """Public key fields whose erasure orders this relay obeys; `luxrelay cluster init` makes one.
     Give all relays the same, and retire a replaced key with `luxrelay node erase --retire`."""
+    operator_keys: tuple[bytes, ...] = setting(
+        (), key="node.operator_keys", unit="hex", check=list_of(KEY_FIELD, 64)
+    )
+    """Public key fields that may change the cluster's topics and add tokens, as those of
+    node.erase_keys may too; `luxrelay cluster init` makes one. Give all relays the same, and run
+    `luxrelay cluster adopt` when you replace one."""
     gateway: GatewayConfig
     channel: ChannelSection = field(default_factory=ChannelSection)
     namespaces: tuple[NamespaceEntry, ...]
     topic_rules: TopicRules = field(default_factory=TopicRules)
     """The tables with a pattern, and the prefixes that apply to their topics."""
+    retention: tuple[RetentionTable, ...] = ()
+    file_topics: tuple[tuple[NamespaceEntry, ...], TopicRules] | None = field(
+        default=None, compare=False, repr=False
+    )
+    """The file's ``namespaces`` and ``topic_rules``, if the cluster's changes are in those."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Settings that are valid but limited by another, without effect, or probably mistyped."""
     consortium: ConsortiumSection = field(default_factory=ConsortiumSection)
@@ -260,6 +271,11 @@ class NodeConfig:
     def tokens_dir(self) -> Path:
         """The folder of the token file."""
         return self.keys_dir or self.data_dir
+
+    @property
+    def change_keys(self) -> frozenset[bytes]:
+        """The key fields that may sign changes of the cluster."""
+        return frozenset((*self.operator_keys, *self.erase_keys))
 
     @property
     def copies_dir(self) -> Path | None:
@@ -290,4 +306,4 @@ class NodeConfig:
 RELOADABLE: Final = frozenset(
     {"limits", *(name for name, each in settings_of(NodeConfig).items() if each.reloadable)}
 )
-"""The fields that a running relay takes over, besides the policies of namespaces."""
+"""The fields that a running relay takes over, besides its topics."""

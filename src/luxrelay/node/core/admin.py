@@ -33,6 +33,8 @@ class Hosting(NamedTuple):
     """``open`` or ``listed``."""
     followed_max: int
     namespaces: Sequence[HostedNamespace]
+    in_cluster: bool
+    """Whether it lists peers, which do not follow what it does."""
 
 
 class Admin:
@@ -49,7 +51,7 @@ class Admin:
 
     async def tokens(self) -> list[Token]:
         """Return every token."""
-        return await self._work.run(self._parts.tokens.list)
+        return await self._work.run(self._parts.revoked_tokens.valid)
 
     async def new_token(
         self,
@@ -128,7 +130,8 @@ class Admin:
         """Return the hosted namespaces."""
         hosted = self._parts.hosted
         carry = "open" if hosted.everything else "listed"
-        return Hosting(carry, hosted.followed_max, hosted.entries())
+        peers = self._parts.group_peers
+        return Hosting(carry, hosted.followed_max, hosted.entries(), bool(peers and peers.listed))
 
     async def follow(
         self, namespace_id: bytes | None, topic: object, documents: Sequence[bytes]

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from luxrelay.base.limits.metering import SharedMeter
+from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, SigningKey
 from luxrelay.bus.seals.orders import OrderQuery
 from luxrelay.gossip import PeerId
@@ -35,6 +36,7 @@ from luxrelay.node.net.stats import NetStats
 from luxrelay.node.store import RelayStore
 
 if TYPE_CHECKING:
+    from luxrelay.node.changes.calls import ChangeCalls
     from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
 
 
@@ -116,6 +118,8 @@ class RelayParts:
     """Returns the lines of signed orders; blocks."""
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
+    queues_changed: Observers[()] = field(default_factory=Observers[()])
+    changes: ChangeCalls | None = None
     load: PublishLoad = field(default_factory=PublishLoad)
     is_shared: Callable[[str], bool] = lambda _: False
     """Whether a topic crosses to the partners of a consortium."""

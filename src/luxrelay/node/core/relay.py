@@ -71,7 +71,7 @@ class Relay:
             work=self.work,
             config=config,
             clock_ms=parts.clock_ms,
-            window_ms=min(parts.store.config.ttls_ms()),
+            window_ms=lambda: min(parts.store.config.ttls_ms()),
         )
         # Waiting requests count among the bodies, and WebSockets are closed when those are full.
         limits = QueueLimits(config.publish_wait_ms / 1000, config.bodies_bytes_max / 4)

@@ -23,6 +23,7 @@ from luxrelay.errors import UsageError
 from luxrelay.keyfile import read_key_file, read_or_create
 from luxrelay.node.config.loading import FILE_BYTES_MAX, NodeConfig, load_config
 from luxrelay.node.core.access.tokens import TOKENS_FILE
+from luxrelay.node.core.topics.hosted import HostedNamespace
 from luxrelay.node.deployment.certificates import CertificateHolder, issue, saved_authority
 from luxrelay.node.deployment.containers import COMPOSE_FILE, KUSTOMIZATION_FILE
 from luxrelay.node.deployment.plan import (
@@ -163,7 +164,13 @@ def add_member(
     return added
 
 
-def grown_file(source: Path, planned: str, target: Path, data_dir: Path | None) -> str:
+def grown_file(
+    source: Path,
+    planned: str,
+    target: Path,
+    data_dir: Path | None,
+    followed: Sequence[HostedNamespace],
+) -> str:
     """Return the file of a lone relay with the addresses, peers and certificates of a planned one.
 
     Args:
@@ -171,6 +178,7 @@ def grown_file(source: Path, planned: str, target: Path, data_dir: Path | None) 
         planned: What `ClusterPlan.configuration` returns.
         target: The new relay's folder.
         data_dir: Replaces the planned one, for the relay that keeps its data.
+        followed: The lone relay's topics that are not in its file; each gets a table.
 
     """
     title = planned.partition("\n")[0]
@@ -188,7 +196,20 @@ def grown_file(source: Path, planned: str, target: Path, data_dir: Path | None) 
     if data_dir is not None:
         document["node"]["data_dir"] = str(data_dir.absolute())
     _copy_named_files(document, source.parent, target)
+    for each in followed:
+        document.setdefault("namespace", tomlkit.aot()).append(_table_of(each, target))
     return tomlkit.dumps(document)
+
+
+def _table_of(followed: HostedNamespace, target: Path) -> dict[str, str]:
+    """Return the table of a followed topic, and write its policy into a relay's folder."""
+    name, digits = followed.content_topic, followed.namespace_id.hex()
+    table = {"content_topic": name} if name else {"id": digits}
+    if followed.documents:
+        table["policy_file"] = f"{digits}.policy"
+        text = "".join(f"{each.encode().hex()}\n" for each in followed.documents)
+        write_whole(target / table["policy_file"], text.encode())
+    return table
 
 
 def remove_member(gone: ClusterMember, others: Sequence[ClusterMember]) -> None:

@@ -139,6 +139,7 @@ class ClusterPlan:
     in_containers: bool = False
     spare_dir: str = ""
     erase_keys: Sequence[str] = ()
+    operator_keys: Sequence[str] = ()
     roster: str = ""
     """The roster's path as each relay's file gives it."""
     share: Sequence[str] = ()
@@ -170,7 +171,8 @@ class ClusterPlan:
         node = {"name": relay.name, "network": self.network, "network_id": self.network_id}
         node |= own["node"] | ({"spare_dir": self.spare_dir} if self.spare_dir else {})
         packs = {"packs": True, "pack_format": NEWEST_FORMAT}
-        yield "[node]", {**node, "erase_keys": list(self.erase_keys), **packs}
+        keys = {"operator_keys": list(self.operator_keys), "erase_keys": list(self.erase_keys)}
+        yield "[node]", {**node, **keys, **packs}
         size = {"max_storage_bytes": _CONTAINER_STORE_SIZE} if self.in_containers else {}
         yield "[store]", {"ttl_ms": _TTL_MS, **size}
         gossip = [f"{each.gossip_address()}/p2p/{peer_ids[each.name]}" for each in others]

@@ -1,12 +1,12 @@
 """Builds a relay's `FitnessMonitor` and what it reads."""
 
 from collections.abc import Iterator
-from functools import partial
+from functools import lru_cache, partial
 from typing import NamedTuple
 
-from luxrelay.node.cluster.peer_fitness import PeerFitness, topics_digest
+from luxrelay.node.cluster.peer_fitness import PeerFitness
 from luxrelay.node.cluster.refill import StartupRefill
-from luxrelay.node.cluster.retention import retention_of
+from luxrelay.node.cluster.retention import OwnTopics, own_topics
 from luxrelay.node.core.commit.startup import StartupBarrier
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.fitness.assessment import Problem
@@ -48,13 +48,20 @@ def health_parts_of(base: BaseParts) -> HealthParts:
     health = Health(disk.problems, partial(damage_problems, store, has_peers=has_peers))
     memory = MemoryWatch(config.memory_bytes_max)
     health.add(memory.problems)
+
+    @lru_cache(1)
+    def own_at(_revision: int) -> OwnTopics:
+        followed = (each for each in base.hosted.entries() if each.origin == "call")
+        return own_topics(base.topics.config, store.config, followed)
+
+    def own() -> OwnTopics:
+        return own_at(base.hosted.revision)
+
     peers = PeerFitness(
         base.host,
         listed_peers(config),
-        topics_digest(config),
+        own,
         base.peer_clocks,
-        retention=retention_of(config, store.config),
-        names={x.namespace_id.hex(): x.content_topic for x in config.namespaces},
         hello_of=base.gossip.hello_of,
         name=config.name,
     )
@@ -95,7 +102,7 @@ def network_health_of(
 
 def pattern_problems(base: BaseParts) -> Iterator[Problem]:
     """Warn a relay that has peers, but none to which the topics of its patterns could travel."""
-    patterns = base.config.patterns
+    patterns = base.topics.config.patterns
     if patterns and not base.links.inbound and base.gossip.links:
         more = f" and {len(patterns) - 1:,} more" if len(patterns) > 1 else ""
         text = f"the topics of the pattern {patterns[0]}{more} stay at this relay"

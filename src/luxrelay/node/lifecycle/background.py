@@ -298,11 +298,12 @@ class Background:
             await trio.sleep(pause_ms / 1000)
             pause_ms = store.config.cycle_interval_ms(hit_limit=False)
             ended: list[CycleStats] = []
+            may_delete = self._parts.changes.may_delete_expired()
 
             def forget() -> None:
                 # Two clocks: a wall clock that jumps against the steady one deletes nothing.
                 clock = self._parts.clock
-                doubted = not clock.view().may_expire
+                doubted = not (clock.view().may_expire and may_delete)  # noqa: B023  run below
                 ended.append(store.expire(clock.now_ms(), time.monotonic(), doubted=doubted))  # noqa: B023  run below
                 self._parts.guards.upkeep(self._parts.clock_ms())
                 self._parts.names.sweep(refilling=not self._parts.refill.done)
@@ -315,7 +316,9 @@ class Background:
             stats = ended[0]
             if stats.hit_limit:
                 pause_ms = min(store.config.cycle_interval_ms(hit_limit=True), pause_ms)
-            if stats.paused:
+            if stats.paused and not may_delete:
+                log(logging.INFO, "expired messages are only hidden, since a retention may change")
+            elif stats.paused:
                 log(logging.ERROR, "expiry is paused: the wall clock has jumped, or peers doubt it")
             elif stats.removed_count:
                 log(logging.INFO, "expired", messages=stats.removed_count)

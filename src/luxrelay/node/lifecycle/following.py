@@ -30,7 +30,8 @@ def apply_followed(config: NodeConfig, parts: Parts, folder: DataFolder) -> None
         if begins and entry.content_topic:  # one that ends keeps its name, as its messages stay
             publish_names()
         # An open relay derives the default policy of a demanded topic until that is saved.
-        if entry.origin != "demand" or config.following.carry != "open":
+        is_derived = entry.origin == "demand" and config.following.carry == "open"
+        if not is_derived and not (begins and entry.origin in {"file", "cluster"}):
             parts.policies.followed()
         parts.blobs.news.tell()  # payloads that only readers asked for so far may be fetched now
         topic = topic_for_namespace(config.network, entry.namespace_id)

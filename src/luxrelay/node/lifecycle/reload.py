@@ -1,13 +1,16 @@
 """Compares two configurations: what a running node can apply, and what needs a restart."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
 from typing import Final
 
 from luxrelay.bus.topics.patterns import TopicPattern
-from luxrelay.node.config.loading import NamespaceEntry, NodeConfig
+from luxrelay.node.config.loading import NodeConfig
+from luxrelay.node.config.namespaces import NamespaceEntry, topics_of
 from luxrelay.node.config.node import RELOADABLE
+from luxrelay.node.parts.subscription_config import headers_only_of
 
-_SHOWN: Final = {"topic_rules": "pattern"}
+_OF_TOPICS: Final = ("namespaces", "topic_rules", "retention")
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,74 +24,55 @@ class ConfigChanges:
 
 
 def changes_between(old: NodeConfig, new: NodeConfig) -> ConfigChanges:
-    """Return what differs; namespaces may change their policies, not come or go."""
+    """Return what differs between two files."""
     differing = [
         field.name
         for field in fields(NodeConfig)
         if field.compare
-        and field.name != "namespaces"
+        and field.name not in _OF_TOPICS
         and getattr(old, field.name) != getattr(new, field.name)
     ]
     taken = [name for name in differing if name in RELOADABLE]
-    refused = [_SHOWN.get(name, name) for name in differing if name not in RELOADABLE]
-    if _names(old.namespaces) != _names(new.namespaces):
-        refused.append("namespaces")
-    elif _quotas(old.namespaces) != _quotas(new.namespaces):
-        refused.append("quota_bytes")
-    elif _ratios(old.namespaces) != _ratios(new.namespaces):
-        refused.append("thin_ratio")
-    elif old.namespace_ttls != new.namespace_ttls:
-        refused.append("ttl_ms")
-    elif _queues(old.namespaces) != _queues(new.namespaces):
-        refused.append("queue_groups")
-    elif _choices(old.namespaces) != _choices(new.namespaces):
-        refused.append("when_full")
-    elif _packs(old.namespaces) != _packs(new.namespaces):
-        refused.append("packs")
-    elif _compression(old.namespaces) != _compression(new.namespaces):
-        refused.append("compress")
-    if _names(old.namespaces) == _names(new.namespaces) and old.namespaces != new.namespaces:
-        taken.append("policies")
+    refused = [name for name in differing if name not in RELOADABLE]
+    if headers_only_of(old) != headers_only_of(new):
+        refused.append("headers_only")
+    if _topics(old) != _topics(with_topics_of(old, new)):
+        taken.append("topics")
     return ConfigChanges(tuple(taken), tuple(refused))
 
 
-def with_carried_namespaces(old: NodeConfig, new: NodeConfig) -> NodeConfig:
-    """Return a new configuration with the tables of the topics that are carried until a restart.
+def with_topics_of(old: NodeConfig, new: NodeConfig) -> NodeConfig:
+    """Return a configuration with the topics of a new file.
 
-    Their policies apply at once, also while other tables have come or gone.
+    The links and the partners learn of ``headers_only`` and of shared topics only at a start. While
+    those differ, no more than the policies of the carried topics are taken.
     """
+    if headers_only_of(old) == headers_only_of(new) and old.consortium == new.consortium:
+        return _with_entries(old, new.namespaces, new)
     patterns = [TopicPattern.parse(each) for each in old.patterns]
     carried = {entry.namespace_id: entry for entry in old.namespaces}
     for entry in new.namespaces:
-        is_matched = any(each.matches(entry.content_topic) for each in patterns)
-        if entry.namespace_id in carried or is_matched or old.following.carry == "open":
+        if (before := carried.get(entry.namespace_id)) is not None:
+            source = replace(
+                before.source, policy_hash=entry.source.policy_hash, policy_file=entry.policy_file
+            )
+            carried[entry.namespace_id] = replace(
+                before, policy_hash=entry.policy_hash, policy_file=entry.policy_file, source=source
+            )
+        elif old.following.carry == "open" or any(x.matches(entry.content_topic) for x in patterns):
             carried[entry.namespace_id] = entry
-    return replace(new, namespaces=tuple(carried.values()))
+    return _with_entries(old, carried.values(), old)
 
 
-def _names(entries: tuple[NamespaceEntry, ...]) -> set[tuple[bytes, bool]]:
-    return {(bytes(entry.namespace_id), entry.headers_only) for entry in entries}
+def _with_entries(
+    old: NodeConfig, entries: Collection[NamespaceEntry], rules_of: NodeConfig
+) -> NodeConfig:
+    # What they inherit depends on store.ttl_ms, which keeps its old value.
+    retention = rules_of.retention
+    namespaces, rules = topics_of(entries, rules_of.topic_rules.patterns, retention, old.ttl_ms)
+    return replace(old, namespaces=namespaces, topic_rules=rules, retention=retention)
 
 
-def _ratios(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
-    return {bytes(entry.namespace_id): entry.thin_ratio for entry in entries}
-
-
-def _quotas(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, int]:
-    return {bytes(entry.namespace_id): entry.quota_bytes for entry in entries}
-
-
-def _choices(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, str | None]:
-    return {bytes(entry.namespace_id): entry.when_full for entry in entries}
-
-
-def _compression(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, bool | None]:
-    return {bytes(entry.namespace_id): entry.compress for entry in entries}
-
-
-def _packs(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, bool | None]:
-    return {bytes(entry.namespace_id): entry.packs for entry in entries}
-
-
-def _queues(entries: tuple[NamespaceEntry, ...]) -> dict[bytes, set[str]]:
-    return {bytes(entry.namespace_id): set(entry.queue_groups) for entry in entries}
+def _topics(config: NodeConfig) -> object:
+    tables = {each.namespace_id: each.source for each in config.namespaces}
+    return tables, config.topic_rules.patterns, config.retention

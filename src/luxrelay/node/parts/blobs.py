@@ -141,7 +141,7 @@ def _wanted(config: NodeConfig, hosted: HostedNamespaces, news: LoopWakeup) -> W
     headers_alone = hosted.everything and config.peering.role == NodeRole.VALIDATOR
     unheard = headers_only_of(config)
     return WantedBlobs(
-        ttl_ms=min(config.longest_ttl_ms, limits.blob_ttl_ms or config.longest_ttl_ms),
+        ttl_ms=blob_ttl_ms_of(config),
         largest=limits.largest_blob,
         news=news.tell,
         unasked=lambda parent: parent not in unheard and (not headers_alone or parent in hosted),
@@ -162,3 +162,8 @@ def _exchange(base: BaseParts, wanted: WantedBlobs, uplink: BlobUplink) -> BlobE
     token = trio.lowlevel.current_trio_token()
     wanted.arrivals.subscribe(partial(_notify_peers, token, exchange))
     return exchange
+
+
+def blob_ttl_ms_of(config: NodeConfig) -> int:
+    """Return the longest time for which a relay keeps a blob."""
+    return min(config.longest_ttl_ms, config.store_limits.blob_ttl_ms or config.longest_ttl_ms)

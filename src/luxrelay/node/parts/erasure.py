@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from luxrelay.bus import SignatureScheme
 from luxrelay.bus.erasure.orders import Order
+from luxrelay.node.changes.exchange import ChangeExchange
 from luxrelay.node.cluster.erasure.bare_packs import BarePacks
 from luxrelay.node.cluster.erasure.book import OrderAuthority, OrderBook
 from luxrelay.node.cluster.erasure.eraser import Eraser
@@ -22,7 +23,13 @@ from luxrelay.node.store.maintenance.in_place import damaged_copy
 
 
 def erasure_of(
-    base: BaseParts, feed: CommitFeed, refill: StartupRefill, ingest: Ingest, partners: PartnerLinks
+    base: BaseParts,
+    feed: CommitFeed,
+    refill: StartupRefill,
+    ingest: Ingest,
+    partners: PartnerLinks,
+    *,
+    changes: ChangeExchange,
 ) -> tuple[Eraser, ErasureStreams]:
     """Return what applies the orders, and what exchanges them."""
     config = base.config
@@ -49,6 +56,7 @@ def erasure_of(
         base.store,
         eraser,
         packs=BarePacks(base.store, ingest, base.rng),
+        changes=changes,
         refilled=lambda: refill.done,
         rng=base.rng,
     )

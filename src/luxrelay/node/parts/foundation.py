@@ -23,6 +23,7 @@ from luxrelay.node.core.log import field_log
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.resolved.notices import LossNotices
 from luxrelay.node.core.resolved.service import ResolvedTime
+from luxrelay.node.core.topics.current import CurrentTopics
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.core.topics.name_table import NameTable
@@ -60,6 +61,7 @@ class BaseParts:
 
     config: NodeConfig
     """As of the start; a reload does not change it."""
+    topics: CurrentTopics
     identity: SigningKey
     store: RelayStore
     store_is_new: bool
@@ -163,6 +165,7 @@ def base_of(
     )
     return BaseParts(
         config=config,
+        topics=CurrentTopics(config),
         identity=identity,
         store=store,
         store_is_new=store_is_new,

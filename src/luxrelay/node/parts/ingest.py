@@ -41,6 +41,7 @@ from luxrelay.node.parts.message_limits import MessageLimits
 from luxrelay.node.parts.peering import gossip_params_of, takes_new_packs, verifies_kzg
 from luxrelay.node.policies import CurrentPolicies
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.config import CurrentTtls
 
 _NOT_SWITCHED: Final = ignore(
     Code.CATCHING_UP, "this relay takes no packs of format 2; see node.pack_format", 1000
@@ -67,7 +68,7 @@ def validator_of(
         policies,
         ValidatorConfig(
             ttl_ms=store.config.unnamed_ttl_ms(),
-            namespace_ttls=store.config.namespace_ttls,
+            namespace_ttls=CurrentTtls(store.config),
             bound_network=config.network if config.signing == "bound" else "",
             unsigned_sidecars=config.unsigned_sidecars,
             kzg=verifies_kzg(config),
@@ -222,7 +223,8 @@ def admission_rules_of(
     def patterns_wait(batch: Batch) -> Batch:
         # With a new data folder the relay may have lost signed policies that it had from peers, so
         # any of these topics may only look open. The operator's clients go on without a peer.
-        if base.known.unknown and not (batch.trusted or batch.own) and streams.awaits_policies():
+        may_lack = hosted.patterns and base.known.unknown
+        if may_lack and not (batch.trusted or batch.own) and streams.awaits_policies():
             return _without_topics(batch, hosted.by_pattern)
         return batch
 
@@ -239,9 +241,7 @@ def admission_rules_of(
     rules += [] if takes_new_packs(base.config) else [_without_new_packs]
     if base.membership.closed:
         rules.append(restricted_topics_wait)
-    if hosted.patterns:
-        rules += [patterns_wait, partial(within_reserve, base.store, hosted)]
-    return rules
+    return [*rules, patterns_wait, partial(within_reserve, base.store, hosted)]
 
 
 def _without_new_packs(batch: Batch) -> Batch:

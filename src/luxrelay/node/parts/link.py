@@ -26,6 +26,7 @@ from luxrelay.node.net.driver import GossipDriver
 from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.node.parts.subscription_config import headers_only_of
+from luxrelay.node.store.durability import copies
 
 
 def links_of(
@@ -77,6 +78,8 @@ def links_of(
     cleared = None if base.roster is None else base.roster.peers.cleared
     server = LinkServer(parts, base.links, driver.set_direct, secrets.token_bytes, cleared)
     patience_s = config.sync_limits.refill_wait_ms / 1000
+    terms = TermsExchange(parts, base.host, base.links, _terms_of(base))
+    base.topics.changed.subscribe(lambda: terms.revise(_terms_of(base)))
     partners = PartnerLinks(
         parts,
         base.host,
@@ -85,20 +88,31 @@ def links_of(
         driver.keep_connected,
         patience_s=patience_s,
         refills=base.store_is_new,
-        exchange=TermsExchange(parts, base.host, base.links, _terms_of(base)),
+        exchange=terms,
     )
     if base.membership.closed and base.store_is_new:
         partners.passed.subscribe(barrier.require("partners"))
     if base.membership.closed and not names_peers(config):
         barrier.open()  # only a peer of the cluster could end that wait
-    return PeerLinks(parts, base.host, base.links, server, barrier, partners=partners)
+    # A link subscribes once its peer's changes are in force, so it covers the cluster's topics.
+    is_restored = copies.is_copy(base.store._folder.path)  # noqa: SLF001  no user needs it
+    has_lost_data = is_restored or (base.store_is_new and not base.is_first_start)
+    return PeerLinks(
+        parts,
+        base.host,
+        base.links,
+        server,
+        barrier,
+        partners=partners,
+        may_lack_topics=has_lost_data and bool(config.change_keys),
+    )
 
 
 def _terms_of(base: BaseParts) -> OwnTerms:
-    config, store, rules = base.config, base.store.config, base.config.topic_rules
+    config, store = base.config, base.store.config
 
     def of_topic(name: str) -> Settings:
-        topic = topic_namespace(name)
+        topic, rules = topic_namespace(name), base.topics.config.topic_rules
         ttl = {"ttl_ms": store.ttl_ms_of(topic, name)}
         if topic in store.queues:  # a full queue only makes its senders wait
             return {**ttl, "queue": True}
@@ -115,5 +129,7 @@ def _terms_of(base: BaseParts) -> OwnTerms:
         "store.blob_cache_bytes": store.blob_cache_bytes,
         "store.blob_ttl_ms": store.blob_ttl_ms,
     }
-    names = [x.content_topic for x in config.namespaces] + [f"{x.text}*" for x in rules.prefixes]
-    return OwnTerms(settings, of_topic, [each.text for each in rules.patterns], names)
+    now = base.topics.config
+    names = [x.content_topic for x in now.namespaces]
+    names += [f"{each.text}*" for each in now.topic_rules.prefixes]
+    return OwnTerms(settings, of_topic, now.patterns, names)

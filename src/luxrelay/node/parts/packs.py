@@ -25,7 +25,6 @@ def pack_offer_of(
 ) -> Callable[[NamespaceId], PackOffer]:
     """Return what the relay offers the senders of a topic; any thread may ask."""
     config = base.config
-    tables = {each.namespace_id: each for each in config.namespaces}
     is_taken_by_peers = _peers_take_new_packs(base)
     # A fee for each message would cover hundreds of records.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
@@ -36,12 +35,13 @@ def pack_offer_of(
         if _limits_messages(rates.config, policy):
             return False
         # Thinning would keep every Nth pack.
-        return by_default and not (topic in tables and tables[topic].thin_ratio > 0)
+        return by_default and topic not in base.store.config.thin_ratios
 
     def offer(topic: NamespaceId) -> PackOffer:
         name = base.names.get(topic)
-        rules: list[NamespaceEntry | TopicRule] = [tables[topic]] if topic in tables else []
-        rules += config.topic_rules.matches(name) if name else []
+        entry = base.topics.entries.get(topic)
+        rules: list[NamespaceEntry | TopicRule] = [entry] if entry else []
+        rules += base.topics.config.topic_rules.matches(name) if name else []
         chosen = _first(each.packs for each in rules)
         # The readers of a partner may know no records, unless the operator says so.
         is_shared = _may_be_shared(base, name)

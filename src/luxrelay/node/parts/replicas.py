@@ -1,6 +1,7 @@
 """Builds the parts of a relay that sign and collect storage receipts."""
 
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 
 from luxrelay.bus import ContentId, NamespaceId
@@ -19,7 +20,9 @@ from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.subscription_config import headers_only_of
 
 
-def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
+def replicas_of(
+    base: BaseParts, ingest: Ingest, lacks: Callable[[bytes, NamespaceId, str], bool]
+) -> ReplicaCollector:
     """Return both sides of the storage protocol; the host answers it from now on."""
     config, host, hosted = base.config, base.host, base.hosted
     headers_only = headers_only_of(config)
@@ -65,6 +68,7 @@ def replicas_of(base: BaseParts, ingest: Ingest) -> ReplicaCollector:
         secrets.token_bytes,
         may_have,
         holds_back=lambda peer: base.roster is not None and base.roster.peers.holds_back(peer),
+        lacks=lambda peer, topic: lacks(peer, topic, base.names.get(topic)),
         default=config.default_replicas or (None if is_clustered else 1),
     )
     for each in base.known.light:  # one that is away now would count as a second disk

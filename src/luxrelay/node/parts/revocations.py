@@ -6,6 +6,7 @@ from typing import Final
 
 import trio
 
+from luxrelay.node.changes.keeper import ChangeKeeper
 from luxrelay.node.cluster.revocations import REVOCATIONS, REVOKED_TOKENS, RevocationStreams
 from luxrelay.node.core.access.revocations import Pending, Revocations
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
@@ -29,12 +30,17 @@ _CLOSED_REMEDY: Final = (
 class RevocationParts:
     """Reads both lists, which raises `TokenFileError`."""
 
-    def __init__(self, base: BaseParts) -> None:
+    def __init__(self, base: BaseParts, changes: ChangeKeeper) -> None:
         config, host = base.config, base.host
         peers = base.membership.cluster - {host.peer_id}
         token_file = TokenFile(config.tokens_dir, config.gateway.tokens_max)
         self.users = Revocations(config.data_dir, has_peers=bool(peers))
-        self.tokens = RevokedTokens(config.data_dir, token_file, has_peers=bool(peers))
+        self.tokens = RevokedTokens(
+            config.data_dir,
+            token_file,
+            has_peers=bool(peers),
+            signed=lambda: changes.book.state.tokens,
+        )
         self._streams: dict[str, RevocationStreams] = {}
         is_restored = copies.is_copy(base.store._folder.path)  # noqa: SLF001  no user needs it
         for each, protocol in (self.users, REVOCATIONS), (self.tokens, REVOKED_TOKENS):
@@ -45,7 +51,9 @@ class RevocationParts:
                 each.await_a_peer(Pending.FIRST_START)
             if config.peering.on_open_network and each.is_pending():
                 each.heard_a_peer()  # an import marks the folder without knowing the network
-            self._streams[each.subjects] = RevocationStreams(host, peers, each, protocol)
+            self._streams[each.subjects] = RevocationStreams(
+                host, peers, each, protocol, changes.heard
+            )
         self._has_gateway = bool(config.gateway.listen)
         self._may_lack_orders = (
             bool(config.erase_keys) and self.tokens.pending() is Pending.RESTORED

@@ -16,6 +16,7 @@ from luxrelay.node.observe import ObserverConfig
 from luxrelay.node.parts.peering import guards_format
 from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.store import RelayStoreConfig
+from luxrelay.node.store.config import CurrentTtls
 from luxrelay.sync.rpc.config import SyncServerConfig
 
 _SHORT: Final = 12
@@ -33,7 +34,7 @@ def serving_of(config: NodeConfig, store: RelayStoreConfig | None = None) -> Syn
         host=host,
         port=int(port),
         window_ms=store.unnamed_ttl_ms(),
-        namespace_windows=store.namespace_ttls,
+        namespace_windows=CurrentTtls(store),
         _guards_format=guards_format(config),
         limit_local=not limits.exempt_loopback,
         _known_exempt=limits.known_exempt,

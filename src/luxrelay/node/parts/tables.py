@@ -3,7 +3,7 @@
 from functools import partial
 from hashlib import sha256
 
-from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.rules.validity import follows, judge
 from luxrelay.node.cluster.refill import StartupRefill
@@ -20,7 +20,7 @@ def tables_of(
 ) -> tuple[TableService, TableStreams]:
     """Return them, have the store keep its tables, and add their step to the refill."""
     config, store, clock_ms = base.config, base.store, base.clock.now_ms
-    settings = _settings_of(base)
+    settings = TableSettings(base.topics.keeps_latest, lambda: base.topics.with_tables)
 
     def name_if_kept(topic: NamespaceId) -> str:
         if not settings.patterns():
@@ -36,8 +36,13 @@ def tables_of(
         clock_ms=clock_ms,
     )
     store.tables.follow(rules)
-    if settings.patterns():
-        store.tables.expect()
+
+    def expect_tables() -> None:
+        if settings.patterns():
+            store.tables.expect()
+
+    expect_tables()
+    base.topics.changed.subscribe(expect_tables)
     names, membership = base.names, base.membership
     copies = TableCopies(
         store,
@@ -61,22 +66,6 @@ def tables_of(
         store, settings, names=names, fitness=fitness, membership=membership, clock_ms=clock_ms
     )
     return service, streams
-
-
-def _settings_of(base: BaseParts) -> TableSettings:
-    config = base.config
-    own = {each.namespace_id: each.keep_latest for each in config.namespaces}
-    patterns = (
-        *(each.content_topic for each in config.namespaces if each.keep_latest),
-        *(each.text for each in config.topic_rules.patterns if each.keep_latest),
-    )
-
-    def is_kept(name: str) -> bool:
-        choices = [own.get(topic_namespace(name))]
-        choices += (each.keep_latest for each in config.topic_rules.matches(name))
-        return next((each for each in choices if each is not None), False)
-
-    return TableSettings(is_kept, lambda: patterns)
 
 
 def _is_valid(base: BaseParts, topic: NamespaceId, header: MsgHeader) -> bool:

@@ -5,7 +5,7 @@ Source: LP-6421 §1.1; retention document, "Parameters"; decisions J2, P1, P2, P
 Does no I/O.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Final
@@ -368,6 +368,44 @@ class RelayStoreConfig:
         percent = CLOSED_QUOTA_PERCENT if self.closed_network else DEFAULT_QUOTA_PERCENT
         share = self.max_storage_bytes * percent // 100
         return max(share, DEFAULT_QUOTA_BYTES_MIN)
+
+
+class CurrentTtls(Mapping[NamespaceId, int]):
+    """The time to live of any namespace, also after a change; it lists those with their own."""
+
+    def __init__(self, config: RelayStoreConfig) -> None:
+        self._config = config
+
+    def __getitem__(self, namespace: NamespaceId) -> int:
+        return self._config.ttl_ms_of(namespace)
+
+    def __iter__(self) -> Iterator[NamespaceId]:
+        return iter(self._config.namespace_ttls)
+
+    def __len__(self) -> int:
+        return len(self._config.namespace_ttls)
+
+
+_OF_TOPICS: Final = (
+    "retention_window_ms",
+    "namespace_ttls",
+    "namespace_quotas",
+    "thin_ratios",
+    "queues",
+    "topic_rules",
+    "topic_accounts",
+    "topic_choices",
+    "topic_families",
+)
+
+
+def take_topics(config: RelayStoreConfig, new: RelayStoreConfig) -> None:
+    """Change the settings of topics in place, since all parts of a relay share the one object.
+
+    Only the open store may, for its own copy.
+    """
+    for name in _OF_TOPICS:
+        object.__setattr__(config, name, getattr(new, name))
 
 
 def with_names(

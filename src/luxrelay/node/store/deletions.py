@@ -41,7 +41,7 @@ class Deletions:
     """Any thread may read `times`; only the writer changes it."""
 
     def __init__(self, config: RelayStoreConfig) -> None:
-        self._rules = config.topic_rules
+        self._config = config
         self.times: dict[DeletedKey, DeletedTimes] = {}
         self.limits: tuple[TopicPattern, ...] = ()
         """The patterns that are shared or limited; their topics join rows of their own."""
@@ -69,8 +69,9 @@ class Deletions:
         each topic's heads before it.
         """
         leaving, raised, gone = Counter(unlisted), dict(deleted), list[DeletedKey]()
+        exempt = self._config.topic_rules.exempt
         for topic in {*leaving, *(x for x, _ in deleted if not isinstance(x, str))}:
-            if listed.get(topic, 0) <= leaving[topic] and topic not in self._rules.exempt:
+            if listed.get(topic, 0) <= leaving[topic] and topic not in exempt:
                 name = database.get(layout.META, layout.TOPIC_PREFIX + topic) or b""
                 pattern = self._pattern_of(name.decode(errors="replace"))
                 for key in ((topic, by) for by in AcceptedBy):
@@ -85,7 +86,7 @@ class Deletions:
         return {**raised, **dict.fromkeys(gone)}
 
     def _pattern_of(self, name: str) -> str:
-        pattern = TopicPattern.parse(self._rules.pattern_of(name))
+        pattern = TopicPattern.parse(self._config.topic_rules.pattern_of(name))
         for limit in (each for each in self.limits if each.matches(name)):
             pattern = pattern.common(limit) or pattern
         return pattern.text

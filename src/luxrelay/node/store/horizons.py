@@ -103,9 +103,16 @@ class Horizons:
         self._marks = _times(database, layout.MARK_PREFIX)
         self._heard = _times(database, layout.ABSENCE_PREFIX + _HEARD)
         self._returned_ms = _times(database, layout.ABSENCE_PREFIX + _RETURNED).get(b"", 0)
-        own = self._config.topic_rules.exempt
-        self._shared_at_start = {x: self._marks.get(x[:_SHARED_BYTES], 0) for x in own}
+        self.note_configured()
         self.forgotten.load(database)
+
+    def note_configured(self) -> None:
+        """Keep the shared mark of each topic that is configured one by one from now on."""
+        before = self._shared_at_start
+        self._shared_at_start = {
+            topic: before.get(topic, self._marks.get(topic[:_SHARED_BYTES], 0))
+            for topic in self._config.topic_rules.exempt
+        }
 
     def begin_list(self, database: Database, *, has_heads: bool, has_gone_back: bool) -> None:
         """Start `forgotten` where needed, before `unsaved_return` is saved."""

@@ -11,9 +11,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 from luxrelay.errors import StoreError
+
+_DRAIN_S: Final = 0.1
 
 
 class FairLock:
@@ -92,6 +94,28 @@ class CallBarrier:
             self._paused = True
             while self._inside:
                 self._state.wait()
+        try:
+            yield
+        finally:
+            with self._state:
+                self._paused = False
+                self._state.notify_all()
+
+    @contextmanager
+    def alone_in_service(self) -> Iterator[None]:
+        """Do as `alone` does, but let the waiting calls through while a running one takes long.
+
+        That call may itself be waiting to enter again, and would otherwise never end.
+        """
+        with self._state:
+            while True:
+                self._await_pass()
+                self._paused = True
+                if self._state.wait_for(lambda: not self._inside, _DRAIN_S):
+                    break
+                self._paused = False
+                self._state.notify_all()
+                self._state.wait_for(lambda: False, _DRAIN_S)
         try:
             yield
         finally:

@@ -25,6 +25,8 @@ Does no I/O.
 
 import heapq
 from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
@@ -394,6 +396,20 @@ class QuotaAccounts:
         self._resize(account, namespace, size_bytes)
         if home is not None and not size_bytes and namespace not in self.foreign:
             self.reroute(namespace, (OWN,))
+
+    @contextmanager
+    def recharged(self, parent_of: Callable[[NamespaceId], NamespaceId]) -> Iterator[None]:
+        """Charge every lane again after a block that changes the settings of topics."""
+        sizes = {lane: self._accounts[home].members[lane] for lane, home in self._homes.items()}
+        for lane, home in self._homes.items():
+            self._resize(home, lane, 0)
+        try:
+            yield
+        finally:
+            self._patterns = {x.account: x.quota_bytes for x in self._config.topic_rules.patterns}
+            for lane, size_bytes in sizes.items():
+                home = self._homes[lane] = self.account_of(lane, parent_of(lane))
+                self._resize(home, lane, size_bytes)
 
     def track_brought(self, before: NamespaceState, state: NamespaceState) -> None:
         """Keep `brought` in step with a change of a lane; call it before `update`."""

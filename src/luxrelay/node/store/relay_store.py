@@ -48,6 +48,7 @@ from luxrelay.node.store.maintenance.beside_writer import open_beside_writer
 from luxrelay.node.store.maintenance.pack_rows import STEPS_AT_OPENING, count_some
 from luxrelay.node.store.maintenance.room import make_room
 from luxrelay.node.store.maintenance.scrub import Scrub
+from luxrelay.node.store.maintenance.topic_changes import TopicChanges
 from luxrelay.node.store.maintenance.topic_index import complete_topic_index
 from luxrelay.node.store.maintenance.upgrade import open_for_reading, open_for_writing
 from luxrelay.node.store.messages import IncomingMessage, PutOutcome, StoredMessage, require_ms
@@ -73,7 +74,7 @@ from luxrelay.node.store.writing.writer import StoreWriter
 class RelayStore(StoreReading):
     """Stores messages by namespace and sequence, with the indexes to find and expire them."""
 
-    def __init__(  # noqa: PLR0915  one line for each part
+    def __init__(
         self,
         folder: Folder,
         database: Database,
@@ -103,11 +104,8 @@ class RelayStore(StoreReading):
             complete_topic_index(database)
         if apply_ttl is not None:
             ttl.apply_ttl(database, config, now_ms, apply_ttl)
-        found = trees.kept(folder.path, database)
-        if not read_only:
-            trees.forget(folder.path)
         self.queues = QueueReleases()
-        self._attach(found)
+        self._attach(self._take_trees())
         self.loss = high_water.compare(high_water_mark, sequence, self._ledger)
         """The data loss that was detected when the store was opened; None if there was none."""
         self._has_gone_back = self.loss is not None or copies.is_copy(folder.path)
@@ -138,8 +136,10 @@ class RelayStore(StoreReading):
         self.reopened = self._recovery.reopened
         """Notified when the database was opened again after a failed write."""
 
+        self._topics = TopicChanges(database, self._gate, config, ruled, lambda: self._ledger)
+
         def note_names(names: Mapping[NamespaceId, str], gone: Sequence[NamespaceId]) -> None:
-            ruled.update(names, gone)
+            self._topics.ruled.update(names, gone)
             self._ledger.holds.note_names(names, gone)
 
         self.topic_rows = TopicRows(
@@ -164,6 +164,13 @@ class RelayStore(StoreReading):
             opening=self.cursor_key + layout.u64(self._opened_at),
             read_only=self._read_only,
         )
+
+    def _take_trees(self) -> Mapping[int, MerkleTree]:
+        """Return the trees that the last closing has saved; a write would outdate their file."""
+        found = trees.kept(self._folder.path, self._database)
+        if not self._read_only:
+            trees.forget(self._folder.path)
+        return found
 
     def _complete_tables(self) -> None:
         """Build what a store may lack beside its messages."""
@@ -713,6 +720,7 @@ class RelayStore(StoreReading):
 
         """
         require_ms("now_ms", now_ms)
+        doubted = doubted or self._topics.is_moving  # what has expired may be about to live longer
         if not (doubted or self._read_only):
             self._drop_slices_with_reserve(now_ms, now)
         self._recovery.try_again()

@@ -73,8 +73,8 @@ class TopicRows:
 
     def write(self, names: Mapping[NamespaceId, str], gone: Sequence[NamespaceId] = ()) -> None:
         """Add and delete names in one batch."""
-        self._on_change(names, gone)
         with self._gate.passage():
+            self._on_change(names, gone)  # within, or new rules could miss these names
             batch = self._database.batch()
             for topic, name in names.items():
                 batch.put(layout.META, layout.TOPIC_PREFIX + topic, name.encode())

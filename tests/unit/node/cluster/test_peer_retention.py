@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from luxrelay.node.cluster.retention import difference, retention_in
+from luxrelay.node.cluster.retention import KeptTopics, difference, kept_in
 
 OURS = {"aa": (1000, 0), "pattern /t/**": (5000, 0)}
 
@@ -20,10 +20,19 @@ OURS = {"aa": (1000, 0), "pattern /t/**": (5000, 0)}
     ],
 )
 def test_a_difference_is_named(theirs, said):
-    sent = retention_in(json.loads(json.dumps(theirs)))
-    assert difference(OURS, sent, {"aa": "/orders"}) == said
+    sent = kept_in(json.loads(json.dumps({"retention": theirs})))
+    assert difference(KeptTopics(OURS, {"aa": "/orders"}, is_whole=True, version=""), sent) == said
+
+
+@pytest.mark.parametrize(
+    ("name", "said"), [("/new", "has the topic /new, which this relay lacks"), ("/t/1", "")]
+)
+def test_a_topic_that_no_pattern_makes_up_for_is_named(name, said):
+    ours = KeptTopics(OURS, {}, is_whole=True, version="")
+    theirs = ours._replace(retention=OURS | {"bb": (7, 7)}, names={"bb": name})
+    assert difference(ours, theirs) == said
 
 
 @pytest.mark.parametrize("value", [None, [], {"aa": 1}, {"aa": [1]}, {"aa": [float("inf"), 0]}])
 def test_anything_else_is_no_retention(value):
-    assert retention_in(value) is None
+    assert kept_in({"retention": value}) is None

@@ -32,18 +32,18 @@ def parse(text: str) -> NodeConfig:
         ("[store]", 'log_level = "debug"\n[store]', ConfigChanges(("log_level",), ())),
         ("[store]", 'log_levels = ["net=debug"]\n[store]', ConfigChanges(("log_levels",), ())),
         ("ttl_ms = 60000", "ttl_ms = 70000", ConfigChanges((), ("ttl_ms",))),
-        ("/room", "/hall", ConfigChanges((), ("namespaces",))),
+        ("/room", "/hall", ConfigChanges(("topics",), ())),
         (
             'room"',
             f'room"\npolicy_hash = "{"ab" * 32}"',
-            ConfigChanges(("policies",), ()),
+            ConfigChanges(("topics",), ()),
         ),
-        ('room"', 'room"\nquota_bytes = 7', ConfigChanges((), ("quota_bytes",))),
-        ('room"', 'room"\nthin_ratio = 7', ConfigChanges((), ("thin_ratio",))),
+        ('room"', 'room"\nquota_bytes = 7', ConfigChanges(("topics",), ())),
+        ('room"', 'room"\nthin_ratio = 7', ConfigChanges(("topics",), ())),
         (
             'room"',
             f'room"\nquota_bytes = 7\npolicy_hash = "{"ab" * 32}"',
-            ConfigChanges(("policies",), ("quota_bytes",)),
+            ConfigChanges(("topics",), ()),
         ),
         (
             "per_s = 10",
@@ -55,6 +55,6 @@ def parse(text: str) -> NodeConfig:
 def test_what_is_taken_over_and_what_needs_a_restart(
     old: str, new: str, changes: ConfigChanges
 ) -> None:
-    """Rates, log levels and policies; everything else stays as it was until a restart."""
+    """Rates, log levels and topics; everything else stays as it was until a restart."""
     assert old in TEXT
     assert changes_between(parse(TEXT), parse(TEXT.replace(old, new) if old else TEXT)) == changes

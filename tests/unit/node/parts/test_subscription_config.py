@@ -78,4 +78,4 @@ def test_a_namespace_of_headers_alone_has_no_topic() -> None:
     for gossip in ('role = "light"', 'global_topics = ["blobs/available"]'):
         with pytest.raises(ConfigError, match="headers/global"):
             config_of(gossip, "headers_only = true")
-    assert changes_between(config, config_of('role = "validator"')).refused == ("namespaces",)
+    assert changes_between(config, config_of('role = "validator"')).refused == ("headers_only",)

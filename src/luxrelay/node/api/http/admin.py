@@ -76,9 +76,10 @@ class AdminHandlers:
 
     async def namespaces(self, _: HttpRequest) -> Response:
         """Return the hosted namespaces."""
-        carry, followed_max, entries = self._admin.namespaces()
+        carry, followed_max, entries, in_cluster = self._admin.namespaces()
         namespaces = [_hosted_json(each) for each in entries]
-        return as_json({"carry": carry, "followedMax": followed_max, "namespaces": namespaces})
+        relay = {"carry": carry, "followedMax": followed_max, "inCluster": in_cluster}
+        return as_json({**relay, "namespaces": namespaces})
 
     async def follow(self, request: HttpRequest) -> Response:
         """Host a namespace."""

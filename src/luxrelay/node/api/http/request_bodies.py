@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 from luxrelay.base.parsing.text import clean
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.changes.change import LINE_BYTES_MAX, REQUEST_CHANGES_MAX
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.model.blocks import STATES
 from luxrelay.bus.model.groups import REPORTED_MAX
@@ -27,6 +28,7 @@ from luxrelay.node.api.http.json_types import (
     checked,
     hex_string,
     matching,
+    string,
     unchecked,
 )
 from luxrelay.node.api.http.messages import too_many_items
@@ -224,7 +226,15 @@ class NewRetries(RequestBody):
     content_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), REPORTED_MAX))
 
 
+class NewChanges(RequestBody):
+    """``POST /v1/cluster/changes``."""
+
+    changes: Sequence[str] = json_field(array(string(LINE_BYTES_MAX), REQUEST_CHANGES_MAX))
+    preview: bool = json_field(BOOLEAN, False)
+
+
 BODY_SCHEMAS: Final = {
+    "NewChanges": NewChanges.schema(),
     "Publish": NewMessages.schema(),
     "NewRetries": NewRetries.schema(),
     "PublishItem": PublishEntry.schema(),

@@ -221,7 +221,70 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "sizeBytes": _COUNT,
             "lanes": _COUNT,
             "lastTimestamp": _U64,
+            "ttlMs": _U64,
+            "quotaBytes": _COUNT,
+            "usedBytes": _COUNT,
+        },
+        "ttlMs",
+        "quotaBytes",
+        "usedBytes",
+    ),
+    "TopicSettings": _object(
+        {
+            "relay": _TEXT,
+            "network": _TEXT,
+            "operatorKeys": list_of(_TEXT),
+            "eraseKeys": list_of(_TEXT),
+            "topics": list_of(ref("DescribedTopic")),
         }
+    ),
+    "DescribedTopic": _object(
+        {
+            "name": _TEXT,
+            "kind": {"type": "string", "enum": ["topic", "pattern"]},
+            "carriedBy": _TEXT,
+            "settings": {
+                "type": "object",
+                "additionalProperties": _object({"value": {}, "source": _TEXT, "fileValue": {}}),
+            },
+            "usedBytes": _COUNT,
+            "latest": list_of(_TEXT),
+            "set": {"type": "object"},
+            "hasUnlistedKey": _FLAG,
+            "followedPolicy": list_of(_TEXT),
+            "conflicts": list_of(ref("TopicChange")),
+            "changes": list_of(ref("TopicChange")),
+        }
+    ),
+    "TopicChange": _object(
+        {
+            "id": _TEXT,
+            "author": _TEXT,
+            "timeMs": _U64,
+            "key": _TEXT,
+            "values": {"type": "object"},
+            "waits": _FLAG,
+            "setting": _TEXT,
+        },
+        "setting",
+    ),
+    "ChangeStandings": _object(
+        {
+            "relays": list_of(_object({"id": _TEXT, "name": _TEXT, "state": _TEXT, "why": _TEXT})),
+            "reductions": list_of(
+                _object(
+                    {
+                        "topic": _TEXT,
+                        "how": _TEXT,
+                        "messages": _COUNT,
+                        "atOnce": _COUNT,
+                        "isExact": _FLAG,
+                    }
+                )
+            ),
+        },
+        "relays",
+        "reductions",
     ),
     "Directory": _object({"topics": list_of(ref("Topic")), "nextCursor": _TEXT, "unnamed": _COUNT}),
     "Resolution": _object(
@@ -530,6 +593,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         {
             "carry": {"enum": ["listed", "open"]},
             "followedMax": _U64,
+            "inCluster": _FLAG,
             "namespaces": list_of(ref("FollowedNamespace")),
         }
     ),
@@ -537,7 +601,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         {
             "namespaceId": bytes_in_hex(20),
             "contentTopic": _TEXT,
-            "origin": {"enum": ["file", "call", "demand"]},
+            "origin": {"enum": ["file", "cluster", "call", "demand"]},
             "documents": _U64,
         }
     ),

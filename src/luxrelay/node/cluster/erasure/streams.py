@@ -13,6 +13,8 @@ peer only for holes that its refill and its links have left and that a signed or
 and still stores what arrives for them. A dead letter's header without its payload counts as a hole.
 It also asks for the excerpts that its stored headers lack (`bare_packs`).
 
+The same requests carry the cluster's changes (`luxrelay.node.changes.exchange`).
+
 Source: docs/reference/wire-formats.md.
 """
 
@@ -24,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
@@ -44,6 +46,9 @@ from luxrelay.node.net.host import RelayHost
 from luxrelay.node.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
 from luxrelay.node.store import RelayStore
+
+if TYPE_CHECKING:
+    from luxrelay.node.changes.exchange import ChangeExchange
 
 ERASURES: Final = "/lux/relay/erasures/1.0.0"
 FRAME_ORDERS_MAX: Final = 64
@@ -89,6 +94,7 @@ class _Answer(NamedTuple):
     refused: str
     erased: Mapping[NamespaceId, SeqRanges]
     excerpts: Mapping[ContentId, bytes]
+    changes: object = None
 
 
 class _Request(NamedTuple):
@@ -96,6 +102,7 @@ class _Request(NamedTuple):
     lanes: Sequence[NamespaceId]
     packs: Sequence[ContentId]
     complete: bool
+    changes: object
 
 
 class _Offer(NamedTuple):
@@ -114,6 +121,7 @@ class ErasureStreams:
         store: The relay's.
         eraser: Has the orders.
         packs: Completes partly erased packs.
+        changes: Reads and answers the field of that name.
         refilled: Whether the relay has fetched what its peers have.
         rng: Chooses among the lanes with holes.
 
@@ -127,11 +135,13 @@ class ErasureStreams:
         eraser: Eraser,
         *,
         packs: BarePacks,
+        changes: ChangeExchange,
         refilled: Callable[[], bool],
         rng: random.Random,
     ) -> None:
         self._host, self._store, self._eraser, self._book = host, store, eraser, eraser.book
         self._packs = packs
+        self._changes = changes
         self._refilled, self._rng = refilled, rng
         obstacle = _OBSTACLES[None] if self._book.authority.keys else "node.erase_keys is not set"
         others = (PeerId(each) for each in listed if each != host.peer_id)
@@ -149,7 +159,7 @@ class ErasureStreams:
     async def run(self) -> None:
         """Send until cancelled."""
         async with trio.open_nursery() as nursery:
-            for peer in self._peers if self._book.authority.keys else ():
+            for peer in self._peers if self._changes.is_wanted else ():
                 ended = partial(self._ended, peer)
                 stream = OutboundStream(self._host, peer, [ERASURES], self._send, ended=ended)
                 nursery.start_soon(stream.keep)
@@ -200,6 +210,7 @@ class ErasureStreams:
 
     def _ended(self, peer: PeerId, obstacle: Obstacle | None) -> None:
         self._peers[peer] = Confirmation(obstacle=_OBSTACLES[obstacle])
+        self._changes.ended(peer, _OBSTACLES[obstacle] if obstacle else "")
         if obstacle is not None:
             self._unheard.discard(peer)
 
@@ -210,6 +221,8 @@ class ErasureStreams:
         sending = _Sending(stream, standing, book)
         if not await sending.begin():
             return Obstacle.REFUSED
+        read_changes = partial(self._changes.read, stream.peer, sending.ask_changes)
+        await read_changes()
         if sending.answer.digest in {0, book.state.digest}:
             self._unheard.discard(stream.peer)
         holes, holes_at = set[NamespaceId](), 0.0
@@ -222,9 +235,10 @@ class ErasureStreams:
                     lanes = self._rng.sample(lasting, min(len(lasting), FRAME_LANES_MAX))
                     await self._close_holes(sending, lanes)
                 await self._complete_packs(sending)
-            pause_s = _LOOK_S if standing.confirmed < book.state.length else _IDLE_S
-            with trio.move_on_after(pause_s):  # raises when the stream ends
-                await read_frame(stream, _FRAME_BYTES_MAX)
+            is_behind = standing.confirmed < book.state.length or self._changes.is_busy()
+            with trio.move_on_after(_LOOK_S if is_behind else _IDLE_S):
+                await read_frame(stream, _FRAME_BYTES_MAX)  # raises when the stream ends
+            await read_changes()
 
     def _lacking(self) -> set[NamespaceId]:
         eraser = self._store.eraser
@@ -283,7 +297,9 @@ class ErasureStreams:
         except (NodeError, StoreError) as error:
             refused = error.what
         state = self._book.state
+        asked = request.changes
         return {
+            **({} if asked is None else {"changes": self._changes.answer(asked)}),
             "digest": f"{state.digest:064x}",
             "orders": state.length,
             "done": self._eraser.done,
@@ -345,6 +361,10 @@ class _Sending:
         self._take(await self._call(request))
         return self.answer
 
+    async def ask_changes(self, request: object) -> object:
+        """Return the peer's field of changes for ours; None if it has none."""
+        return (await self.ask(changes=request)).changes
+
     async def _offer(self, offer: _Offer) -> None:
         book, (field, positions) = self._book, offer
         if field == "orders":
@@ -367,7 +387,8 @@ class _Sending:
             erased = {_lane(x): union(map(_range, y)) for x, y in value["erased"].items()}
             numbers = int(value["digest"], 16), int(value["orders"]), int(value["done"])
             excerpts = {_pack(x): b64decode(y) for x, y in value.get("excerpts", {}).items()}
-            self.answer = _Answer(*numbers, clean(value["refused"], _TEXT_CHARS), erased, excerpts)
+            refused = clean(value["refused"], _TEXT_CHARS)
+            self.answer = _Answer(*numbers, refused, erased, excerpts, value.get("changes"))
             obstacle = self._refusal if self._refused else clean(value["fault"], _TEXT_CHARS)
             if self.answer.done < 0:
                 self._standing.confirmed = -1
@@ -385,7 +406,8 @@ def _request_of(frame: bytes) -> _Request:
             raise _malformed()
         orders = [line.encode(errors="replace") for line in lines]
         is_complete = value.get("complete") is True
-        return _Request(orders, [*map(_lane, lanes)], [*map(_pack, packs)], is_complete)
+        ids = [*map(_lane, lanes)], [*map(_pack, packs)]
+        return _Request(orders, *ids, is_complete, value.get("changes"))
     except _MALFORMED:
         raise _malformed() from None
 

@@ -58,6 +58,7 @@ class PeerLinks:
         barrier: StartupBarrier,
         *,
         partners: PartnerLinks,
+        may_lack_topics: bool = False,
     ) -> None:
         self.partners = partners
         self._parts, self._host = parts, host
@@ -69,7 +70,7 @@ class PeerLinks:
         }
         self._progress = LoopWakeup()
         self._attempted_at = time.monotonic()
-        self.awaited = bool(self._links and parts.hosted.patterns)
+        self.awaited = bool(self._links and (parts.hosted.patterns or may_lack_topics))
         """Whether the relay may lack messages until a peer has compared with it."""
         self.changed: Observers[()] = Observers()
         """Notified when a link has opened or ended, or its peer has brought what was missed."""
@@ -77,6 +78,7 @@ class PeerLinks:
         parts.names.learnt.subscribe(lambda _: server.changed(WorkKind.NAME))
         parts.policies.changed.subscribe(partial(server.changed, WorkKind.NAME))
         parts.hosted.changed.subscribe(lambda *_: self._tell_peers())
+        parts.hosted.patterns_changed.subscribe(self._tell_peers)
         parts.store.reopened.subscribe(self._store_reopened)
         partners.changed.subscribe(self._tell_peers)
         host.handle(wire.LINK, server.serve, partners=True)
@@ -115,6 +117,11 @@ class PeerLinks:
         under_way = any(x.state is State.COMPARING and not x.compared for x in links)
         if (any(x.compared for x in links) and not under_way) or not self._silent():
             self._open_barrier()
+
+    def compare_again(self) -> None:
+        """Have every peer compare, because messages that were too old may now be kept."""
+        for reader in self._readers.values():
+            reader.store_reopened()
 
     def _store_reopened(self) -> None:
         """Compare both ways: an unsynced write may be lost, and a failed one may be there."""
@@ -170,7 +177,7 @@ class PeerLinks:
         yield from self._parts.declined.problems()
         yield from self.partners.exchange.problems()
         for peer, link in self._links.items():
-            if self.awaited and link.state in _OBSTACLES:
+            if self._parts.hosted.patterns and link.state in _OBSTACLES:
                 why, remedy = _OBSTACLES[link.state]
                 text = f"{peer_text(peer)} {why}, so it sends no topics that patterns carry"
                 yield Problem("patterns", text, remedy, failing=False)

@@ -74,15 +74,17 @@ class OwnSelection:
         fetches: bool,
     ) -> None:
         self._hosted = hosted
-        patterns = tuple(each.text for each in hosted.patterns)
         others = Share.WHOLE if others_whole else Share.HEADERS
         others = others if hosted.everything else Share.NOTHING
-        self.current = Selection(
-            patterns=patterns, headers=headers_only, others=others, fetches=fetches
-        )
+        self.current = Selection(headers=headers_only, others=others, fetches=fetches)
+        self._update_patterns()
+        hosted.patterns_changed.subscribe(self._update_patterns)
         if others is not Share.WHOLE:
             self._update()
             hosted.changed.subscribe(lambda *_: self._update())
+
+    def _update_patterns(self) -> None:
+        self.current = replace(self.current, patterns=tuple(x.text for x in self._hosted.patterns))
 
     def _update(self) -> None:
         whole = frozenset(each.namespace_id for each in self._hosted.entries())

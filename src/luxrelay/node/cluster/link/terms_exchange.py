@@ -46,6 +46,10 @@ class TermsExchange:
         if parts.membership.closed:
             host.handle(TERMS, self._hear, partners=True)
 
+    def revise(self, own: OwnTerms) -> None:
+        """Take this relay's terms after a change of its topics; any thread."""
+        self._own = own
+
     def problems(self) -> Iterator[Problem]:
         """Yield what the connected partners refuse, and how their settings differ."""
         # The relays of one member mostly say the same.
@@ -72,9 +76,10 @@ class TermsExchange:
             selection = Selection() if backlog is None else backlog.selection
             theirs = self._heard.get(partner.id, _UNHEARD)
             inputs = selection, theirs, parts.declined.causes(partner.member)
-            if inputs != before:
+            if (self._own, inputs) != before:
                 crossing = parts.membership.crossing_with(partner.member)
-                before, tell = inputs, partial(self._own.told, crossing, *inputs)
+                before = self._own, inputs
+                tell = partial(self._own.told, crossing, *inputs)
                 await partner.pace()
                 ours = await in_thread(partial(partner.measured, tell))
                 self._problems[partner.id] = [*_warnings(partner.member, selection, ours, theirs)]

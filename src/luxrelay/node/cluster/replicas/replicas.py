@@ -66,6 +66,7 @@ _IDLE_SWEEPS: Final = 20
 _PAUSE_S: Final = 0.1
 """Least time between two questions to one peer about one request; it doubles with each."""
 _PAUSE_MAX_S: Final = 1.0
+_LACKS: Final = "does not carry the topic (`luxrelay topic create` adds it at every relay)"
 _COPIES_MAX: Final = 8
 """Times that a peer gets one message, which it drops while it waits for its provider or a policy.
 
@@ -197,7 +198,12 @@ class _Collection:
 
     def _shortfall(self) -> str:
         lacking = [each for each in self.receipt_request.counted if each not in self.whole()]
-        return "; ".join(f"{x} {self.troubles.get(x, 'has not answered')}" for x in lacking)
+        return "; ".join(f"{x} {self._trouble_of(x)}" for x in lacking)
+
+    def _trouble_of(self, relay: str) -> str:
+        if self._collector.lacks_any(relay, set(self.batch.parents)):
+            return _LACKS
+        return self.troubles.get(relay, "has not answered")
 
 
 class ReplicaCollector:
@@ -223,9 +229,11 @@ class ReplicaCollector:
         may_have: Callable[[bytes, NamespaceId], bool] | None = None,
         *,
         holds_back: Callable[[bytes], bool] = lambda _: False,
+        lacks: Callable[[bytes, NamespaceId], bool] = lambda _peer, _topic: False,
         default: int | None = 1,
     ) -> None:
         self._may_have, self._holds_back = may_have, holds_back
+        self._lacks = lacks
         self.counters = ReplicaCounters()
         self.signer = signer
         self.links = links
@@ -241,6 +249,10 @@ class ReplicaCollector:
         self._waiting: dict[ReceiptRequest, _Collection] = {}
         """Those that are stored, the oldest first."""
         self._sweeping = False
+
+    def lacks_any(self, relay: str, topics: Iterable[NamespaceId]) -> bool:
+        """Return whether a relay is known not to carry one of some topics."""
+        return any(self._lacks(peer_id_of(peer_key(relay)), each) for each in topics)
 
     @property
     def default_replicas(self) -> int:

@@ -14,7 +14,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum
@@ -265,7 +265,13 @@ class Revocations:
             later = {k: v for k, v in others.items() if k not in users or v > users[k]}
             if later:
                 kept = sorted({**users, **later}.items(), key=lambda x: (x[1].until_ms, x[0]))
-                self._users = dict(kept[-USERS_MAX:])
+                lasting = self._lasting() if len(kept) > USERS_MAX else ()
+                older = [each for each in kept[:-USERS_MAX] if each[0] in lasting]
+                self._users = dict(older + kept[-USERS_MAX:])
+
+    def _lasting(self) -> Container[str]:
+        """Return the keys that are never dropped."""
+        return ()
 
     def _save(self, saved: RevokedUsers) -> None:
         if (users := self._users) != saved:

@@ -4,6 +4,7 @@ Each relay has its own token file, and an old copy of that file may return. So t
 tokens travel between peers as revoked users do, and count whatever the token file says.
 """
 
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,14 +23,35 @@ def _key_of(token_id: str) -> str:
 
 
 class RevokedTokens(Revocations):
-    """Beyond `USERS_MAX` the oldest revocation is dropped; its token has left the files by then."""
+    """Beyond `USERS_MAX` the oldest revocation is dropped; its token has left the files by then.
+
+    A token of the cluster is in no token file and never leaves, so its revocation always stays.
+    """
 
     file_name = REVOKED_TOKENS_FILE
     subjects = "tokens"
 
-    def __init__(self, data_dir: Path, tokens: TokenFile, *, has_peers: bool = False) -> None:
+    def __init__(
+        self,
+        data_dir: Path,
+        tokens: TokenFile,
+        *,
+        has_peers: bool = False,
+        signed: Callable[[], Mapping[str, Token]] = dict,
+    ) -> None:
         super().__init__(data_dir, has_peers=has_peers)
         self._tokens, self._has_peers = tokens, has_peers
+        self._signed = signed
+
+    def valid(self) -> list[Token]:
+        """Return the tokens of the relay's file and of the cluster that are not revoked. Blocks."""
+        self.check()
+        tokens = {each.id: each for each in self._tokens.list()} | dict(self._signed())
+        valid = (each for each in tokens.values() if not self.has(each.id))
+        return sorted(valid, key=lambda each: each.created_ms)
+
+    def _lasting(self) -> Container[str]:
+        return set(map(_key_of, self._signed()))
 
     def revoke_token(self, token_id: str, now_ms: int) -> Token:
         """End a token durably, and return its record. Blocks.
@@ -40,7 +62,8 @@ class RevokedTokens(Revocations):
 
         """
         token = next((each for each in self._tokens.list() if each.id == token_id), None)
-        if token is None or not self._has_peers:
+        token = self._signed().get(token_id, token)
+        if token is None or not (self._has_peers or token_id in self._signed()):
             return self._tokens.revoke(token_id)
         # The machine that has made the token may have another time.
         self.revoke(_key_of(token_id), now_ms, max(0, token.created_ms - now_ms), 0)

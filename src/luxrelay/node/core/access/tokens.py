@@ -17,7 +17,7 @@ import json
 import re
 import secrets
 from base64 import urlsafe_b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import lru_cache
@@ -98,7 +98,12 @@ class Token:
         known = {scope.value for scope in Scope if scope is not Scope.NOTHING}
         if not self.scopes or not set(self.scopes) <= known:
             raise ValueError("scopes are read, publish and admin; one at least")
-        for value in (self.expires_ms, self.requests_per_s, self.publish_bytes_per_s):
+        for value in (
+            self.created_ms,
+            self.expires_ms,
+            self.requests_per_s,
+            self.publish_bytes_per_s,
+        ):
             if type(value) is not int or not 0 <= value < _RATE_MAX**2:
                 raise ValueError("times and rates are whole numbers from 0")
         if self.limit is not None and Scope.ADMIN.value in self.scopes:
@@ -128,12 +133,14 @@ def _version_of(token: Token) -> int:
     return max((v for name, v in _LIMIT_FIELDS.items() if getattr(token, name)), default=1)
 
 
-def _entry_of(token: Token) -> dict[str, Any]:
+def entry_of(token: Token) -> dict[str, Any]:
+    """Return a token as its file and a change have it."""
     version = _version_of(token)
     return {k: v for k, v in asdict(token).items() if _LIMIT_FIELDS.get(k, 1) <= version}
 
 
-def _token_of(entry: dict[str, Any]) -> Token:
+def token_of(entry: dict[str, Any]) -> Token:
+    """Undo `entry_of`; raises one of a handful of built-in errors."""
     if not entry.keys().isdisjoint(_LIMIT_FIELDS):  # emptied lists must not mean every topic
         TopicLimit.of(*(entry.get(name, ()) for name in _LIMIT_FIELDS))
         entry = entry | {name: tuple(entry.get(name, ())) for name in _LIMIT_FIELDS}
@@ -142,6 +149,42 @@ def _token_of(entry: dict[str, Any]) -> Token:
 
 def _digest(text: str) -> str:
     return hashlib.sha3_256(b"luxrelay.token.v1" + text.encode()).hexdigest()
+
+
+def new_token(
+    name: str,
+    scopes: Sequence[str],
+    now_ms: int,
+    *,
+    days: int = 0,
+    requests_per_s: int = 0,
+    publish_bytes_per_s: int = 0,
+    topics: Sequence[str] = (),
+    topic_prefixes: Sequence[str] = (),
+    read_topics: Sequence[str] = (),
+    read_topic_prefixes: Sequence[str] = (),
+) -> tuple[str, Token]:
+    """Return a new token's text and its entry; raises `GatewayError` if a value does not fit."""
+    identity = secrets.token_hex(4)
+    random = urlsafe_b64encode(secrets.token_bytes(32)).decode().rstrip("=")
+    text = f"lrt_{identity}_{random}"
+    try:
+        return text, Token(
+            id=identity,
+            name=name,
+            scopes=tuple(dict.fromkeys(scopes)),
+            hash=_digest(text),
+            created_ms=now_ms,
+            expires_ms=now_ms + days * _DAY_MS if days else 0,
+            requests_per_s=requests_per_s,
+            publish_bytes_per_s=publish_bytes_per_s,
+            topics=tuple(dict.fromkeys(topics)),
+            topic_prefixes=tuple(dict.fromkeys(topic_prefixes)),
+            read_topics=tuple(dict.fromkeys(read_topics)),
+            read_topic_prefixes=tuple(dict.fromkeys(read_topic_prefixes)),
+        )
+    except ValueError as error:
+        raise GatewayError(str(error), where="token") from error
 
 
 def _tokens_of(data: bytes, path: Path) -> dict[str, Token]:
@@ -161,7 +204,7 @@ def _tokens_of(data: bytes, path: Path) -> dict[str, Token]:
     entries = loaded["tokens"]
     if not isinstance(entries, list) or not all(isinstance(each, dict) for each in entries):
         raise ValueError("tokens is no list of objects")
-    tokens = [_token_of(entry) for entry in entries]
+    tokens = [token_of(entry) for entry in entries]
     known = {token.id: token for token in tokens}
     if len(known) != len(tokens):
         raise ValueError("an id occurs twice")
@@ -172,7 +215,12 @@ class TokenFile:
     """The tokens of one node; any thread, and the command beside a running node, may call it."""
 
     def __init__(
-        self, data_dir: Path, tokens_max: int, *, lock_wait_s: float = LOCK_WAIT_S
+        self,
+        data_dir: Path,
+        tokens_max: int,
+        *,
+        lock_wait_s: float = LOCK_WAIT_S,
+        signed: Callable[[], Mapping[str, Token]] = dict,
     ) -> None:
         """Use the file in ``data_dir``; it need not exist.
 
@@ -180,9 +228,11 @@ class TokenFile:
             data_dir: The node's data folder.
             tokens_max: Most tokens of the file.
             lock_wait_s: How long to wait for another writer, seconds.
+            signed: Returns the cluster's tokens, which are valid beside those of the file.
 
         """
         self._lock_wait_s = lock_wait_s
+        self._signed = signed
         self.fault = ""
         """Why the file cannot be read since it changed last; empty while it can."""
         self._path = data_dir / TOKENS_FILE
@@ -201,21 +251,8 @@ class TokenFile:
         """
         return list(self._read().values())
 
-    def new(
-        self,
-        name: str,
-        scopes: Sequence[str],
-        now_ms: int,
-        *,
-        days: int = 0,
-        requests_per_s: int = 0,
-        publish_bytes_per_s: int = 0,
-        topics: Sequence[str] = (),
-        topic_prefixes: Sequence[str] = (),
-        read_topics: Sequence[str] = (),
-        read_topic_prefixes: Sequence[str] = (),
-    ) -> tuple[str, Token]:
-        """Return a new token's text, which is kept nowhere, and its entry.
+    def new(self, name: str, scopes: Sequence[str], now_ms: int, **more: Any) -> tuple[str, Token]:
+        """Return a new token's text, which is kept nowhere, and its entry; see `new_token`.
 
         Raises:
             GatewayError: a value does not fit, or there are ``tokens_max`` tokens.
@@ -228,29 +265,10 @@ class TokenFile:
                 raise GatewayError(
                     f"there are {len(tokens)} tokens", where="tokens", hint="revoke one first"
                 )
-            identity = secrets.token_hex(4)
-            while identity in tokens:
-                identity = secrets.token_hex(4)
-            random = urlsafe_b64encode(secrets.token_bytes(32)).decode().rstrip("=")
-            text = f"lrt_{identity}_{random}"
-            try:
-                token = Token(
-                    id=identity,
-                    name=name,
-                    scopes=tuple(dict.fromkeys(scopes)),
-                    hash=_digest(text),
-                    created_ms=now_ms,
-                    expires_ms=now_ms + days * _DAY_MS if days else 0,
-                    requests_per_s=requests_per_s,
-                    publish_bytes_per_s=publish_bytes_per_s,
-                    topics=tuple(dict.fromkeys(topics)),
-                    topic_prefixes=tuple(dict.fromkeys(topic_prefixes)),
-                    read_topics=tuple(dict.fromkeys(read_topics)),
-                    read_topic_prefixes=tuple(dict.fromkeys(read_topic_prefixes)),
-                )
-            except ValueError as error:
-                raise GatewayError(str(error), where="token") from error
-            self._write({**tokens, identity: token})
+            text, token = new_token(name, scopes, now_ms, **more)
+            while token.id in tokens:
+                text, token = new_token(name, scopes, now_ms, **more)
+            self._write({**tokens, token.id: token})
         return text, token
 
     def revoke(self, identity: str) -> Token:
@@ -319,10 +337,13 @@ class TokenFile:
             known = self._current(now)
         except TokenFileError:
             known = self._known
-        token = known.get(key.decode("ascii", "replace"))
+        identity = key.decode("ascii", "replace")
+        token = self._signed().get(identity) or known.get(identity)
         return token is not None and not 0 < token.expires_ms <= now_ms
 
     def _token(self, identity: str, now: float) -> Token | None:
+        if token := self._signed().get(identity):
+            return token
         return self._current(now).get(identity) or self._current(now, 0.0).get(identity)
 
     def _current(self, now: float, age_s: float = RELOAD_S) -> dict[str, Token]:
@@ -395,7 +416,7 @@ class TokenFile:
 
     def _write(self, tokens: dict[str, Token]) -> None:
         version = max(map(_version_of, tokens.values()), default=1)
-        content = {"version": version, "tokens": [_entry_of(t) for t in tokens.values()]}
+        content = {"version": version, "tokens": [entry_of(t) for t in tokens.values()]}
         try:
             write_whole(self._path, json.dumps(content, indent=1).encode() + b"\n")
         except OSError as error:

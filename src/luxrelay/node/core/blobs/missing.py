@@ -136,6 +136,10 @@ class WantedBlobs:
         self.unfetched: frozenset[ContentId] = frozenset()
         """Messages of shared topics whose payloads the refill could not fetch; replaced whole."""
 
+    def set_ttl(self, ttl_ms: int) -> None:
+        """Take another time for which the store keeps a blob."""
+        self._ttl_ms = ttl_ms
+
     @property
     def largest(self) -> int:
         """Bytes of the largest blob that is asked for; a sidecar has no more either."""

@@ -24,7 +24,7 @@ _RESERVED: Final = ignore(
 
 def within_reserve(store: RelayStore, hosted: HostedNamespaces, batch: Batch) -> Batch:
     """Return a client's batch without the rows that would take a lane of the reserve."""
-    if batch.trusted or batch.own or store.has_spare_lanes(len(batch)):
+    if batch.trusted or batch.own or not hosted.patterns or store.has_spare_lanes(len(batch)):
         return batch
     opened: set[NamespaceId] = set()
     refused = []

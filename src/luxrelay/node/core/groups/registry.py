@@ -1,6 +1,7 @@
 """`Groups`: the consumer groups of one relay."""
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -52,6 +53,7 @@ from luxrelay.node.core.limits.refusals import busy_refusal
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.log import field_log
 from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.net.guarded import Faults
 from luxrelay.node.net.scopes import ReadyReport
 from luxrelay.node.store import NamespaceHead
@@ -65,6 +67,7 @@ DELETED_MAX: Final = 1024
 ABANDONED_CHECK_S: Final = 5.0
 _JOIN_WAIT_S: Final = 3.0
 """How long a join waits for the refill before it is refused."""
+_LEAVING_S: Final = 0.01
 _ALONE_S: Final = 5.0
 """How long after its start a relay waits for a peer to connect before it serves members."""
 
@@ -97,10 +100,13 @@ class Groups:
             if parts.group_peers is not None and parts.group_peers.listed
             else None
         )
-        self._queues = {topic_namespace(topic): topic for topic in parts.queues}
         store_bytes = parts.store.config.max_storage_bytes
         self._id_room = IdRoom(store_bytes, STORE_PART)
         self._visitors_id_room = IdRoom(store_bytes, VISITORS_PART)
+        self._queues: Mapping[NamespaceId, tuple[str, Collection[str]]] = {}
+        """The name and the groups of each queue, once its runners know that."""
+        self._running: set[GroupRunner] = set()
+        self._sessions: dict[trio.CancelScope, GroupRunner] = {}
         self._started_at = 0.0
         self._changing = trio.Lock()
         """Held from looking a group up until it is joined, reset or deleted."""
@@ -123,10 +129,8 @@ class Groups:
                 if saved.record.generation >= self.deleted.get(saved.record.key, Generation()):
                     self.deleted.pop(saved.record.key, None)
                     self._start(saved)
-            # A queue's groups exist before their first member, so that their backlog is counted.
-            for key in ((topic, name) for topic, names in parts.queues.items() for name in names):
-                if key not in self.runners:
-                    await self._create(self._new_record(key))
+            await self._take_queues()
+            self._nursery.start_soon(self._faults.keep, "group", self._follow_queues)
             parts.store.queues.released = self.released
             parts.store.queues.is_other = self._is_other
             self._nursery.start_soon(self._replication.run, self._faults)
@@ -135,6 +139,38 @@ class Groups:
                 self._nursery.start_soon(self._coordination.run, self._faults)
             task_status.started(None)
             await trio.sleep_forever()
+
+    async def _follow_queues(self) -> None:
+        changed = LoopWakeup()
+        with self._parts.queues_changed.subscribed(changed.tell):
+            while True:
+                async with self._changing:
+                    await self._take_queues()
+                await changed.wait(math.inf)
+
+    async def _take_queues(self) -> None:
+        queues = dict(self._parts.queues)
+        for (topic, name), runner in list(self.runners.items()):
+            if runner.is_queue != (name in queues.get(topic, ())):
+                await self._restart(runner)
+        # A queue's groups exist before their first member, so that their backlog is counted.
+        for key in ((topic, name) for topic, names in queues.items() for name in names):
+            if key not in self.runners:
+                await self._create(self._new_record(key))
+        self._queues = {topic_namespace(topic): (topic, x) for topic, x in queues.items()}
+
+    async def _restart(self, runner: GroupRunner) -> None:
+        """Load a group again from its file; its members join again, and keep their jobs."""
+        for session in [scope for scope, each in self._sessions.items() if each is runner]:
+            session.cancel()
+        while runner in self._sessions.values():  # noqa: ASYNC110  they end within a few turns
+            await trio.sleep(_LEAVING_S)
+        await runner.saver.save(whole=True)
+        self._stop(runner)
+        while runner in self._running:  # noqa: ASYNC110  until it has closed its table
+            await trio.sleep(_LEAVING_S)
+        path = GroupFile(self._parts.groups_folder, *runner.record.key).path
+        self._start(await trio.to_thread.run_sync(read_group, path))
 
     def _start(self, saved: SavedGroup) -> GroupRunner:
         file = GroupFile(self._parts.groups_folder, *saved.record.key)
@@ -148,8 +184,15 @@ class Groups:
             id_room=self._visitors_id_room if is_visitor(saved.record.owner) else self._id_room,
             role=self._coordination,
         )
-        self._nursery.start_soon(runner.run, self._faults)
+        self._running.add(runner)
+        self._nursery.start_soon(self._run, runner)
         return runner
+
+    async def _run(self, runner: GroupRunner) -> None:
+        try:
+            await runner.run(self._faults)
+        finally:
+            self._running.discard(runner)
 
     # Members.
 
@@ -206,7 +249,14 @@ class Groups:
             runner = await self._admit(caller, request)
             runner.letters.tokens.add(caller)
             membership = Membership(runner, caller, request)
-        await membership.serve(sink, joined)
+        try:
+            with trio.CancelScope() as session:
+                self._sessions[session] = runner
+                await membership.serve(sink, joined)
+        finally:
+            del self._sessions[session]
+        what = "the topic has become a queue for the group, or ceased to be one"
+        raise GatewayError(what, where="group", hint="join again", code="gateway.busy")
 
     def renew(
         self, before: Caller, caller: Caller, request: JoinRequest, member: Member | None
@@ -424,15 +474,16 @@ class Groups:
 
     def released(self, queue: NamespaceId, head: NamespaceHead) -> Releasable:
         """Return `GroupRunner.released` for all the groups of a queue; any thread may call it."""
-        topic = self._queues[queue]
-        runners = [self.runners.get((topic, name)) for name in self._parts.queues[topic]]
+        topic, names = self._queues.get(queue, ("", ()))
+        if not names or names != self._parts.queues.get(topic):  # a change is under way
+            return Releasable()
+        runners = [self.runners.get((topic, name)) for name in names]
         found = [Releasable() if each is None else each.released(head) for each in runners]
         return reduce(Releasable.shared_with, found)
 
     def _is_other(self, queue: NamespaceId, lane: NamespaceId, seq: int, x: ContentId) -> bool:
-        if (topic := self._queues.get(queue)) is None:
-            return False
-        runners = (self.runners.get((topic, name)) for name in self._parts.queues[topic])
+        topic, names = self._queues.get(queue, ("", ()))
+        runners = (self.runners.get((topic, name)) for name in names)
         return any(each.finished.is_other(lane, seq, x) for each in runners if each is not None)
 
     # Dead letters that were put back.
@@ -509,7 +560,7 @@ class Groups:
                 raise GatewayError(
                     "the topic is a queue for this group",
                     where=name,
-                    hint="remove it from queue_groups and restart the relay first, or reset it",
+                    hint="remove it from the topic's queue_groups first, or reset it",
                     code="gateway.conflict",
                 )
             generation = runner.record.generation.after(self._parts.info.get("peerId", ""))

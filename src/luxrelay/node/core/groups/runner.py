@@ -249,6 +249,11 @@ class GroupRunner:
 
     # Members.
 
+    @property
+    def is_queue(self) -> bool:
+        """Whether its topic was a queue for it when it started."""
+        return self._release is not None
+
     def has_member(self, name: str) -> bool:
         """Return whether a join with this name would replace a connection."""
         return self._state.dispatcher.has(name)

@@ -102,7 +102,7 @@ class StoreAndArchive:
         work: WorkerPool,
         config: GatewayConfig,
         clock_ms: Callable[[], int],
-        window_ms: int,
+        window_ms: Callable[[], int],
     ) -> None:
         """Keep the parts; ``blob`` asks the node and its peers, in a worker thread."""
         self._store = store
@@ -253,7 +253,7 @@ class StoreAndArchive:
     def _may_have_expired(self, query: TimeQuery | SenderQuery) -> bool:
         if 0 < query.to_time < query.from_time:  # nothing lies there
             return False
-        return query.from_time <= max(0, self._clock_ms() - self._window_ms)
+        return query.from_time <= max(0, self._clock_ms() - self._window_ms())
 
     async def slot(self, message_id: MessageId) -> list[StoredMessage]:
         """Return every candidate of a slot.

@@ -16,6 +16,7 @@ import threading
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import groupby, islice
 from operator import itemgetter
 from typing import Final
@@ -323,4 +324,15 @@ class TopicDirectory:
             size_bytes=sum(each.size_bytes for each in heads),
             lanes=sum(each.messages > 0 for each in heads),
             last_timestamp=max((each.latest_timestamp for each in heads), default=0),
+        )
+
+    def with_bounds(self, topic: TopicInfo) -> TopicInfo:
+        """Add a topic's time to live and its quota."""
+        store, namespace = self._store, self.id_of(topic.name)
+        account = store.account_of(namespace, namespace)
+        return replace(
+            topic,
+            ttl_ms=store.config.ttl_ms_of(namespace, topic.name),
+            quota_bytes=store.quota_of(account),
+            used_bytes=store._topics.used_bytes(account),  # noqa: SLF001  no user needs it
         )

@@ -66,8 +66,8 @@ class HostedNamespace:
     policy_hash: bytes
     """Empty when the registry knows the policies."""
     origin: str = "file"
-    """``file``: of the configuration; ``call``: an operator chose it; ``demand``: an application
-    here asked for it."""
+    """``file``: of the configuration; ``cluster``: of a signed change; ``call``: an operator chose
+    it at this relay; ``demand``: an application here asked for it."""
     documents: tuple[SignedPolicy, ...] = ()
     """Signed policies that came with it at run time, the first version first."""
 
@@ -94,7 +94,7 @@ class HostedNamespaces:
         """Take the namespaces of the configuration, and read those of the file.
 
         Args:
-            configured: Those of the configuration, which stay.
+            configured: Those of the configuration.
             patterns: Of the topics that are carried without being followed.
             network: Its name; policies of another one are refused.
             everything: Whether the node takes the headers of every namespace.
@@ -112,23 +112,21 @@ class HostedNamespaces:
 
         """
         self.everything = everything
-        self.patterns = tuple(patterns)
+        self._take_patterns(patterns)
         self._names = names or NameTable()
         self._peer_follows = peer_follows
-        self._index: PatternIndex[bool] = PatternIndex()
-        for pattern in self.patterns:
-            self._index.add(pattern, True)
-        self._match = lru_cache(_MATCHES_KEPT)(self._index.match)
-        """The patterns never change, and each message asks about its topic."""
         self.set_aside: Path | None = None
         """Where a file that could not be read was moved to."""
         self.changed: Observers[HostedNamespace, bool] = Observers()
         """Notified when a namespace is followed (True) or dropped (False)."""
+        self.patterns_changed: Observers[()] = Observers()
         self.save_due: Observers[()] = Observers()
         """Notified when `save` has something to write."""
+        self.revision = 0
+        """Grows with each change that an operator makes."""
         self._unsaved = False
         self._saving = threading.Lock()
-        self._configured = {entry.namespace_id: entry for entry in configured}
+        self._configured: dict[NamespaceId, HostedNamespace] = {}
         # Replaced whole, so that readers need no lock.
         self._followed: dict[NamespaceId, HostedNamespace] = {}
         self.followed_max = followed_max
@@ -150,8 +148,41 @@ class HostedNamespaces:
         self.demands_refused = 0
         """Namespaces that applications asked for and the node did not follow."""
         self._load()
-        self._parents = frozenset((*self._configured, *self._followed))
+        self._take_configured(configured)
+
+    def _take_patterns(self, patterns: Iterable[TopicPattern]) -> None:
+        self.patterns = tuple(patterns)
+        index: PatternIndex[bool] = PatternIndex()
+        for pattern in self.patterns:
+            index.add(pattern, True)
+        self._match = lru_cache(_MATCHES_KEPT)(index.match)  # each message asks about its topic
+
+    def _take_configured(self, configured: Iterable[HostedNamespace]) -> None:
+        # A change without a policy must not open a topic that is followed with one.
+        signed = {name for name, each in self._followed.items() if each.documents}
+        self._configured = {
+            each.namespace_id: each
+            for each in configured
+            if not (each.origin == "cluster" and each.policy_hash and each.namespace_id in signed)
+        }
+        self._replace({k: v for k, v in self._followed.items() if k not in self._configured})
         self._topics = _topics_of(self.entries())
+
+    def configure(
+        self, configured: Iterable[HostedNamespace], patterns: Sequence[TopicPattern]
+    ) -> None:
+        """Replace the namespaces and the patterns of the configuration."""
+        with self._changes:
+            before = {each.namespace_id: each for each in self.entries()}
+            self._take_configured(configured)
+            self.revision += 1
+            if [x.text for x in patterns] != [x.text for x in self.patterns]:
+                self._take_patterns(patterns)
+                self.patterns_changed.notify()
+            for gone in (each for name, each in before.items() if name not in self._parents):
+                self.changed.notify(gone, False)
+            for new in (each for each in self.entries() if each.namespace_id not in before):
+                self.changed.notify(new, True)
 
     def __contains__(self, namespace: object) -> bool:
         return namespace in self._parents
@@ -314,7 +345,7 @@ class HostedNamespaces:
                 raise GatewayError(
                     "the namespace is in the node's configuration",
                     where=namespace.hex(),
-                    hint="change its [[namespace]] table",
+                    hint="use `luxrelay topic set`, or change its [[namespace]] table",
                     code="gateway.conflict",
                 )
             if self._followed.get(namespace) == entry:
@@ -392,7 +423,7 @@ class HostedNamespaces:
                 raise GatewayError(
                     "the namespace is in the node's configuration",
                     where=namespace.hex(),
-                    hint="remove its [[namespace]] table and start the node again",
+                    hint="use `luxrelay topic delete`, or remove its [[namespace]] table",
                     code="gateway.conflict",
                 )
             if namespace not in self._followed:
@@ -474,6 +505,7 @@ class HostedNamespaces:
                 write_whole(self._path, _written(followed.values()))
             self._replace(followed)
         self._topics = _topics_of(self.entries())
+        self.revision += 1
 
     def save(self) -> None:
         """Write what applications have asked for since the last call; raises `OSError`."""
@@ -518,9 +550,7 @@ class HostedNamespaces:
             self.set_aside = self._path.with_suffix(".unreadable")
             self._path.replace(self.set_aside)
             return
-        for entry in found[: self.followed_max]:
-            if entry.namespace_id not in self._configured:
-                self._followed[entry.namespace_id] = entry
+        self._followed = {entry.namespace_id: entry for entry in found[: self.followed_max]}
 
 
 def _topics_of(entries: Iterable[HostedNamespace]) -> dict[NamespaceId, str]:

@@ -42,6 +42,11 @@ class TopicListing:
         self._names = names
         self._caller = caller
 
+    def _describe(self, name: str) -> TopicInfo:
+        topic = self._names.describe(name)
+        # A shared quota would show a limited token how busy the topics of others are.
+        return topic if self._caller.topics else self._names.with_bounds(topic)
+
     def topics(self, pattern: TopicPattern, cursor: bytes, limit: int) -> Listed:
         """Return a page of the topics of a pattern, without those that have expired."""
         selection = TopicSelection.of(self._caller, [pattern])
@@ -52,7 +57,7 @@ class TopicListing:
         found = list(islice(names, limit + 1))
         unnamed = 0 if cursor or self._caller.topics else len(self._names.unnamed())
         following = found[limit - 1].encode() if len(found) > limit else b""
-        return Listed(list(map(self._names.describe, found[:limit])), following, unnamed)
+        return Listed(list(map(self._describe, found[:limit])), following, unnamed)
 
     def search(self, pattern: TopicPattern, text: str, cursor: bytes, limit: int) -> Listed:
         """Return a page of a pattern's topics whose names contain a text, in any case.
@@ -65,7 +70,7 @@ class TopicListing:
         wanted, found = text.casefold(), []
         for count, name in enumerate(names, 1):
             if wanted in name.casefold():
-                found.append(self._names.describe(name))
+                found.append(self._describe(name))
             if len(found) == limit or count == SEARCHED_MAX:
                 return Listed(found, name.encode(), 0)
         return Listed(found, b"", 0)
@@ -75,7 +80,7 @@ class TopicListing:
         authorize(self._caller, Scope.READ, topics=())
         limit, name = self._caller.topics, self._names.name_of(topic)
         seen = name and (limit is None or limit.covers(topic))
-        return Listed([self._names.describe(name)] if seen else [], b"", 0)
+        return Listed([self._describe(name)] if seen else [], b"", 0)
 
     def heads(
         self, pattern: TopicPattern, cursor: bytes, limit: int

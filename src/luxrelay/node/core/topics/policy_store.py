@@ -139,8 +139,8 @@ class PolicyStore:
                     raise GatewayError(
                         "this relay has no signed policy for the namespace, so it trusts no owner",
                         where=name.hex(),
-                        hint="its operator gives the first version, as policy_file or with "
-                        "`luxrelay namespace follow --policy-file`",
+                        hint="its operator gives the first version, with `luxrelay policy publish "
+                        "--key` or as policy_file",
                         code="gateway.absent",
                     )
                 offered = [each for each in decoded if isinstance(each, Version)]

@@ -71,13 +71,19 @@ class Reconciler:
         self._parents, self._stopping = context.parents, context.stopping
         self._clock_ms, self._steady_ms = context.clock_ms, context.steady_ms
         self._linked = context.linked
-        self._plan = plan
+        self._first_plan = plan
         self._turns = turns
         self.compared = compared
         self._rng = random.Random()  # noqa: S311 - which peer is compared with is no secret
         self._windows: OrderedDict[str, LinkWindow] = OrderedDict()
         self._sooner, self._compared_ms = 1, 0
         self._began_ms: int | None = None
+
+    @property
+    def _plan(self) -> ReconcilePlan:
+        """With a window that covers the longest time to live of now."""
+        plan = self._first_plan
+        return replace(plan, ttl_ms=max(plan.ttl_ms, *self._store.config.ttls_ms()))
 
     def reconcile(self, others: Sequence[RelaySyncClient] = ()) -> None:
         """Compare the window with a random peer, and fetch what its heads would not have revealed.

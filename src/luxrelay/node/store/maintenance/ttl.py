@@ -1,15 +1,15 @@
 """Apply a changed time to live to the messages that are already stored.
 
-A message's expiry is in its rows and selects its slice, so each affected message is moved. This
-runs before the store is served. Every batch moves whole messages: after a crash the store is
-consistent, and the next opening continues.
+A message's expiry is in its rows and selects its slice, so each affected message is moved: before
+the store is served, or in steps between which it is. Every batch moves whole messages: after a
+crash the store is consistent, and the next opening continues.
 
 A longer TTL reaches every message. A shorter one reaches those stored under the recorded TTL. The
 rest were given a longer life on purpose (``archive restore``, ``store import``), or have no
 recorded TTL, and must not be deleted on a guess.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple
@@ -82,10 +82,30 @@ def apply_ttl(database: Database, config: RelayStoreConfig, now_ms: int, report:
         StoreError: ``store.corrupt`` or ``store.io``.
 
     """
-    ttl_ms, rules = config.cold_store_ttl_ms, config.topic_rules
-    names = read_names(database)
-    before, ruled = recorded_ttls(database, names), rules.ttls_of(names, ttl_ms)
-    own = {x: each for x, each in config.namespace_ttls.items() if ruled.get(x) != each}
+    if (change := begin_change(database, config)) is None:
+        return
+    ledger = Ledger.load(database, config)
+    mover = Mover(database, config, ledger, now_ms, longest_ms=change.longest.ttl_ms_of)
+    total = ledger.messages
+    for source in ledger.slices.live:
+        report(TtlProgress(total, mover.moved, mover.kept, finished=False))
+        for _ in mover.steps(source, lambda _: True):
+            pass
+    ledger.slices.live = ()  # or the files of a dropped one stay until this is collected
+    finish_change(database, config)
+    report(TtlProgress(total, mover.moved, mover.kept, finished=True))
+
+
+class TtlChange(NamedTuple):
+    """A change that has yet to reach the stored messages."""
+
+    before: RecordedTtls
+    longest: RecordedTtls
+
+
+def begin_change(database: Database, config: RelayStoreConfig) -> TtlChange | None:
+    """Record that messages may have the old or the new times; return None if these are equal."""
+    before = recorded_ttls(database, read_names(database))
     longest = RecordedTtls(
         {
             name: max(before.ttl_ms_of(name), config.ttl_ms_of(name))
@@ -96,17 +116,18 @@ def apply_ttl(database: Database, config: RelayStoreConfig, now_ms: int, report:
     )
     unchanged = all(before.ttl_ms_of(name) == config.ttl_ms_of(name) for name in longest.topics)
     if before.finished and unchanged and before.others_ms == config.unnamed_ttl_ms():
-        _record(database, ttl_ms, own, rules.encode(), finished=True)
-        return
+        finish_change(database, config)
+        return None
     _record(database, longest.others_ms, longest.topics, b"", finished=False)
-    mover = _Mover(database, config, longest.ttl_ms_of, now_ms)
-    total = mover.ledger.messages
-    for source in mover.ledger.slices.live:
-        report(TtlProgress(total, mover.moved, mover.kept, finished=False))
-        mover.move_all(source)
-    mover.ledger.slices.live = ()  # or the files of a dropped one stay until this is collected
-    _record(database, ttl_ms, own, rules.encode(), finished=True)
-    report(TtlProgress(total, mover.moved, mover.kept, finished=True))
+    return TtlChange(before, longest)
+
+
+def finish_change(database: Database, config: RelayStoreConfig) -> None:
+    """Record that all messages have the times of a configuration."""
+    rules = config.topic_rules
+    ruled = rules.ttls_of(read_names(database), config.cold_store_ttl_ms)
+    own = {x: each for x, each in config.namespace_ttls.items() if ruled.get(x) != each}
+    _record(database, config.cold_store_ttl_ms, own, rules.encode(), finished=True)
 
 
 def _record(
@@ -131,36 +152,77 @@ def _record(
     database.sync()
 
 
-class _Mover:
-    """Moves messages to the slices of their new expiry, in batches of the store's usual size."""
+class Mover:
+    """Moves messages to the slices of their new expiry, in batches of the store's usual size.
+
+    Args:
+        database: The store's.
+        config: Has the new times to live.
+        ledger: Of that database; nobody else may use either during a step.
+        now_ms: Wall clock.
+        longest_ms: The longest time that a configuration may have given a topic's messages.
+        doomed: Topics whose messages all expire now.
+
+    """
 
     def __init__(
         self,
         database: Database,
         config: RelayStoreConfig,
-        longest_ms: Callable[[NamespaceId], int],
+        ledger: Ledger,
         now_ms: int,
+        *,
+        longest_ms: Callable[[NamespaceId], int] = lambda _: 0,
+        doomed: Container[NamespaceId] = (),
     ) -> None:
         self._database = database
         self._config = config
         self._longest_ms = longest_ms
+        self._doomed = doomed
         self._now_ms = now_ms
-        self.ledger = Ledger.load(database, config)
+        self.ledger = ledger
         self.moved = 0
         self.kept = 0
         self._begin()
 
-    def move_all(self, source: Slice) -> None:
-        """Move what belongs elsewhere, and drop the slice if nothing is left."""
-        found = source.table.scan(b"", b"", layout.HEADERS)
+    def steps(self, source: Slice, concerns: Callable[[NamespaceId], bool]) -> Iterator[None]:
+        """Move what some topics have in a slice, and drop it if nothing is left.
+
+        It yields with nothing under way, so the store may change before the next step.
+        """
+        room = self._config.batch_messages_max
+        for lane in [x for x in source.shares if concerns(self.ledger.head(x).parent)]:
+            start: bytes = lane
+            while start:
+                if source not in self.ledger.slices.live:
+                    return
+                start, room = self._move_lane(source, lane, start, room)
+                if start or not room:
+                    self._commit()
+                    room = self._config.batch_messages_max
+                    yield
+                    self._begin()
+        self._commit()
+        if source in self.ledger.slices.live:
+            self._finish(source)
+        if room < self._config.batch_messages_max:
+            yield
+            self._begin()
+
+    def _move_lane(self, source: Slice, lane: bytes, start: bytes, room: int) -> tuple[bytes, int]:
+        """Look at up to ``room`` slots; return where to go on, if anywhere, and the room left."""
+        found = source.table.scan(start, layout.after(lane), layout.HEADERS)
         for slot, candidates in groupby(found, lambda each: each[0][: layout.SLOT_BYTES]):
-            values = {
+            if not room or self._size_bytes >= self._config.batch_bytes_max:
+                return slot, 0
+            self._slots[slot] = {
                 ContentId(key[layout.SLOT_BYTES :]): self._move(source, key, value)
                 for key, value in candidates
             }
-            self._slots[slot] = values
-            self._commit_if_full()
-        self._commit()
+            room -= 1
+        return b"", room
+
+    def _finish(self, source: Slice) -> None:
         self._move_thinned(source)
         self._commit()
         if not source.messages and not source.last_thinned():
@@ -174,6 +236,8 @@ class _Mover:
         return self.ledger.head(layout.split_slot(key)[0]).parent
 
     def _expiry(self, parent: NamespaceId, row: MessageRow) -> int:
+        if parent in self._doomed:
+            return min(row.expires_at, self._now_ms)
         if row.expires_at > min(row.received_at, row.timestamp) + self._longest_ms(parent):
             return row.expires_at
         # What is overdue expires now: its true expiries would need a slice for each past span.
@@ -191,7 +255,7 @@ class _Mover:
         slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
         target, rows = self.ledger.slices.take(new.expires_at), self._rows
         value, charge = layout.encode_row(new), layout.charge_bytes(old)
-        rows.remove(source, slot, content, old, charge)
+        self._unheld += rows.remove(source, slot, content, old, charge)
         part = rows.part(target, slot)
         part.count(layout.split_slot(slot)[1], charge, new.expires_at, new.sender)
         rows.add(part, slot, content, new, value)
@@ -224,6 +288,7 @@ class _Mover:
         self._rows = Rows(self.ledger.slices, self._batch, self.ledger.states)
         self._slots: dict[bytes, dict[ContentId, bytes]] = {}
         self._size_bytes = 0
+        self._unheld = 0
 
     def _commit_if_full(self) -> None:
         config = self._config
@@ -235,7 +300,11 @@ class _Mover:
         self._rows.finish(self._slots)
         if len(self._batch):
             self._database.write(self._batch)
-            self._rows.publish(self.ledger.tree)
+            with self.ledger.lock:
+                self._rows.publish(self.ledger.tree)
+                self.ledger.held -= self._unheld
+            for slot in self._slots:
+                self.ledger.hot.drop(layout.slot_name(slot))
         self._begin()
 
 

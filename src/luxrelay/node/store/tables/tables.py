@@ -14,7 +14,7 @@ Source: docs/explanation/store.md.
 """
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -193,6 +193,15 @@ class TopicTables:
             elif not state.off_ms or (missed and not state.missed):
                 state = replace(state, off_ms=state.off_ms or now_ms, missed=missed.hex())
                 table.save(state, self.database.batch())
+
+    def clear(self, topics: Iterable[NamespaceId]) -> None:
+        """Delete the rows of deleted topics, so that none returns with a new topic of the name."""
+        with self.gate.passage(), self.appending:
+            for table in filter(None, map(self._tables.get, topics)):
+                with table.lock:
+                    table.clear(table.state.off_ms)
+                self.note_change(table)
+            self.database.sync()
 
     def _resume(self, table: TopicTable) -> None:
         """Go on from the log if that has all that was missed; else rows may be stale."""

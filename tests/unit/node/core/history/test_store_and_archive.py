@@ -114,7 +114,7 @@ class Desk:
             work=WorkerPool(4, 16),
             config=replace(GatewayConfig(), **changes),
             clock_ms=lambda: self.now,
-            window_ms=TTL_MS,
+            window_ms=lambda: TTL_MS,
         )
 
     def put(

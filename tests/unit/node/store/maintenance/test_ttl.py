@@ -159,3 +159,31 @@ def test_an_interrupted_change_is_finished_or_undone(opened, messages, parent, n
     assert lives(found) == {10 * MINUTE, DAY}
     with opened(final_ms) as store:
         assert lives(read(store, parent, now)) == {final_ms}
+
+
+def test_an_open_store_takes_other_settings_while_it_is_written(
+    opened, messages, forge, parent, now
+):
+    """Each step leaves a sound store, and nothing is deleted until the last."""
+    with opened(10 * MINUTE) as store:
+        store.put_many(messages, now)
+        before = contents(read(store, parent, now))
+        own = {"namespace_ttls": {parent: DAY}, "namespace_quotas": {parent: 2**20}}
+        assert store._topics.take(replace(store.config, **own))
+        assert store.quota_of(parent) == 2**20
+        assert store.expire(now + 20 * MINUTE).removed_count == 0
+        for seq in count(7):
+            if not store._topics.is_moving:
+                break
+            store._topics.move_some(now)
+            store.put_many([forge.message(seq, at=now)], now)
+            assert contents(read(store, parent, now))[:7] == before
+        assert seq > 9
+        assert lives(read(store, parent, now + 20 * MINUTE)) == {DAY}
+
+        store._topics.expire_all({parent}, now)
+        assert read(store, parent, now) == []
+        assert store.expire(now).removed_count == seq
+    opened.reports.clear()
+    opened(10 * MINUTE, **own).close()
+    assert not opened.reports

@@ -1,0 +1,1 @@
+"""Changes that an operator signs for a whole cluster."""

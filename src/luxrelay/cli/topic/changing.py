@@ -1,0 +1,293 @@
+"""Signs changes, gives them to a relay, and reports how far they have come."""
+
+import argparse
+import getpass
+import json
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import batched
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
+
+from luxrelay.base.os import fs
+from luxrelay.bus import SigningKey
+from luxrelay.bus.changes.change import (
+    AUTHOR_CHARS_MAX,
+    OPERATOR_KEY_FILE,
+    REQUEST_CHANGES_MAX,
+    Change,
+    ChangeSubject,
+)
+from luxrelay.cli.options.arguments import local_path, whole_number
+from luxrelay.cli.options.gateway import chosen_relays
+from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
+from luxrelay.cli.process.deadline import Deadline
+from luxrelay.cli.process.output import printable
+from luxrelay.client.calls import Call
+from luxrelay.client.http import RelayClient
+from luxrelay.errors import ClientRefusedError, ClientRemoteError, LuxRelayError, UsageError
+from luxrelay.keyfile import decode_pem
+
+_FOLDERS: Final = (Path(), Path("cluster"))
+"""Where a key is looked for; the second is the default of `luxrelay cluster init`."""
+_KEY_BYTES_MAX: Final = 65_536
+_ASK_AGAIN_S: Final = 0.2
+_SHOWN_MAX: Final = 10
+_NOT_FOUND: Final = 404
+_AWAY_S: Final = 3.0
+"""How long a confirmed change waits for a relay that is not connected."""
+
+
+def add_signing(parser: argparse.ArgumentParser, *, may_delete: bool = True) -> None:
+    """Add the options of a command that makes changes."""
+    parser.add_argument(
+        "--key",
+        type=local_path,
+        metavar="FILE",
+        help=f"the operator's key or the erase key, or - for standard input (default: "
+        f"{OPERATOR_KEY_FILE}, here or in ./cluster)",
+    )
+    add_passphrase_file(parser)
+    parser.add_argument(
+        "--wait-s",
+        type=whole_number(0, 86_400),
+        default=15,
+        metavar="N",
+        help="seconds to wait for the relays; it exits with 1 unless two have the change "
+        "(default %(default)s)",
+    )
+    if may_delete:
+        parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    else:
+        parser.set_defaults(yes=False)
+
+
+class Standing(NamedTuple):
+    """How far some changes have come at one relay."""
+
+    id: str
+    name: str
+    state: str
+    """``in force``, ``waits`` or ``lacks``."""
+    why: str
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.id})" if self.name else self.id
+
+
+class Outcome(NamedTuple):
+    """The same at all relays."""
+
+    relays: Sequence[Standing]
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the changes survive the loss of any one relay, or there is only one."""
+        return sum(each.state != "lacks" for each in self.relays) >= min(2, len(self.relays))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return it for ``--json``."""
+        return {"confirmed": self.is_confirmed, "relays": [x._asdict() for x in self.relays]}
+
+    def summary(self) -> str:
+        """Return where they are in force, in a few words."""
+        count = sum(each.state == "in force" for each in self.relays)
+        return f"in force at {count} of {len(self.relays)} relays"
+
+    def report(self) -> int:
+        """Name the relays that lack them, and return the exit code."""
+        lines = [
+            f"{each} does not have the change yet{f': {each.why}' if each.why else ''}"
+            for each in self.relays
+            if each.state == "lacks"
+        ]
+        if any(each.state == "waits" for each in self.relays):
+            lines += ["it would delete messages, so it acts only once all relays have it"]
+        if not self.is_confirmed:
+            lines += ["only one relay has the change so far, so it would be lost with that disk"]
+        sys.stderr.writelines(f"luxrelay: {printable(line)}\n" for line in lines)
+        return 0 if self.is_confirmed else 1
+
+
+class ClusterSession:
+    """One command's calls to the relays of a cluster."""
+
+    def __init__(self, client: RelayClient, arguments: argparse.Namespace) -> None:
+        self._client = client
+        self._arguments = arguments
+        self._cluster: Mapping[str, Any] = {}
+        self._key: SigningKey | None = None
+
+    def _call[Result](
+        self, target: str, read: Callable[[Any], Result], body: object = None
+    ) -> Result:
+        call = Call(
+            method="POST" if body else "GET",
+            target=target,
+            headers={"content-type": "application/json"} if body else {},
+            body=json.dumps(body).encode() if body else b"",
+            read=lambda answer: read(json.loads(answer.body)),
+        )
+        try:
+            return self._client.call(call)
+        except ClientRefusedError as error:
+            if error.status != _NOT_FOUND:
+                raise
+            hint = "name a relay of 0.9.0 or later with --gateway, and not its admin listener"
+            raise UsageError("the relay takes no changes of a cluster", hint=hint) from error
+
+    def describe(self, name: str | None) -> list[dict[str, Any]]:
+        """Return one topic or pattern, with an empty name none, and with None all."""
+        query = "" if name is None else f"?{urlencode({'name': name})}"
+        self._cluster = self._call(f"/v1/cluster/topics{query}", dict)
+        return list(self._cluster["topics"])
+
+    def change(
+        self, subject: ChangeSubject, values: Mapping[str, Any], latest: Sequence[str] = ()
+    ) -> Change:
+        """Return an unsigned change that replaces the ``latest`` of a description."""
+        if not self._cluster:
+            self.describe("")
+        return Change(
+            subject=subject,
+            values=values,
+            replaces=tuple(map(bytes.fromhex, latest)),
+            author=_author(),
+            time_ms=time.time_ns() // 1_000_000,
+            network=self._cluster["network"],
+        )
+
+    def key(self) -> SigningKey:
+        """Return the key that signs; raises `UsageError` if the relay does not list it."""
+        if self._key is None:
+            self._key = _chosen_key(self._arguments)
+        if not self._cluster:
+            self.describe("")
+        digits = self._key.public_field.hex()
+        if digits not in {*self._cluster["operatorKeys"], *self._cluster["eraseKeys"]}:
+            raise UsageError(
+                f"{self._cluster['relay']} does not list the key",
+                where="--key",
+                hint=f'add "{digits}" to node.operator_keys, and restart each relay',
+            )
+        return self._key
+
+    def make(self, changes: Sequence[Change]) -> Outcome:
+        """Show what changes would delete, ask, sign them, and wait for the relays."""
+        key = self.key()
+        if reductions := [x for part in _parts(changes) for x in self._preview(part)]:
+            self._confirm(reductions, key)
+        signed = [each.signed(key) for each in changes]
+        parts = _parts(signed)
+        outcomes = [self._submit(part) for part in parts]
+        deadline, began = Deadline(self._arguments.wait_s), time.monotonic()
+        while not _is_final(outcome := _least(outcomes), time.monotonic() - began):
+            if not deadline.pause(_ASK_AGAIN_S):
+                break
+            with suppress(LuxRelayError):  # they are saved, and the last answer says where
+                outcomes = [self._submit(part) for part in parts]
+        return outcome
+
+    def _preview(self, changes: Sequence[Change]) -> list[dict[str, Any]]:
+        body = {"changes": [each.line for each in changes], "preview": True}
+        return self._call("/v1/cluster/changes", lambda x: list(x["reductions"]), body)
+
+    def _submit(self, changes: Sequence[Change]) -> Outcome:
+        def read(answer: Any) -> Outcome:
+            rows = ([str(x[name]) for name in Standing._fields] for x in answer["relays"])
+            return Outcome([Standing(*row) for row in rows])
+
+        return self._call("/v1/cluster/changes", read, {"changes": [x.line for x in changes]})
+
+    def _confirm(self, reductions: Sequence[Mapping[str, Any]], key: SigningKey) -> None:
+        for each in reductions[:_SHOWN_MAX]:
+            about = "" if each["isExact"] else "about "
+            line = f"{each['topic']}: {each['how']}; {about}{each['atOnce']:,} of its "
+            print(printable(f"{line}{each['messages']:,} messages go at once"), file=sys.stderr)
+        if rest := reductions[_SHOWN_MAX:]:
+            at_once = sum(each["atOnce"] for each in rest)
+            print(f"and about {at_once:,} of {len(rest):,} more topics", file=sys.stderr)
+        if key.public_field.hex() not in self._cluster["eraseKeys"]:
+            raise UsageError(
+                "the change would delete messages, so it needs the erase key",
+                where="--key",
+                hint="give erase.key, or another of node.erase_keys; nothing has changed",
+            )
+        self.ask("Deleted messages cannot be restored. Go on?")
+
+    def ask(self, question: str) -> None:
+        """Raise `UsageError` unless the operator agrees."""
+        if self._arguments.yes:
+            return
+        if sys.stdin.isatty():
+            print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+            if sys.stdin.readline().strip().lower() in {"y", "yes"}:
+                return
+        raise UsageError("nothing has changed", hint="confirm with --yes")
+
+
+@contextmanager
+def cluster_session(arguments: argparse.Namespace) -> Iterator[ClusterSession]:
+    """Connect to the relays that the options name."""
+    with chosen_relays(arguments).client() as client, well_formed(arguments.gateway):
+        yield ClusterSession(client, arguments)
+
+
+@contextmanager
+def well_formed(relay: str) -> Iterator[None]:
+    """Report an answer that lacks a field as the relay's fault."""
+    try:
+        yield
+    except (LookupError, TypeError) as error:
+        raise ClientRemoteError(f"unexpected response format: {error!r}", where=relay) from error
+
+
+def _parts(changes: Sequence[Change]) -> list[Sequence[Change]]:
+    return list(batched(changes, REQUEST_CHANGES_MAX, strict=False))
+
+
+def _least(outcomes: Sequence[Outcome]) -> Outcome:
+    """Return each relay's standing with the part that has come least far."""
+    standings = (each for outcome in outcomes for each in outcome.relays)
+    by_progress = sorted(standings, key=lambda x: (x.state == "lacks", x.state == "waits"))
+    last = {each.id: each for each in by_progress}
+    return Outcome([last[each.id] for each in outcomes[0].relays])
+
+
+def _is_final(outcome: Outcome, waited_s: float) -> bool:
+    """Return whether more waiting is unlikely to change it."""
+    lacking = [each for each in outcome.relays if each.state == "lacks"]
+    if not lacking:
+        return all(each.state == "in force" for each in outcome.relays)
+    return outcome.is_confirmed and all(each.why for each in lacking) and waited_s >= _AWAY_S
+
+
+def has_key(arguments: argparse.Namespace) -> bool:
+    """Return whether the options name a key, or one is found."""
+    return _key_file(arguments) is not None
+
+
+def _key_file(arguments: argparse.Namespace) -> Path | None:
+    found = (each / OPERATOR_KEY_FILE for each in _FOLDERS if fs.exists(each / OPERATOR_KEY_FILE))
+    return arguments.key or next(found, None)
+
+
+def _chosen_key(arguments: argparse.Namespace) -> SigningKey:
+    if str(arguments.key) == "-":
+        return decode_pem(sys.stdin.buffer.read(_KEY_BYTES_MAX), "standard input")
+    if (path := _key_file(arguments)) is None:
+        hint = f"`luxrelay cluster init` wrote {OPERATOR_KEY_FILE} into the cluster's folder; "
+        raise UsageError("a change needs --key", hint=hint + "the erase key serves too")
+    return open_key(path, arguments.passphrase_file)
+
+
+def _author() -> str:
+    try:
+        user = getpass.getuser()
+    except OSError:  # a container's user may have no name
+        user = "unknown"
+    return f"{user}@{socket.gethostname()}".encode(errors="replace").decode()[:AUTHOR_CHARS_MAX]

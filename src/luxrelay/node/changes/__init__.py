@@ -1,0 +1,1 @@
+"""The signed changes of a cluster at one relay: its topics and its tokens."""

@@ -1,0 +1,118 @@
+"""`ChangeCalls`: what an operator's command asks a relay; the methods block."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from luxrelay.bus.changes.change import Change, ChangeSubject, SubjectKind
+from luxrelay.errors import GatewayError, NodeError
+from luxrelay.node.changes.description import Descriptions, reductions_json
+from luxrelay.node.changes.keeper import ChangeKeeper
+from luxrelay.node.changes.reductions import Reduction
+from luxrelay.node.config.namespaces import NAMESPACES_MAX, PATTERNS_MAX
+from luxrelay.node.net.addresses import peer_text
+
+TOPICS_MAX: Final = 4 * NAMESPACES_MAX
+"""With settings of their own, from the file and from changes together."""
+
+
+class ChangeCalls:
+    """Any thread may call it; refusals are `GatewayError`.
+
+    Args:
+        keeper: Has the changes.
+        own_id: The relay's peer id.
+        peer_names: Returns what the peers call themselves, by their ids.
+        clock_ms: The relay's time.
+
+    """
+
+    def __init__(
+        self,
+        keeper: ChangeKeeper,
+        own_id: str,
+        peer_names: Callable[[], Mapping[str, str]],
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._keeper = keeper
+        self._book = keeper.book
+        self._own_id = own_id
+        self._peer_names = peer_names
+        self._clock_ms = clock_ms
+
+    def describe(self, name: str | None) -> dict[str, Any]:
+        """Return one topic or pattern, or with None all, and what a change must be signed for."""
+        file, descriptions = self._keeper.file, Descriptions(self._keeper)
+        if name is None:
+            topics = list(descriptions.all())
+        else:
+            topics = [descriptions.one(ChangeSubject.of_topics(name))] if name else []
+        return {
+            "relay": file.name,
+            "network": self._book.network,
+            "operatorKeys": [each.hex() for each in file.operator_keys],
+            "eraseKeys": [each.hex() for each in file.erase_keys],
+            "topics": topics,
+        }
+
+    def preview(self, lines: Sequence[str]) -> dict[str, Any]:
+        """Return what changes would delete; they need no signature, so none is given away."""
+        reductions = self._reductions(self._parsed(lines, self._book.objection_to_values))
+        return {"reductions": reductions_json(self._keeper, reductions, self._clock_ms())}
+
+    def submit(self, lines: Sequence[str]) -> dict[str, Any]:
+        """Save signed changes, all or none; return how far they have come at each relay."""
+        changes = self._parsed(lines, self._book.objection)
+        if new := [each for each in changes if each.digest not in self._book.state.digests]:
+            erase_keys = self._keeper.file.erase_keys
+            if self._reductions(new) and not all(each.key in erase_keys for each in new):
+                raise GatewayError(
+                    "the change would delete messages, and no erase key has signed it",
+                    where=new[0].subject.name,
+                    hint="sign it with a key that node.erase_keys lists",
+                    code="gateway.scope",
+                )
+            try:
+                self._book.add(new)
+            except NodeError as error:
+                raise GatewayError(error.what, hint=error.hint, code="gateway.fault") from error
+            self._keeper.settle()
+        return {"relays": self._standings({each.digest for each in changes})}
+
+    def _parsed(self, lines: Sequence[str], objection: Callable[[Change], str]) -> list[Change]:
+        changes = []
+        for index, line in enumerate(lines):
+            try:
+                changes.append(change := Change.parse(line))
+            except ValueError as error:
+                raise GatewayError(str(error)[:200], where=f"changes[{index}]") from None
+            if why := objection(change):
+                raise GatewayError(why, where=change.subject.name, hint="nothing has changed")
+        return changes
+
+    def _reductions(self, changes: Sequence[Change]) -> list[Reduction]:
+        if all(each.subject.kind is SubjectKind.TOKEN for each in changes):
+            return []
+        after, reductions = self._keeper.preview(changes)
+        if len(after.namespaces) > TOPICS_MAX or len(after.patterns) > PATTERNS_MAX:
+            raise GatewayError(
+                f"a relay has at most {TOPICS_MAX:,} topics and {PATTERNS_MAX} patterns with "
+                "settings of their own",
+                hint="use wider patterns",
+                code="gateway.conflict",
+            )
+        return reductions
+
+    def _standings(self, digests: set[bytes]) -> list[dict[str, str]]:
+        waiting, names = self._book.state.saved.waiting, self._peer_names()
+        own = "in force" if digests.isdisjoint(waiting) else "waits"
+        found = [{"id": self._own_id, "name": self._keeper.file.name, "state": own, "why": ""}]
+        keys = {x.key.hex() for x in self._book.state.listed if x.digest in digests}
+        for peer, known in self._keeper.exchange.peers.copy().items():
+            state, why = "lacks", known.obstacle
+            if digests <= known.has:
+                state = "in force" if digests.isdisjoint(known.waiting) else "waits"
+            elif known.keys is not None and not keys.issubset(known.keys):
+                why = "it does not list the key"
+            text = peer_text(peer)
+            found.append({"id": text, "name": names.get(text, ""), "state": state, "why": why})
+        return found

@@ -1,0 +1,166 @@
+"""`TopicChanges`: gives an open store other settings of topics, and says what those would delete.
+
+The settings apply at once. Stored messages then get their new expiry in steps, each of which has
+the store to itself, because a reader could miss a row that moves between two slices.
+"""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import islice
+from typing import Final, NamedTuple
+
+from luxrelay.bus import NamespaceId
+from luxrelay.errors import StoreError
+from luxrelay.node.store import layout
+from luxrelay.node.store.config import RelayStoreConfig, take_topics, with_names
+from luxrelay.node.store.ledger import Ledger
+from luxrelay.node.store.locks import CallBarrier
+from luxrelay.node.store.maintenance import ttl
+from luxrelay.node.store.quotas import QuotaAccounts
+from luxrelay.node.store.rocks import Database
+from luxrelay.node.store.topic_rows import read_names
+from luxrelay.node.store.topic_rules import RuledTopics
+
+COUNTED_MAX: Final = 1_000_000
+"""Index rows that `TopicChanges.older_than` reads."""
+
+
+class TopicBounds(NamedTuple):
+    """What a configuration keeps of one topic."""
+
+    ttl_ms: int
+    account: NamespaceId
+    quota_bytes: int
+    evicts: bool
+
+
+def bounds_under(config: RelayStoreConfig) -> Callable[[NamespaceId], TopicBounds]:
+    """Return what gives a topic's bounds, under a configuration from `with_names`."""
+    quotas = QuotaAccounts(config)
+
+    def bounds(topic: NamespaceId) -> TopicBounds:
+        account = quotas.account_of(topic, topic)
+        ttl_ms = config.ttl_ms_of(topic)
+        return TopicBounds(ttl_ms, account, quotas.quota(account), config.evicts(account))
+
+    return bounds
+
+
+class TopicChanges:
+    """Any thread may call it; its methods block, and raise `StoreError`."""
+
+    def __init__(
+        self,
+        database: Database,
+        gate: CallBarrier,
+        config: RelayStoreConfig,
+        ruled: RuledTopics,
+        ledger: Callable[[], Ledger],
+    ) -> None:
+        self._database = database
+        self._gate = gate
+        self._config = config
+        self._ledger = ledger
+        self.ruled = ruled
+        self._turn = threading.Lock()
+        self._change: ttl.TtlChange | None = None
+        self._moving: tuple[Ledger, Iterator[None]] | None = None
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether stored messages may still have the expiry of earlier settings."""
+        return self._change is not None
+
+    def take(self, config: RelayStoreConfig) -> bool:
+        """Put the settings of topics in force; return whether a time to live may have grown.
+
+        `move_some` must follow while `is_moving`.
+        """
+        with self._turn, self._gate.alone_in_service():
+            named, ruled = with_names(config, lambda: read_names(self._database))
+            self._change = ttl.begin_change(self._database, named)
+            old = self._config
+            own = {*old.namespace_ttls, *named.namespace_ttls}
+            is_longer = any(named.ttl_ms_of(each) > old.ttl_ms_of(each) for each in own)
+            is_longer |= old.topic_rules.ttls_ms != named.topic_rules.ttls_ms
+            self._moving = None
+            self.ruled = ruled
+            ledger = self._ledger()
+            with ledger.lock, ledger.quotas.recharged(lambda lane: ledger.states[lane].parent):
+                take_topics(self._config, named)
+            ledger.horizons.note_configured()
+            ledger.horizons.survey(ledger.states.values())
+        return is_longer
+
+    def move_some(self, now_ms: int) -> None:
+        """Give one batch of messages its new expiry."""
+        with self._turn, self._gate.alone_in_service():
+            if self._change is None:
+                return
+            ledger = self._ledger()
+            if self._moving is None or self._moving[0] is not ledger:  # after a failed write
+                self._moving = ledger, self._steps(self._change, ledger, now_ms)
+            moving, self._moving = self._moving, None
+            if self._step(moving[1]):
+                self._moving = moving
+            else:
+                ttl.finish_change(self._database, self._config)
+                self._change = None
+
+    def _steps(self, change: ttl.TtlChange, ledger: Ledger, now_ms: int) -> Iterator[None]:
+        config, before = self._config, change.before
+
+        def concerns(topic: NamespaceId) -> bool:
+            return not before.finished or before.ttl_ms_of(topic) != config.ttl_ms_of(topic)
+
+        longest_ms = change.longest.ttl_ms_of
+        mover = ttl.Mover(self._database, config, ledger, now_ms, longest_ms=longest_ms)
+        for source in ledger.slices.live:
+            yield from mover.steps(source, concerns)
+
+    def _step(self, steps: Iterator[None]) -> bool:
+        """Take a step; return False if it was the last."""
+        has_more = any(True for _ in islice(steps, 1))
+        self._database.sync()  # or a high-water mark would record rows that a power cut loses
+        return has_more
+
+    def expire_all(self, topics: Collection[NamespaceId], now_ms: int) -> None:
+        """Let every stored message of some topics expire now."""
+        with self._turn:
+            ledger = self._ledger()
+            mover = ttl.Mover(self._database, self._config, ledger, now_ms, doomed=topics)
+            sources = ledger.slices.live
+            steps = (x for source in sources for x in mover.steps(source, topics.__contains__))
+            has_more = True
+            while has_more:
+                with self._gate.alone_in_service():
+                    if ledger is not self._ledger():
+                        raise StoreError("the store was opened again", hint="check the disk")
+                    has_more = self._step(steps)
+
+    # What other settings would delete.
+
+    def names(self) -> Mapping[NamespaceId, str]:
+        """Return the stored names of topics."""
+        with self._gate.passage():
+            return read_names(self._database)
+
+    def sizes(self) -> Mapping[NamespaceId, int]:
+        """Return the bytes of each topic that has messages."""
+        sizes = Counter[NamespaceId]()
+        for state in [*self._ledger().states.values()]:
+            if state.messages:
+                sizes[state.parent] += state.size_bytes
+        return sizes
+
+    def older_than(self, topic: NamespaceId, time_ms: int, now_ms: int) -> int:
+        """Count a topic's unexpired messages up to a timestamp; a pack is one."""
+        stop = topic + layout.u64(max(0, time_ms) + 1)
+        with self._gate.passage():
+            rows = islice(self._ledger().slices.scan(layout.TOPICS, topic, stop), COUNTED_MAX)
+            return sum(layout.read_u64(expiry) > now_ms for _, expiry in rows)
+
+    def used_bytes(self, account: NamespaceId) -> int:
+        """Return what counts against an account's quota; it does not block."""
+        return self._ledger().quotas.counted_bytes(account)
