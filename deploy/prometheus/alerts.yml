@@ -233,6 +233,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has evicted dead letters of the group {{ $labels.group }}, which cannot be put back"
           action: "put the others back with luxrelay group retry, and raise their topic's quota_bytes"
+      - alert: GroupHasParkedKeys
+        expr: luxrelay_group_parked_keys > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "the group {{ $labels.group }} has parked keys, whose later jobs wait until they expire"
+          action: "luxrelay group dead-letters; then retry or skip each"
       - alert: GroupHasNoMembers
         expr: luxrelay_group_due > 0 and luxrelay_group_members == 0 and luxrelay_group_peer_members == 0
         for: 2m

@@ -91,6 +91,7 @@ tests:
       - {series: 'luxrelay_catch_up_failures_total{job="luxrelay", instance="a"}', values: "3x90"}
       - {series: 'luxrelay_group_expired_total{job="luxrelay", instance="a", topic="/t", group="g"}', values: "3x90"}
       - {series: 'luxrelay_group_dead_letters_evicted_total{job="luxrelay", instance="a", topic="/t", group="g"}', values: "3x90"}
+      - {series: 'luxrelay_group_parked_keys{job="luxrelay", instance="a", topic="/t", group="g"}', values: "0x90"}
       - {series: 'luxrelay_group_members{job="luxrelay", instance="a", topic="/t", group="g"}', values: "2x90"}
       - {series: 'luxrelay_group_oldest_age_seconds{job="luxrelay", instance="a", topic="/t", group="g"}', values: "200x90"}
       - {series: 'luxrelay_group_overdue_seconds{job="luxrelay", instance="a", topic="/t", group="g", member="w"}', values: "150x90"}
@@ -130,6 +131,7 @@ tests:
       - {eval_time: 80m, alertname: RelayCatchUpFails}
       - {eval_time: 80m, alertname: GroupLosesMessages}
       - {eval_time: 80m, alertname: GroupLosesDeadLetters}
+      - {eval_time: 80m, alertname: GroupHasParkedKeys}
       - {eval_time: 80m, alertname: GroupHasNoMembers}
       - {eval_time: 80m, alertname: GroupIsBlocked}
       - {eval_time: 80m, alertname: GroupJobHangs}
@@ -181,6 +183,7 @@ tests:
       - {series: 'luxrelay_catch_up_failures_total{job="luxrelay", instance="b"}', values: "0+1x90"}
       - {series: 'luxrelay_group_expired_total{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0+1x90"}
       - {series: 'luxrelay_group_dead_letters_evicted_total{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0+1x90"}
+      - {series: 'luxrelay_group_parked_keys{job="luxrelay", instance="b", topic="/t", group="g"}', values: "1x90"}
       - {series: 'luxrelay_group_due{job="luxrelay", instance="b", topic="/t", group="g"}', values: "5x90"}
       - {series: 'luxrelay_group_members{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0x90"}
       - {series: 'luxrelay_group_peer_members{job="luxrelay", instance="b", topic="/t", group="g"}', values: "0x90"}
@@ -195,7 +198,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing", instance="b"})
         eval_time: 80m
-        exp_samples: [{labels: "{}", value: 39}]
+        exp_samples: [{labels: "{}", value: 40}]
   - name: a hung job is one alert, which names the worker
     interval: 1m
     input_series:

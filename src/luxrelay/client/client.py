@@ -553,6 +553,7 @@ class AsyncClient(OpensOnUse):
         stop: workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
+        start: Start = "earliest",
     ) -> None:
         """Run a handler on the jobs of a group, in tasks, until SIGTERM or ``stop``.
 
@@ -571,6 +572,7 @@ class AsyncClient(OpensOnUse):
             on_event: Is given gaps and blocked jobs; by default they are logged.
             timeout_s: The handler's time limit; by default it has none. At the limit the attempt
                 has failed, and the handler is cancelled.
+            start: Where a new group starts: ``"earliest"``, ``"latest"`` or a `datetime`.
 
         Raises:
             ClientRefusedError: the relay does not carry the topic, or refuses the token.
@@ -580,7 +582,9 @@ class AsyncClient(OpensOnUse):
         run = workers.WorkerRun(handler, concurrency, stop, blocking=False)
         rules = workers.JobRules.checked(retry_delays_s, timeout_s)
         group = workers.checked_group(group)
-        jobs = self.subscribe(topic, group=group, on_event=on_event, max_in_flight=WINDOW_MAX)
+        jobs = self.subscribe(
+            topic, group=group, start=start, on_event=on_event, max_in_flight=WINDOW_MAX
+        )
         await workers.work_async(jobs, handler, run, rules)
 
     async def serve(
@@ -968,6 +972,7 @@ class Client(BlockingForm[AsyncClient]):
         stop: workers.StopFlag | None = None,
         on_event: Callable[[Event], None] = log_event,
         timeout_s: float | None = None,
+        start: Start = "earliest",
     ) -> None:
         """Run a handler on the jobs of a group, in threads; see `AsyncClient.work`.
 
@@ -980,7 +985,9 @@ class Client(BlockingForm[AsyncClient]):
         run = workers.WorkerRun(handler, concurrency, stop, blocking=True)
         rules = workers.JobRules.checked(retry_delays_s, timeout_s)
         group = workers.checked_group(group)
-        jobs = self.subscribe(topic, group=group, on_event=on_event, max_in_flight=WINDOW_MAX)
+        jobs = self.subscribe(
+            topic, group=group, start=start, on_event=on_event, max_in_flight=WINDOW_MAX
+        )
         workers.work(jobs, handler, run, rules)
 
     def serve(

@@ -1,6 +1,7 @@
 """`Group`: the name and the settings of a consumer group."""
 
 from dataclasses import KW_ONLY, dataclass
+from typing import Literal
 
 from luxrelay.bus.model.groups import (
     ACK_WAIT_MS_MIN,
@@ -23,8 +24,9 @@ class Group:
     name: str
     """Subscribers with the same topic and name share the messages."""
     _: KW_ONLY
-    ordered: bool | None = None
-    """Deliver a sender's next message only once the previous one is finished; default False."""
+    ordered: bool | Literal["key"] | None = None
+    """``"key"`` runs the jobs of each key one at a time and in order, whoever has sent them. True
+    does so for each sender's; default False."""
     ack_wait_s: float | None = None
     """Seconds that a member has for a message before another one gets it; default 30."""
     max_attempts: int | None = None
@@ -33,13 +35,15 @@ class Group:
     """Their topic. By default ``TOPIC/dead-letters``, if the relay carries that and the token may
     publish to it; otherwise the message is retried every ``ack_wait_s``."""
     ids_per_sender: bool | None = None
-    """Jobs of different senders are different, also if they have the same id; default False. Set it
-    if end users publish, or one of them could keep another's job from running."""
+    """Jobs of different senders are different, also if they have the same id or key; default False.
+    Set it if end users publish, or one of them could keep another's job from running."""
 
     def __post_init__(self) -> None:
         """Refuse what no relay accepts."""
         if type(self.name) is not str or not GROUP_NAME.fullmatch(self.name):
             raise ClientArgumentError(f"a group's name has {GROUP_NAME_RULE}", where="group")
+        if self.ordered not in (None, False, True, "key"):
+            raise ClientArgumentError('True, False or "key" is expected', where="ordered")
         if self.ack_wait_s is not None:
             milliseconds(self.ack_wait_s, "ack_wait_s", low_ms=ACK_WAIT_MS_MIN)
         attempts = self.max_attempts

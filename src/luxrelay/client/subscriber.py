@@ -92,8 +92,8 @@ def _reader(
             explicit=in_flight_max is not None,
             ordered=ordered,
         )
-    if start is not None:
-        raise ClientArgumentError('a group starts at "earliest" or "latest"', where="start")
+    if start is not None and start.last:
+        raise ClientArgumentError('a group starts at "earliest", "latest" or a time', where="start")
     if senders:
         hint = "give the topic a policy that lists its writers, and name its owner in `owners`"
         raise ClientArgumentError("a group takes every sender's jobs", where="senders", hint=hint)
@@ -113,6 +113,7 @@ def _reader(
         names[0],
         group,
         latest=latest,
+        start_ms=start.since_ms if start else 0,
         memory=KnownRelays("group"),
         on_event=on_event,
         in_flight_max=in_flight_max or 0,

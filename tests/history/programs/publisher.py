@@ -45,6 +45,10 @@ def opened():
         yield partial(client.send, topic), publish, client.flush
 
 
+def drawn_key(rng):
+    return {"key": f"key {rng.randrange(keys)}"} if (keys := SETTINGS.get("keys")) else {}
+
+
 def main():
     name, run, batch = SETTINGS["name"], SETTINGS["run"], SETTINGS["batch"]
     rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
@@ -63,8 +67,8 @@ def main():
                 tell("sent", **described(payload))
             try:
                 for payload in payloads[:-1]:
-                    send(payload)
-                publish(payloads[-1])
+                    send(payload, **drawn_key(rng))
+                publish(payloads[-1], **drawn_key(rng))
                 flush()
             except PublishError as error:
                 tell("error", text=str(error)[:300])

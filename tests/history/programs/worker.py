@@ -20,7 +20,7 @@ def fate(word):
 def handle(job):
     header, fields = job.header, described(job.payload)
     place = {"lane": header.namespace_id.hex(), "seq": header.seq, "late": job.late}
-    place["index"] = job.index
+    place |= {"index": job.index, "key": job.key}
     place |= {"group": SETTINGS["group"], "id": header.content_id.hex()}
     tell("started", **fields, **place, attempt=job.attempt)
     outcome = 99 if SETTINGS.get("reliable") else fate(fields["word"])

@@ -18,11 +18,15 @@ from .messages import Messages
 
 TOPIC = "/history/1/jobs"
 DEAD = f"{TOPIC}/dead-letters"
-GROUPS = {"plain": False, "ordered": True}
 
 
 def _place(event: Event) -> tuple[int, int]:
     return event["seq"], event["index"]
+
+
+def _scope(event: Event) -> tuple[str, str | None]:
+    """Return what the jobs share that have an order: their sender, and their key if any."""
+    return event["lane"], event.fields.get("key")
 
 
 def _turn(event: Event) -> tuple[int, int]:
@@ -40,16 +44,16 @@ def overtaken(history: Sequence[Event], dead: Container[str]) -> Iterator[tuple[
     acknowledged = {each["word"] for each in of_kind(history, "acknowledged")}
     gaps = of_kind(history, "skipped")
     ended: set[str] = set()
-    furthest: dict[str, Event] = {}
+    furthest: dict[tuple, Event] = {}
     for event in of_kind(history, "started", "finished"):
         if event["group"] != "ordered" or (word := event["word"]) not in acknowledged:
             continue
-        ahead = furthest.setdefault(lane := event["lane"], event)
+        ahead = furthest.setdefault(_scope(event), event)
         if event.kind == "started":
-            furthest[lane] = max(ahead, event, key=_turn)
+            furthest[_scope(event)] = max(ahead, event, key=_turn)
         elif word not in ended:
             ended.add(word)
-            told = (x for x in gaps if x.who.startswith("ordered") and x["lane"] == lane)
+            told = (x for x in gaps if x.who.startswith("ordered") and x["lane"] == event["lane"])
             is_told = any(x["first"] <= event["seq"] <= x["last"] for x in told)
             if _turn(event) < _turn(ahead) and not (is_told or word in dead):
                 yield event, ahead
@@ -59,15 +63,19 @@ class Workers(Messages):
     """A worker that a fault moves lists the relays in another order, and is then forwarded."""
 
     topics = (TOPIC, DEAD)
+    groups = (("plain", False), ("ordered", True))
+    keys = 0
+    """How many the publishers draw from."""
 
     def start(self) -> None:
         add = self.run.add_client
         self.workers = [
             add(f"{name}-{n}", program("worker"), 0, topic=TOPIC, group=name, ordered=ordered)
-            for name, ordered in GROUPS.items()
+            for name, ordered in self.groups
             for n in (1, 2)
         ]
         more = {"topic": TOPIC, "without": self.run.without, "state": False, "may_lose_files": True}
+        more["keys"] = self.keys
         self.publishers = [
             add(f"submitter-{site + 1}", program("publisher"), site, batch=batch, **more)
             for site, batch in enumerate((1, 4))
@@ -131,7 +139,11 @@ class Workers(Messages):
 
     def _unfinished(self) -> Iterator[Finding]:
         finished = {(x["group"], x["word"]) for x in of_kind(self.history, "finished")}
-        jobs = {(name, x["word"]) for x in of_kind(self.history, "acknowledged") for name in GROUPS}
+        jobs = {
+            (name, x["word"])
+            for x in of_kind(self.history, "acknowledged")
+            for name, _ in self.groups
+        }
         if lost := sorted(jobs - finished - self.dead.keys()):
             promise = "every job with a receipt is finished or a dead letter"
             yield Finding(
@@ -146,11 +158,11 @@ class Workers(Messages):
         excused = {x["id"] for x in events if x["late"]}
         excused |= {each for (group, _), each in self.dead.items() if group == "ordered"}
         ended: set[str] = set()
-        furthest: dict[str, Event] = {}
+        furthest: dict[tuple, Event] = {}
         for event in events:
-            ahead = furthest.setdefault(event["lane"], event)
+            ahead = furthest.setdefault(_scope(event), event)
             if event.kind == "started" and _place(event) > _place(ahead):
-                furthest[event["lane"]] = event
+                furthest[_scope(event)] = event
             elif event.kind == "finished" and event["id"] not in ended:
                 ended.add(event["id"])
                 if _place(event) < _place(ahead) and event["id"] not in excused:
@@ -180,7 +192,7 @@ class Workers(Messages):
         runs = Counter((x["group"], x["id"]) for x in of_kind(self.history, "finished"))
         repeats = Counter(group for (group, _), count in runs.items() for _ in range(count - 1))
         jobs = len(of_kind(self.history, "acknowledged"))
-        repeated = ", ".join(f"{repeats[name]:,} repeats in {name}" for name in GROUPS)
+        repeated = ", ".join(f"{repeats[name]:,} repeats in {name}" for name, _ in self.groups)
         packed = len({x["id"] for x in of_kind(self.history, "finished") if x["index"]})
         counts = f"{jobs:,} jobs with a receipt, {packed:,} finished behind the first of a pack"
         return f"{counts}, {len(self.dead):,} dead letters, {repeated}"

@@ -1,5 +1,6 @@
 """A group whose dead letters have no room goes on, and loses no job."""
 
+from base64 import b64decode
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,10 @@ from .test_retries import Shop
 # ruff: noqa: F811  the fixture is imported
 
 COUNT = 120
+
+
+def number_of(letter):
+    return int(b64decode(letter["payload"]).split()[0])
 
 
 @pytest.mark.slow
@@ -46,7 +51,13 @@ def test_jobs_wait_for_room_outside_the_window_and_all_run_after_retries(
             assert 0 < len(shop.run("dead-letters")) < COUNT
             assert client.publish(PRIVATE, "another topic").stored
 
-            done = []
+            oldest, second = sorted(shop.run("dead-letters"), key=number_of)[:2]
+            assert shop.retry(second["id"]) == 1
+            (job := jobs.receive(WAIT_S)).ack(wait=True)
+            eventually(lambda: f"the dead letter {oldest['id'][:12]} of {TOPIC}" in problems())
+            assert len(shop.run("skip", oldest["id"])["skipped"]) == 1
+
+            done = [number_of(oldest), number_of(second)]
             while len(done) < COUNT:
                 for _ in range(eventually(lambda: shop.retry("--all"))):
                     (job := jobs.receive(WAIT_S)).ack(wait=True)

@@ -489,6 +489,30 @@ def test_two_terminals(terminal: Terminal, eventually: Callable[..., Any]) -> No
         assert process.wait(60) == 0
 
 
+def test_how_to_build_a_change_feed(terminal: Terminal, eventually: Callable[..., Any]) -> None:
+    page = "docs/how-to/change-feed.md"
+    for name, program in zip(("change.py", "tracker.py"), blocks(page, "python"), strict=True):
+        (terminal.folder / name).write_text(program)
+    (script,) = blocks(page, "sh")
+    tracker, changes = (line.split()[1:] for line in script.splitlines())
+    listing, letters, retry, skip = typed(page)
+    terminal.begin("luxrelay dev --port 0")
+    eventually(lambda: "ready" in (terminal.folder / "log").read_text())
+
+    def applied() -> list[str]:
+        return re.findall(r"S\d is \w+", (terminal.folder / "applied").read_text())
+
+    terminal.python(*tracker, output="applied")
+    assert terminal.python(*changes, output="log").wait(120) == 0
+    eventually(lambda: "S2 is loaded" in applied())
+    eventually(lambda: "parked keys: 'S1'" in terminal.type(listing))
+    assert terminal.type(retry).startswith("1 dead letters")
+    eventually(lambda: {"retried", "parked"} <= set(terminal.type(letters).split()))
+    assert sorted(applied()) == ["S1 is booked", "S2 is booked", "S2 is loaded"]
+    terminal.type(skip)
+    eventually(lambda: applied()[-1] == "S1 is delivered")
+
+
 def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     """Each job reaches one worker, a bad one is a dead letter, and a killed worker loses none."""
     page, names = "docs/how-to/share-work.md", ("submit.py", "worker.py")

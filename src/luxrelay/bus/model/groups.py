@@ -3,7 +3,8 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from hashlib import blake2b
+from typing import Final, Literal, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.records.index_sets import indexes_of
@@ -28,6 +29,12 @@ WAIT_MS_MAX: Final = 86_400_000
 ATTEMPTS_MAX: Final = 1000
 ERROR_CHARS_MAX: Final = 200
 """Longest text that says why a message has failed."""
+RESET_MS_MIN: Final = 10**11
+"""A lower time is probably in seconds, and would run all jobs again."""
+KEY_HASH_BYTES: Final = 16
+
+type Ordered = bool | Literal["key"]
+"""A group's order as users give it: none, by sender or by key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +45,8 @@ class JoinRequest:
     group: str
     latest: bool = False
     """If the group is new, it leaves out the messages that are stored already."""
+    start_ms: int = 0
+    """With ``latest``, it leaves out only those that are dated before this time."""
     member_since_ms: int = 0
     """When the group that this member first joined was created; 0 for a new member."""
     ordered: bool | None = None
@@ -91,6 +100,11 @@ class MemberReport:
 def id_of_job(content_id: ContentId, record: int | None) -> ContentId:
     """Return the id of a record of a message, or for None the message's own."""
     return content_id if record is None else ContentId(record_id(content_id, record))
+
+
+def key_hash(key: str, sender: bytes = b"") -> bytes:
+    """Return how a group knows a key; with a sender's address if it keeps senders apart."""
+    return blake2b(key.encode(), digest_size=KEY_HASH_BYTES, key=sender).digest()
 
 
 def member_name(process: str, unique: str) -> str:

@@ -53,6 +53,7 @@ _GROUPS: Final = "luxrelay.groups"
 accept no new field and hide no other attribute, and no group's name has a colon."""
 _CLUSTER: Final = "cluster:"
 _ORIGINAL: Final = "original:"
+_LETTER: Final = "letter:"
 _FIXED: Final = struct.Struct(">BQ")
 NAME_PATTERN: Final = rf"[!-<>-~]{{1,{NAME_BYTES_MAX}}}"
 """Visible ASCII without ``=``, so that ``NAME=VALUE`` has one reading."""
@@ -83,6 +84,8 @@ class MessageEnvelope:
     """What the record is about, such as a shipment or a user."""
     deleted: bool = False
     """The record says that its key has no value any more."""
+    letters: tuple[str, ...] = ()
+    """Of a retry with a key: the content ids of its dead letters, in hex."""
 
     @property
     def written_attributes(self) -> Mapping[str, str]:
@@ -106,6 +109,7 @@ class MessageEnvelope:
         _check_own(self.attributes)
         listed = [*self.groups, *(_CLUSTER + each for each in self.cluster)]
         listed += (_ORIGINAL + each for each in self.originals)
+        listed += (_LETTER + each for each in self.letters)
         written = self.written_attributes
         attributes = {**written, _GROUPS: ",".join(listed)} if listed else written
         flags = _RETRY * self.retry | PACK_FLAG * self.pack
@@ -225,10 +229,14 @@ def read_envelope(blob: bytes) -> tuple[MessageEnvelope, int] | None:
     if not (retry and _GROUPS in attributes):
         return envelope, at
     listed = attributes.pop(_GROUPS).split(",")
-    groups = tuple(each for each in listed if not each.startswith((_CLUSTER, _ORIGINAL)))
-    cluster = _values(listed, _CLUSTER)
-    originals = _values(listed, _ORIGINAL)
-    return replace(envelope, groups=groups, cluster=cluster, originals=originals), at
+    named = replace(
+        envelope,
+        groups=tuple(x for x in listed if not x.startswith((_CLUSTER, _ORIGINAL, _LETTER))),
+        cluster=_values(listed, _CLUSTER),
+        originals=_values(listed, _ORIGINAL),
+        letters=_values(listed, _LETTER),
+    )
+    return named, at
 
 
 def _values(listed: list[str], prefix: str) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ from luxrelay.cli.options.arguments import (
 )
 from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.input import confirmed
 from luxrelay.cli.process.output import print_json, printable
 from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
@@ -388,13 +389,9 @@ def _signed(
 
 
 def _confirm(arguments: argparse.Namespace) -> None:
-    if arguments.yes:
+    verb = "Erase" if arguments.retire is None else "Retire"
+    if arguments.yes or confirmed(f"This cannot be undone. {verb}?"):
         return
-    if sys.stdin.isatty():
-        verb = "Erase" if arguments.retire is None else "Retire"
-        print(f"This cannot be undone. {verb}? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() in {"y", "yes"}:
-            return
     what = "nothing was erased" if arguments.retire is None else "the key was not retired"
     raise UsageError(what, hint="confirm with --yes")
 

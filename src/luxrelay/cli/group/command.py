@@ -7,10 +7,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from luxrelay.base.settings.units import rounded_duration_text
+from luxrelay.base.times import time_text
+from luxrelay.bus.model.groups import RESET_MS_MIN
 from luxrelay.bus.model.history import place_text
 from luxrelay.cli.group import dead_letters
 from luxrelay.cli.group import work as _group_work
 from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.options.dates import moment_ms
 from luxrelay.cli.options.gateway import DEFAULT_ADMIN, add_gateway, chosen_relays
 from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client.calls import JSON_TYPE, Call, GatewayResponse, described
@@ -50,15 +53,17 @@ def register(commands: SubParsers) -> None:
     reset = add_command(
         actions,
         "reset",
-        "make a group handle all stored messages again, or skip them",
+        "make a group handle the stored messages again, or those since a time, or skip them",
         "luxrelay group reset /orders/1/new billing --to earliest",
         _reset,
     )
     reset.add_argument(
         "--to",
         required=True,
-        choices=("earliest", "latest"),
-        help="new position: earliest delivers every stored message again; latest skips them all",
+        type=_position,
+        metavar="earliest|latest|TIME",
+        help="new position: earliest delivers every stored message again; latest skips them all; "
+        "a time, such as 2026-12-24T18:00+01:00, skips those before it",
     )
     delete = add_command(
         actions,
@@ -131,10 +136,22 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
         for each in row.get("blockedBy", ())[:1]:
             more = f" (and {row['blocked'] - 1} more)" if row["blocked"] > 1 else ""
             print(printable(f"{group} is blocked at message {each['seq']}{more}: {each['detail']}"))
+        if row.get("parkedKeys"):
+            print(printable(f"{group} has {_parked_text(row)}; see `group dead-letters`"))
         if job := row.get("overdue"):
             place = place_text(job["seq"], job.get("index"))
             held = f"has held {place} for {rounded_duration_text(job['heldMs'])}"
             print(printable(f"{group} may hang: {job['holder'] or 'a member'} {held}"))
+
+
+def _parked_text(row: dict[str, Any]) -> str:
+    """Name the first parked keys; one whose letter is gone has only that letter's id."""
+    names = [
+        f"that of the letter {x['letterId'][:14]}" if x["key"] is None else repr(x["key"][:40])
+        for x in row["parked"]
+    ]
+    more = row["parkedKeys"] - len(names)
+    return f"parked keys: {', '.join(names)}" + f" and {more} more" * bool(more)
 
 
 def _counts(row: dict[str, Any]) -> list[object]:
@@ -164,7 +181,14 @@ def _read(answer: GatewayResponse) -> list[dict[str, Any]]:
     ]
 
 
+def _position(text: str) -> str | int:
+    return text if text in {"earliest", "latest"} else max(RESET_MS_MIN, moment_ms(text))
+
+
 def _reset(arguments: argparse.Namespace) -> int:
+    if isinstance(arguments.to, int):
+        result = f"delivers the stored messages since {time_text(arguments.to)}"
+        return _change(arguments, "reset", result, to=arguments.to)
     result = "delivers again" if arguments.to == "earliest" else "skips"
     return _change(arguments, "reset", f"{result} all stored messages", to=arguments.to)
 
@@ -173,7 +197,7 @@ def _delete(arguments: argparse.Namespace) -> int:
     return _change(arguments, "delete", "is deleted")
 
 
-def _change(arguments: argparse.Namespace, action: str, result: str, **more: str) -> int:
+def _change(arguments: argparse.Namespace, action: str, result: str, **more: str | int) -> int:
     body = {"topic": arguments.topic, "group": arguments.name, **more}
     call = Call(
         method="POST",

@@ -1,9 +1,9 @@
-"""group dead-letters and group retry: show a topic's dead letters, and publish them again."""
+"""group dead-letters, retry and skip: show a topic's dead letters, and publish them again."""
 
 import argparse
 import base64
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cache
 from itertools import groupby
@@ -13,12 +13,14 @@ from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
 from luxrelay.bus import SigningKey, lane, topic_namespace
 from luxrelay.bus.model.groups import DEAD_LETTERS
-from luxrelay.bus.records.dead_letter import REFUSED_JOB, DeadLetter
+from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.bus.records.pack import rows_of
 from luxrelay.bus.records.retry import is_private_retry
-from luxrelay.cli.group.retried import PublishedLetter, RetryRecord, signer_of
+from luxrelay.cli.group.retried import ParkingLetter, PublishedLetter, RetryRecord
 from luxrelay.cli.group.retry_batches import Retry, in_batches, publish_retries
 from luxrelay.cli.group.retry_copies import RetryCopies
+from luxrelay.cli.group.skip import skip
+from luxrelay.cli.group.stored_letters import bound_network, named, stored_letters, without_letter
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.options.client_options import chosen_key
 from luxrelay.cli.options.envelope import labelled
@@ -26,12 +28,13 @@ from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.cli.options.owners import add_owner, admitted, chosen_owners
 from luxrelay.cli.options.passphrase import add_passphrase_file
 from luxrelay.cli.options.quotas import add_fee, chosen_fee
+from luxrelay.cli.process.input import confirmed
 from luxrelay.cli.process.output import payload_line, print_json, printable, table
 from luxrelay.client import Checks, Query
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
 from luxrelay.errors import (
-    ClientRemoteError,
+    ClientRefusedError,
     InputError,
     UsageError,
 )
@@ -56,13 +59,20 @@ def register(actions: SubParsers) -> None:
         "luxrelay group retry /orders/1/new --all",
         _retry,
     )
-    for command in (show, retry):
+    skipping = add_command(
+        actions,
+        "skip",
+        "give up on dead letters; the jobs that are parked behind them go on",
+        "luxrelay group skip /orders/1/new --record-key order-17",
+        skip,
+    )
+    for command in (show, retry, skipping):
         command.add_argument("topic", metavar="TOPIC", help="the topic of the original messages")
         command.add_argument("--group", metavar="NAME", help="only those of this group")
         command.add_argument(
             "--dead-letters",
             metavar="TOPIC",
-            help=f"where the dead letters are (default: TOPIC{DEAD_LETTERS})",
+            help=f"their topic (default: those of the groups, and TOPIC{DEAD_LETTERS})",
         )
         command.add_argument(
             "--trust",
@@ -73,10 +83,20 @@ def register(actions: SubParsers) -> None:
         )
         command.add_argument("--json", action="store_true", help="print JSON")
         add_gateway(command)
+    for command in (retry, skipping):
+        command.add_argument(
+            "ids",
+            nargs="*",
+            metavar="ID",
+            help="ids that `dead-letters` has shown, or jobs' own ids",
+        )
+        command.add_argument("--record-key", metavar="KEY", help="those of the jobs with this key")
+        command.add_argument(
+            "--all", action="store_true", help="all that nobody has put back or skipped yet"
+        )
     retry.add_argument(
-        "ids", nargs="*", metavar="ID", help="ids that `dead-letters` has shown, or jobs' own ids"
+        "--yes", action="store_true", help="also if later jobs of a parked key may have expired"
     )
-    retry.add_argument("--all", action="store_true", help="all that nobody has put back yet")
     retry.add_argument(
         "--key",
         type=local_path,
@@ -94,62 +114,22 @@ def register(actions: SubParsers) -> None:
     add_fee(retry)
 
 
-def _source(arguments: argparse.Namespace) -> str:
-    topic: str = arguments.dead_letters or arguments.topic + DEAD_LETTERS
-    return topic
-
-
-def _bound_network(limits: Mapping[str, object]) -> str:
-    return str(limits.get("network")) if limits.get("signing") == "bound" else ""
-
-
-def _letters(arguments: argparse.Namespace) -> Iterator[PublishedLetter]:
-    """Yield the dead letters of the topic; anything else in their topic is counted in a warning."""
-    source, invalid = topic_namespace(_source(arguments)), 0
-    parent, gone = topic_namespace(arguments.topic), 0
-    with chosen_relays(arguments).client() as client:
-        limits = client.described("/v1/limits")
-        bound = _bound_network(limits)
-        client.checks = Checks(bound_network=bound)
-        relays = {limits.get("peerId"), *limits.get("replicaRelays", ()), *arguments.trust}
-        for head in client.heads(source):
-            first, half = head.latest_seq + 1, b""
-            for message in client.messages(Query(namespace_id=head.namespace_id)):
-                first, data = min(first, message.header.seq), message.payload or b""
-                from_relay = signer_of(message.header) in relays
-                try:
-                    letter = DeadLetter.decode(data, bound, unproven=from_relay)
-                    if letter.part == 2 and half:
-                        letter = DeadLetter.join(half, data, bound, unproven=from_relay)
-                except ClientRemoteError:
-                    invalid, half = invalid + 1, b""
-                    continue
-                # A first half without its second has finished no job, and is published again.
-                if half := data if letter.part == 1 else b"":
-                    continue
-                original = letter.header
-                ours = original.namespace_id in {parent, lane(parent, original.sender_pub_key)}
-                if ours and arguments.group in {None, letter.group}:
-                    yield PublishedLetter(message.header, letter, from_relay)
-            gone += first - 1
-    if gone:
-        what = f"{gone} earlier messages of the dead-letter topic have expired or were deleted"
-        print(f"luxrelay: warning: {what}", file=sys.stderr)
-    if invalid:
-        print(f"luxrelay: warning: {invalid} messages are no valid dead letters", file=sys.stderr)
-
-
 def _show(arguments: argparse.Namespace) -> int:
-    record, found = RetryRecord(chosen_relays(arguments), _source(arguments)), _letters(arguments)
+    found, record = stored_letters(arguments)
     rows = [(x.header.timestamp, _describe(x, record, whole=arguments.json)) for x in found]
     described = [each for _, each in sorted(rows, key=lambda row: row[0])]
     if arguments.json:
         print_json(described)
     elif described:
-        names = "id", "time", "group", "attempts", "reason", "state", "error", "payload"
+        key = ["key"] if any(each["key"] for each in described) else []
+        names = "id", "time", "group", *key, "attempts", "reason", "state", "error", "payload"
         print(table(names, [[each[name] for name in names] for each in described]))
     else:
         print("no dead letters")
+    for each in without_letter(arguments, found, record):
+        what = f"a key of the group {each.group} is parked behind a letter that is gone"
+        how = f"`group skip` takes its id, {each.letter_id.hex()[:_ID_CHARS]}"
+        print(printable(f"luxrelay: warning: {what}; {how}"), file=sys.stderr)
     return 0
 
 
@@ -157,6 +137,7 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
     letter, payload = found.letter, found.letter.payload
     time = time_text(found.header.timestamp, "%FT%TZ")
     state = "retried" if record.has(found) else "dead" if found.from_relay else "untrusted"
+    state = "parked" if record.parks(found) else state
     shown = {"time": time, "attempts": letter.attempts, "state": state}
     texts = {"group": letter.group, "reason": letter.reason, "error": letter.error}
     if whole:
@@ -165,6 +146,7 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
         job: dict[str, object] = {
             "payload": encoded,
             "jobId": letter.id,
+            "key": letter.key,
             "attributes": letter.attributes,
         }
         records = [
@@ -183,20 +165,9 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
         "id": found.id[:_ID_CHARS],
         **shown,
         **safe,
+        "key": printable((letter.key or "")[:_PAYLOAD_CHARS]),
         "payload": line + labelled(letter.envelope)[1],
     }
-
-
-def _named(given: str, letters: Sequence[PublishedLetter]) -> list[PublishedLetter]:
-    """Return the letters of the jobs with an id, or else of the one job whose id begins so."""
-    if found := [each for each in letters if each.letter.id == given]:
-        return found
-    prefix = given.lower().removeprefix("0x")
-    found = [each for each in letters if prefix and each.id.startswith(prefix)]
-    if (count := len({each.id for each in found})) != 1:
-        hint = "take the id from `luxrelay group dead-letters`; an untrusted one needs --trust"
-        raise InputError(f"{count} dead letters have this id", where=given[:64], hint=hint)
-    return found
 
 
 def _place(found: PublishedLetter) -> tuple[int, int, int]:
@@ -206,28 +177,33 @@ def _place(found: PublishedLetter) -> tuple[int, int, int]:
 
 
 def _chosen(
-    arguments: argparse.Namespace, record: RetryRecord, copies: RetryCopies
+    arguments: argparse.Namespace,
+    found: list[PublishedLetter],
+    record: RetryRecord,
+    copies: RetryCopies,
 ) -> tuple[list[list[PublishedLetter]], int]:
     """Return the letters of each job that is to run again, oldest first, and how many stay."""
-    found = list(_letters(arguments))
     if not found and copies.lacks_group(arguments.group):
         name = f"the group {arguments.group}" if arguments.group else "a group"
         what = f"{arguments.topic} has neither dead letters nor {name}"
         raise InputError(what, hint="check the spelling with `luxrelay group list`")
-    if arguments.all:
+    if (key := arguments.record_key) and not (found := [x for x in found if x.letter.key == key]):
+        hint = "see `luxrelay group dead-letters`"
+        raise InputError("no dead letter has this key", where=key[:64], hint=hint)
+    if not arguments.ids:
         found = [each for each in found if not record.has(each)]
     letters = [each for each in found if each.from_relay]
-    untrusted = len(found) - len(letters) if arguments.all else 0
+    untrusted = 0 if arguments.ids else len(found) - len(letters)
     if untrusted:
         what = f"left out {untrusted} dead letters that no relay of this cluster has signed"
         print(f"luxrelay: {what}; if a former one has, name it with --trust", file=sys.stderr)
     letters.sort(key=_place)
-    chosen = letters if arguments.all else []
+    chosen = [] if arguments.ids else letters
     for given in arguments.ids:
-        named = _named(given, letters)
+        own = named(given, letters)
         # A job whose retry has failed too has several letters, and is to run once.
-        newest = {each.letter.group: each for each in named}
-        chosen += [each for each in named if not record.has(each)] or newest.values()
+        newest = {each.letter.group: each for each in own}
+        chosen += [each for each in own if not record.has(each)] or newest.values()
     jobs: dict[str, list[PublishedLetter]] = {}
     kept = _without_refused(arguments, chosen)
     for each in kept:
@@ -243,7 +219,7 @@ def _without_refused(
     if owners := chosen_owners(arguments, [arguments.topic]):
         counting = admitted(chosen_relays(arguments), owners, [x.signed_header for x in letters])
         kept = [x for x in letters if x.letter.proven and x.signed_header.content_id in counting]
-    elif arguments.all:
+    elif not arguments.ids:
         refused = {each.id for each in letters if each.letter.error.startswith(REFUSED_JOB)}
         kept = [each for each in letters if each.id not in refused]
     else:
@@ -261,7 +237,7 @@ def _key_for_retries(arguments: argparse.Namespace) -> SigningKey:
         return key
     query = Query(namespace_id=lane(topic_namespace(arguments.topic), key.public_field))
     with chosen_relays(arguments).client() as client:
-        client.checks = Checks(bound_network=_bound_network(client.described("/v1/limits")))
+        client.checks = Checks(bound_network=bound_network(client.described("/v1/limits")))
         if all(is_private_retry(each.payload) for each in client.messages(query)):
             advice = "sign only retries with this key, or partners will see gaps in its messages"
             print(f"luxrelay: warning: {advice}", file=sys.stderr)
@@ -274,22 +250,46 @@ def _key_for_retries(arguments: argparse.Namespace) -> SigningKey:
 
 
 def _retries(
-    jobs: Iterable[list[PublishedLetter]], copies: RetryCopies, *, may_cross: bool
+    jobs: Iterable[list[PublishedLetter]],
+    copies: RetryCopies,
+    record: RetryRecord,
+    *,
+    may_cross: bool,
 ) -> Iterator[Retry]:
     for letters in jobs:
+        parking = list(filter(record.parks, letters))
         if (payload := letters[0].letter.payload) is None:
             print(f"luxrelay: {letters[0].id[:_ID_CHARS]} has no payload", file=sys.stderr)
-        elif (blob := copies.blob(letters, payload, may_cross=may_cross)) is not None:
+        elif (blob := copies.blob(letters, payload, parking, may_cross=may_cross)) is not None:
             yield Retry(letters, blob, is_withheld=copies.is_shared and is_private_retry(blob))
 
 
+def _check_parks(
+    arguments: argparse.Namespace, parks: Sequence[ParkingLetter], record: RetryRecord
+) -> None:
+    """Raise before anything is published if keys cannot be released, or should not be."""
+    for source in {each.source for each in parks}:
+        try:
+            record.record(source, [])
+        except ClientRefusedError as error:
+            error.hint = "only a token of the operator can release parked keys"
+            raise
+    if (count := sum(each.has_lost for each in parks)) and not arguments.yes:
+        what = f"jobs have expired that may be later ones of {count} of these parked keys"
+        if not confirmed(f"{what.capitalize()}. Go on without them?"):
+            raise UsageError(f"nothing was retried: {what}", hint="confirm with --yes")
+
+
 def _retry(arguments: argparse.Namespace) -> int:
-    if bool(arguments.ids) == arguments.all or not all(arguments.ids):
-        raise UsageError("give either ids or --all", where="ID")
+    given = sum(map(bool, (arguments.ids, arguments.record_key, arguments.all)))
+    if given != 1 or not all(arguments.ids):
+        raise UsageError("give either ids, --record-key or --all", where="ID")
     relays = chosen_relays(arguments)
-    record = RetryRecord(relays, _source(arguments))
+    found, record = stored_letters(arguments)
     copies = RetryCopies(relays, arguments.topic)
-    jobs, left_out = _chosen(arguments, record, copies)
+    jobs, left_out = _chosen(arguments, found, record, copies)
+    parks = [park for letters in jobs for park in map(record.parks, letters) if park]
+    _check_parks(arguments, parks, record)
     config, opened = PublisherConfig(remember=True), ExitStack()
 
     @cache
@@ -301,7 +301,7 @@ def _retry(arguments: argparse.Namespace) -> int:
         return opened.enter_context(made)
 
     done: list[str] = []
-    retries = _retries(jobs, copies, may_cross=arguments.partners_too)
+    retries = _retries(jobs, copies, record, may_cross=arguments.partners_too)
     with opened:
         for is_withheld, same_key in groupby(retries, lambda each: each.is_withheld):
             for batch in in_batches(same_key):

@@ -1,6 +1,7 @@
 """The options for the settings of a consumer group."""
 
 import argparse
+from typing import Any
 
 from luxrelay.bus.model.groups import ATTEMPTS_MAX, WAIT_MS_MAX
 from luxrelay.cli.options.arguments import (
@@ -12,7 +13,14 @@ from luxrelay.errors import UsageError
 
 def add_group_settings(options: argparse._ArgumentGroup, ordered_also: str = "") -> None:
     """Add the options that `chosen_group` reads; ``ordered_also`` ends the help of --ordered."""
-    options.add_argument(
+    order = options.add_mutually_exclusive_group()
+    order.add_argument(
+        "--ordered-by-key",
+        action="store_true",
+        default=None,
+        help="deliver each key's jobs one at a time, in order, and different keys side by side",
+    )
+    order.add_argument(
         "--ordered",
         action=argparse.BooleanOptionalAction,
         help="deliver each sender's messages one at a time, in order" + ordered_also,
@@ -35,7 +43,7 @@ def add_group_settings(options: argparse._ArgumentGroup, ordered_also: str = "")
     options.add_argument(
         "--ids-per-sender",
         action=argparse.BooleanOptionalAction,
-        help="run jobs of different senders also if they have the same id",
+        help="run jobs of different senders also if they have the same id or key",
     )
 
 
@@ -43,8 +51,9 @@ def chosen_group(arguments: argparse.Namespace) -> Group | None:
     """Return the group that the arguments name, with the settings that they give."""
     names = "ordered", "ack_wait_s", "max_attempts", "dead_letters", "ids_per_sender"
     given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    by_key: dict[str, Any] = {"ordered": "key"} if arguments.ordered_by_key else {}
     if arguments.group is not None:
-        return Group(arguments.group, **given)
-    for name in given:
+        return Group(arguments.group, **given | by_key)
+    for name in ["ordered_by_key"] if by_key else given:
         raise UsageError("it needs --group", where=f"--{name.replace('_', '-')}")
     return None

@@ -55,10 +55,16 @@ class RetryCopies:
         return self._are_listed and (name not in self._groups if name else not self._groups)
 
     def blob(
-        self, letters: Sequence[PublishedLetter], payload: bytes, *, may_cross: bool
+        self,
+        letters: Sequence[PublishedLetter],
+        payload: bytes,
+        parking: Sequence[PublishedLetter],
+        *,
+        may_cross: bool,
     ) -> bytes | None:
         """Return the blob with which a job runs again, at once, in the groups that failed it.
 
+        It takes the place of those letters that are ``parking`` their key.
         Returns None, after a warning, if the retry might reach a consortium's partners and may not.
         """
         letter, names = letters[0].letter, sorted({each.letter.group for each in letters})
@@ -75,8 +81,11 @@ class RetryCopies:
             )
             return payload
         sent = unwrap(letter.envelope)[0] or MessageEnvelope()
-        bare = replace(sent, delay_ms=0, retry=True, groups=(), cluster=(), originals=())
-        named = replace(bare, groups=tuple(names))
+        bare = replace(
+            sent, delay_ms=0, retry=True, groups=(), cluster=(), originals=(), letters=()
+        )
+        letter_ids = tuple(each.header.content_id.hex() for each in parking)
+        named = replace(bare, groups=tuple(names), letters=letter_ids)
         cluster = self._peers | {signer_of(each.header) for each in letters}
         cluster |= {str(each.created_ms) for each in groups.values() if each.created_ms}
         originals = originals_after(letters[0].signed_header, sent, letter.index)

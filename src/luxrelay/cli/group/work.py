@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from contextlib import closing, suppress
+from datetime import UTC, datetime
 from typing import Final
 
 from luxrelay.base.parsing.wire import to_hex
@@ -19,12 +20,14 @@ from luxrelay.cli.group.options import add_group_settings, chosen_group
 from luxrelay.cli.group.watchdog import Watchdog
 from luxrelay.cli.options.arguments import SubParsers, add_command, whole_number
 from luxrelay.cli.options.client_options import relay_with_warnings
+from luxrelay.cli.options.dates import moment_ms
 from luxrelay.cli.options.gateway import add_first_contact, add_gateway
 from luxrelay.cli.options.owners import add_owner, chosen_owners
 from luxrelay.client.client import Client
 from luxrelay.client.config import RETRY_DELAYS_S
 from luxrelay.client.connection import CONNECT_S
 from luxrelay.client.core.activity import LOG
+from luxrelay.client.core.subscriptions.start import Start
 from luxrelay.client.subscriber import TopicMessage
 from luxrelay.client.workers import JobRules, MayBeStopError
 from luxrelay.errors import UsageError
@@ -54,7 +57,8 @@ def register(actions: SubParsers) -> None:
         metavar="PROGRAM",
         help="with its arguments, after --; it gets the payload on standard input, and the "
         "variables JOB_ID (the content id), JOB_ATTEMPT, JOB_MESSAGE_ID (the id that it was "
-        "published with, or empty) and JOB_ATTRIBUTES (JSON)",
+        "published with, or empty), JOB_KEY, JOB_DELETED and JOB_LATE (1 or empty), and "
+        "JOB_ATTRIBUTES (JSON)",
     )
     add_gateway(parser)
     add_first_contact(parser, int(CONNECT_S))
@@ -70,6 +74,12 @@ def register(actions: SubParsers) -> None:
         default=1,
         metavar="N",
         help="jobs that run at once (default %(default)s)",
+    )
+    parser.add_argument(
+        "--since",
+        type=moment_ms,
+        metavar="TIME",
+        help="a new group starts at this time, such as 2026-12-24T18:00+01:00",
     )
     add_owner(parser, "make dead letters of all jobs but those")
     add_group_settings(parser.add_argument_group("settings", "The relay keeps them for the group."))
@@ -89,6 +99,9 @@ class _Program:
             "JOB_ID": to_hex(job.header.content_id),
             "JOB_ATTEMPT": str(job.attempt),
             "JOB_MESSAGE_ID": os.fsdecode((job.id or "").encode()),  # UTF-8 in any locale
+            "JOB_KEY": os.fsdecode((job.key or "").encode()),
+            "JOB_DELETED": "1" if job.deleted else "",
+            "JOB_LATE": "1" if job.late else "",
             # One variable for all, so that a sender cannot choose the names of variables.
             "JOB_ATTRIBUTES": json.dumps(job.attributes),
         }
@@ -135,11 +148,15 @@ def _work(arguments: argparse.Namespace) -> int:
         hint = "give an executable file, or a shell as in: -- sh -c 'COMMANDS'"
         raise UsageError("there is no such program", where=name, hint=hint)
     group = chosen_group(arguments) or arguments.group
+    since_ms = arguments.since
+    start: Start = "earliest" if since_ms is None else datetime.fromtimestamp(since_ms / 1000, UTC)
     with (
         relay_with_warnings(arguments) as relay,
         Client(relay, owners=chosen_owners(arguments, [arguments.topic])) as client,
         closing(_Program(arguments.program, arguments.job_timeout_s, arguments.umask)) as program,
     ):
         LOG.warning("waiting for the jobs of the group %s of %s", arguments.group, arguments.topic)
-        client.work(arguments.topic, program, group=group, concurrency=arguments.concurrency)
+        client.work(
+            arguments.topic, program, group=group, start=start, concurrency=arguments.concurrency
+        )
     return 0

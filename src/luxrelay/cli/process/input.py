@@ -129,3 +129,11 @@ def read_input(given: str, bytes_max: int) -> str:
             where=input_name(given),
             hint="give the text itself, the name of a file that holds it, or -",
         ) from error
+
+
+def confirmed(question: str) -> bool:
+    """Ask a question at the terminal; without one the answer is no."""
+    if not sys.stdin.isatty():
+        return False
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}

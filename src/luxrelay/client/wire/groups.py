@@ -71,7 +71,7 @@ class JobDelivered(GroupEvent):
 def join_frame(request: JoinRequest) -> dict[str, Any]:
     """Return a join. A setting that is left out stays as the group has it."""
     optional = {
-        "ordered": request.ordered,
+        "ordered": "key" if request.by_key else request.ordered,
         "ackWaitMs": request.ack_wait_ms,
         "maxAttempts": request.max_attempts,
         "deadLetters": request.dead_letters,
@@ -84,7 +84,7 @@ def join_frame(request: JoinRequest) -> dict[str, Any]:
         "type": "join",
         "topic": request.topic,
         "group": request.group,
-        "start": "latest" if request.latest else "earliest",
+        "start": (request.start_ms or "latest") if request.latest else "earliest",
         "memberSince": request.member_since_ms,
         "format": "binary",
     } | {name: value for name, value in optional.items() if value is not None}

@@ -169,7 +169,7 @@ class Admin:
             )
 
     async def reset_group(self, topic: object, name: object, to: object) -> None:
-        """Have a consumer group go on from the ``earliest`` or ``latest`` stored messages."""
+        """Have a consumer group go on from ``earliest``, ``latest`` or a time."""
         await self._groups.reset(_text(topic, "topic"), _text(name, "group"), to)
 
     async def delete_group(self, topic: object, name: object) -> None:

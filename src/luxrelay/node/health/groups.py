@@ -31,6 +31,13 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
             f"{_named([x for x, _ in blocked])} is blocked at message {first.seq}: {first.detail}"
         )
         yield Problem("group-blocked", text, _REMEDIES[first.reason], failing=False)
+    if parking := [x for x in runners if x.keys.parked()]:
+        text = (
+            f"{_named(parking)} has parked keys ({len(parking[0].keys.parked()):,}), "
+            "whose later jobs wait behind a dead letter until they expire"
+        )
+        remedy = "see `group dead-letters`, then `group retry` or `group skip` each"
+        yield Problem("group-parked", text, remedy, failing=False)
     if overdue := [(x, job) for x in runners if (job := x.overview.overdue())]:
         job = overdue[0][1]
         text = (
@@ -101,8 +108,12 @@ def _sooner_or_longer(runner: GroupRunner) -> str:
         sooner = "start its workers"
     elif runner.overview.blocked() or runner.overview.overdue():
         sooner = "free the job that is blocked or hangs"
+    elif runner.keys.parked():
+        sooner = "retry or skip the dead letters of its parked keys"
     elif runner.record.settings.ordered:
         sooner = "speed up its workers, which run one job of a sender at a time"
+    elif runner.record.settings.by_key:
+        sooner = "add workers, or speed them up, since they run one job of a key at a time"
     else:
         sooner = "add workers"
     return f"{sooner}, or raise the topic's ttl_ms at each relay, which covers stored jobs too"

@@ -93,6 +93,7 @@ class GroupMember(Activity):
         topic: The group's topic.
         group: Its name and settings.
         latest: A new group leaves out what is stored.
+        start_ms: A new group leaves out what is dated earlier.
         memory: Of the groups that earlier runs have joined.
         on_event: Is given what is not a message.
         in_flight_max: With explicit acknowledgements, how many messages the application may hold;
@@ -106,6 +107,7 @@ class GroupMember(Activity):
         group: Group,
         *,
         latest: bool,
+        start_ms: int = 0,
         memory: RelayMemory,
         on_event: Callable[[Event], None],
         in_flight_max: int = 0,
@@ -115,8 +117,10 @@ class GroupMember(Activity):
         request = JoinRequest(
             topic=topic,
             group=group.name,
-            latest=latest,
-            ordered=group.ordered,
+            latest=latest or start_ms > 0,
+            start_ms=start_ms,
+            ordered=False if group.ordered == "key" else group.ordered,
+            by_key=group.ordered == "key",
             ack_wait_ms=None if wait_s is None else round(1000 * wait_s),
             max_attempts=group.max_attempts,
             ids_per_sender=group.ids_per_sender,

@@ -26,6 +26,7 @@ from luxrelay.bus.model.groups import (
     Blocked,
     JoinRequest,
     MemberReport,
+    Ordered,
 )
 from luxrelay.bus.records.announcement import (
     has_new_pack,
@@ -37,6 +38,8 @@ from luxrelay.node.api.http.event_json import json_text, notice_json
 from luxrelay.node.api.http.json_objects import SocketMessage, json_field
 from luxrelay.node.api.http.json_types import (
     BOOLEAN,
+    GROUP_ORDER,
+    GROUP_START,
     NUMBER_MAX,
     TOPIC,
     array,
@@ -52,7 +55,7 @@ from luxrelay.node.api.http.stream_counters import StreamCounters
 from luxrelay.node.api.http.websocket import FrameSocket, framed
 from luxrelay.node.core.groups.jobs.dispatch import Delivery, Output
 from luxrelay.node.core.groups.membership import Member
-from luxrelay.node.core.groups.values import GroupRecord
+from luxrelay.node.core.groups.values import GroupRecord, order_of
 from luxrelay.node.core.limits.cpu_account import CpuAccount
 
 _FRAME_BYTES: Final = 16 * 1024
@@ -81,11 +84,9 @@ class JoinMessage(SocketMessage, JoinRequest):
 
     topic: str = json_field(TOPIC)
     group: str = json_field(matching(GROUP_NAME, GROUP_NAME_RULE))
-    latest: bool = json_field(
-        enum("earliest", "latest").then(lambda x: x == "latest"), False, name="start"
-    )
+    start: str | int = json_field(GROUP_START, "earliest")
     member_since_ms: int = json_field(integer(0, NUMBER_MAX).or_null(0), 0, name="memberSince")
-    ordered: bool | None = json_field(BOOLEAN.or_null(), None)
+    order: Ordered | None = json_field(GROUP_ORDER.or_null(), None, name="ordered")
     ack_wait_ms: int | None = json_field(integer(ACK_WAIT_MS_MIN, WAIT_MS_MAX).or_null(), None)
     max_attempts: int | None = json_field(integer(0, ATTEMPTS_MAX).or_null(), None)
     dead_letters: str | None = json_field(TOPIC, None)
@@ -100,6 +101,14 @@ class JoinMessage(SocketMessage, JoinRequest):
     def __post_init__(self) -> None:
         if self.dead_letters == self.topic:
             raise GatewayError("expected another topic than the group's", where="join.deadLetters")
+        derived = {
+            "latest": self.start != "earliest",
+            "start_ms": self.start if isinstance(self.start, int) else 0,
+            "ordered": None if self.order is None else self.order is True,
+            "by_key": self.order == "key",
+        }
+        for name, value in derived.items():
+            object.__setattr__(self, name, value)
 
 
 class ReportMessage(SocketMessage, MemberReport):
@@ -172,7 +181,7 @@ class WebSocketMemberSink:
             "type": "joined",
             "createdAt": group.created_ms,
             "generation": group.generation.number,
-            "ordered": settings.ordered,
+            "ordered": order_of(settings),
             "ackWaitMs": settings.ack_wait_ms,
             "maxAttempts": settings.max_attempts,
             "deadLetters": settings.dead_letters or None,
@@ -182,6 +191,8 @@ class WebSocketMemberSink:
         }
         changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
         if previous := {_SETTINGS[name]: each for name, each in changed}:
+            if "ordered" in previous:
+                previous["ordered"] = "key" if self.previous["by_key"] else self.previous["ordered"]
             value["previous"] = previous
         await self._socket.send([json_text(value)])
 

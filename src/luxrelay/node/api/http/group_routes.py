@@ -22,7 +22,7 @@ from luxrelay.node.api.http.routes import problem_answers, read
 from luxrelay.node.api.http.schemas import ref
 from luxrelay.node.core.access.auth import Scope
 from luxrelay.node.core.groups.access import owner_of
-from luxrelay.node.core.groups.values import GroupStatus, JobStatus
+from luxrelay.node.core.groups.values import GroupStatus, JobStatus, order_of
 from luxrelay.node.core.relay import Relay
 
 _BLOCKED_SHOWN: Final = 8
@@ -45,7 +45,7 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "redelivered": status.totals.redelivered,
         "deadLettered": status.totals.dead_lettered,
         "expired": status.expired,
-        "ordered": status.ordered,
+        "ordered": order_of(status),
         "ackWaitMs": status.ack_wait_ms,
         "maxAttempts": status.max_attempts,
         "deadLetters": status.dead_letters,
@@ -54,6 +54,11 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "peerMembers": status.peer_members,
         "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),
+        "parkedKeys": status.parked_keys,
+        "parked": [
+            {"key": each.key, "letterId": to_hex(each.letter_id), "parkedAt": each.parked_ms}
+            for each in status.parked
+        ],
         "oldest": status.oldest and _job_json(status.oldest),
         "overdue": status.overdue and _job_json(status.overdue),
     }
@@ -90,20 +95,21 @@ class GroupRoutes:
             read(
                 "/v1/retries",
                 self._retried,
-                "The dead letters that were put back",
+                "The dead letters that were put back or skipped, and those that park a key",
                 "Retries",
                 Param(name="topic", kind=text_of(1, 1024), sentence="Their topic.", required=True),
                 by_topic=True,
-                sentence="They are the messages in these ranges that are dated up to newestMs.",
+                sentence="The former are the messages in these ranges that are dated up to "
+                "newestMs. With lostSince, later jobs of the key may have expired.",
             ),
             Route(
                 method="POST",
                 path="/v1/retries",
                 scope=Scope.PUBLISH,
                 by_topic=True,
-                summary="Record that dead letters were put back",
+                summary="Record that dead letters were put back or skipped",
                 sentence="Name their topic and their own content ids, after publishing their jobs. "
-                "Configured peers follow. An end user's token is refused.",
+                "This releases their keys. Peers follow. An end user's token is refused.",
                 bodies={JSON_TYPE: ref("NewRetries")},
                 answers={204: HttpAnswer("It is saved.")} | problem_answers(415),
                 handler=self._note_retried,
@@ -120,8 +126,8 @@ class GroupRoutes:
                 path=f"{path}/reset",
                 scope=Scope.ADMIN,
                 summary="Reset a consumer group",
-                sentence="earliest delivers every stored message again; latest skips them all. "
-                "Configured peers follow.",
+                sentence="earliest delivers every stored message again; latest skips them all; "
+                "Unix milliseconds skip those that are dated earlier. Configured peers follow.",
                 bodies={JSON_TYPE: ref("GroupReset")},
                 answers={204: HttpAnswer("It is reset.")} | problem_answers(404, 415),
                 handler=self._reset,
@@ -160,7 +166,19 @@ class GroupRoutes:
             }
             for x in self._relay.groups.retried_in(request.caller, request.values["topic"])
         ]
-        return as_json({"retried": runs})
+        parks = self._relay.groups.parked_in(request.values["topic"])
+        lost_ms = {runner: runner.keys.lost_ms() for runner in {runner for runner, _ in parks}}
+        parked = [
+            {
+                "topic": runner.record.topic,
+                "group": runner.record.name,
+                "letterId": to_hex(park.letter_id),
+                "keyHash": to_hex(park.key),
+                "lostSince": lost_ms[runner] >= park.job_ms,
+            }
+            for runner, park in parks
+        ]
+        return as_json({"retried": runs, "parked": parked})
 
     async def _note_retried(self, request: HttpRequest) -> Response:
         body = NewRetries.parse(request.body)

@@ -156,3 +156,11 @@ TOPIC: Final = checked(
     type="string",
     minLength=1,
 )
+GROUP_ORDER: Final = checked(
+    lambda x: isinstance(x, bool) or x == "key", "true, false or key", enum=[False, True, "key"]
+)
+GROUP_START: Final = checked(
+    lambda x: x in ("earliest", "latest") or (type(x) is int and 0 < x <= NUMBER_MAX),
+    "earliest, latest or Unix milliseconds",
+    oneOf=[{"enum": ["earliest", "latest"]}, integer(1, NUMBER_MAX).schema],
+)

@@ -20,6 +20,7 @@ from luxrelay.node.api.http.json_objects import JsonObject, json_field
 from luxrelay.node.api.http.json_types import (
     BASE64,
     BOOLEAN,
+    GROUP_START,
     HEX,
     NAMESPACE_ID,
     TOPIC,
@@ -216,7 +217,7 @@ class GroupName(RequestBody):
 class GroupReset(GroupName):
     """``POST /admin/v1/groups/reset``."""
 
-    to: object = json_field(unchecked(enum=["earliest", "latest"]))
+    to: object = json_field(unchecked(**GROUP_START.schema))
 
 
 class NewRetries(RequestBody):

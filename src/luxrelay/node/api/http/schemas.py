@@ -534,7 +534,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "redelivered": _COUNT,
             "deadLettered": _COUNT,
             "expired": _COUNT,
-            "ordered": _FLAG,
+            "ordered": {"enum": [False, True, "key"]},
             "ackWaitMs": _COUNT,
             "maxAttempts": _COUNT,
             "idsPerSender": _FLAG,
@@ -544,13 +544,29 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "coordinator": {"type": ["string", "null"]},
             "blocked": _COUNT,
             "blockedBy": list_of(ref("BlockedMessage")),
+            "parkedKeys": _COUNT,
+            "parked": list_of(ref("ParkedKey")),
             "oldest": {"oneOf": [ref("UnfinishedJob"), {"type": "null"}]},
             "overdue": {"oneOf": [ref("UnfinishedJob"), {"type": "null"}]},
             "owner": _TEXT,
         },
         "owner",
     ),
-    "Retries": _object({"retried": list_of(ref("RetriedLetters"))}),
+    "ParkedKey": _object(
+        {"key": {"type": ["string", "null"]}, "letterId": bytes_in_hex(32), "parkedAt": _U64}
+    ),
+    "Retries": _object(
+        {"retried": list_of(ref("RetriedLetters")), "parked": list_of(ref("ParkingLetter"))}
+    ),
+    "ParkingLetter": _object(
+        {
+            "topic": _TEXT,
+            "group": _TEXT,
+            "letterId": bytes_in_hex(32),
+            "keyHash": bytes_in_hex(16),
+            "lostSince": _FLAG,
+        }
+    ),
     "RetriedLetters": _object(
         {"namespaceId": bytes_in_hex(20), "first": _U64, "last": _U64, "newestMs": _U64}
     ),

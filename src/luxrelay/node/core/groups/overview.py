@@ -9,6 +9,7 @@ import trio
 from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import Blocked
 from luxrelay.node.core.groups.jobs.oldest import overdue_job
+from luxrelay.node.core.groups.keys.driver import KeyDriver
 from luxrelay.node.core.groups.lanes.reading import heads_of
 from luxrelay.node.core.groups.ports import GroupRole, Peers
 from luxrelay.node.core.groups.state import GroupMachine
@@ -43,11 +44,13 @@ class GroupOverview:
         waiting: WaitingDriver,
         members: Sized,
         *,
+        keys: KeyDriver,
         peers: Peers,
         role: GroupRole | None,
     ) -> None:
         self._parts, self._key, self._state, self._waiting = parts, key, state, waiting
         self._members, self._peers, self._role = members, peers, role
+        self._keys = keys
         self._clock = trio.lowlevel.current_clock()
         self.expiring: tuple[MsgHeader, int] | None = None
         """The oldest job and when it expires, if it has waited for long; see `check_expiring`."""
@@ -140,6 +143,7 @@ class GroupOverview:
         figures = self._waiting.census.count(heads, now, now_ms)
         lag = figures.lag
         running = min(lag, self._running(shared))
+        parks = self._keys.parked()
         return GroupStatus(
             topic=record.topic,
             name=record.name,
@@ -163,5 +167,7 @@ class GroupOverview:
             overdue=shared.overdue if shared else overdue_job(state, now, now_ms),
             coordinator=self._role.coordinator(record.key) if self._role else "",
             at_coordinator=shared,
+            parked_keys=len(parks),
+            parked=self._keys.shown(parks),
             **asdict(record.settings),
         )

@@ -1,6 +1,6 @@
 """What a group needs of the parts that talk to other relays."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 from luxrelay.bus import NamespaceId
@@ -32,6 +32,12 @@ class Peers(Protocol):
 
     def running(self, key: GroupKey) -> int:
         """Return how many jobs those members have."""
+
+    def lost_until_ms(self, key: GroupKey) -> int:
+        """Return until when one may have run jobs that it has not told of; 0 if none may."""
+
+    async def tips(self, key: GroupKey, deadline: float) -> Mapping[NamespaceId, int]:
+        """Ask them for the last sequence of each lane that has grown since the last call."""
 
     def connected(self) -> tuple[int, int]:
         """Return how many are connected, and how many are configured."""

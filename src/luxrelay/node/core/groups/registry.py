@@ -13,8 +13,9 @@ import trio
 
 from luxrelay.base.os import fs
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.fitness import Service
-from luxrelay.bus.model.groups import DEAD_LETTERS, JoinRequest
+from luxrelay.bus.model.groups import DEAD_LETTERS, RESET_MS_MIN, JoinRequest
 from luxrelay.errors import GatewayError, NodeError
 from luxrelay.node.core.access.auth import Caller, Scope, authorize
 from luxrelay.node.core.fitness.rules import REFILL
@@ -39,12 +40,14 @@ from luxrelay.node.core.groups.storage.file import (
     write_deleted,
 )
 from luxrelay.node.core.groups.values import (
+    TIME_MS_MAX,
     Counts,
     Generation,
     GroupKey,
     GroupRecord,
     GroupSettings,
     GroupStatus,
+    Park,
     RetriedRange,
     is_visitor,
 )
@@ -223,6 +226,8 @@ class Groups:
         key, coordination = (request.topic, request.group), self._coordination
         if not hops:
             await self._wait_for_refill()
+            if request.by_key or request.start_ms:
+                self._require_new_peers("join.ordered" if request.by_key else "join.start")
             if (runner := self.runners.get(key)) is not None and runner.record.created_ms:
                 named = access.settings_given(request)
                 sink.previous = {name: getattr(runner.record.settings, name) for name in named}
@@ -275,6 +280,12 @@ class Groups:
                 access.require_dead_letters(caller, letters)
             runner.letters.tokens.add(caller)
 
+    def _require_new_peers(self, where: str) -> None:
+        """Refuse what a coordinator of 0.8.0 could not do, or would ignore."""
+        if self._replication.has_old_peer():
+            what = "a peer runs 0.8.0, whose groups are not ordered by key and start at no time"
+            raise GatewayError(what, where=where, hint="upgrade it first", code="gateway.busy")
+
     async def _wait_for_refill(self) -> None:
         """Refuse members until the relay knows what they have finished at its peers."""
         peers, alone_at = self._parts.group_peers, self._started_at + _ALONE_S
@@ -301,6 +312,7 @@ class Groups:
         )
         if runner is None:
             self._require_room(access.owner_of(caller))
+            self._require_past(request.start_ms, "join.start")
         else:
             access.require_owner(caller, runner.record)
             if trio.current_time() < runner.failure[1]:
@@ -323,7 +335,7 @@ class Groups:
             new = self._new_record((request.topic, request.group))
             latest = request.latest and not request.member_since_ms
             new = replace(new, owner=owner, settings=settings, created_ms=now_ms, latest=latest)
-            return await self._create(new)
+            return await self._create(new, start_ms=request.start_ms)
         record = runner.record
         if not record.created_ms:
             record = replace(record, owner=owner, settings=settings, created_ms=now_ms)
@@ -391,13 +403,15 @@ class Groups:
             generation=generation,
         )
 
-    async def _create(self, record: GroupRecord, *, of_peer: bool = False) -> GroupRunner:
+    async def _create(
+        self, record: GroupRecord, *, of_peer: bool = False, start_ms: int = 0
+    ) -> GroupRunner:
         now_ms = self._parts.clock_ms()
         saved = SavedGroup(record=record, store_id="", checked_ms=now_ms, counts=Counts(), lanes={})
         runner = self._start(saved)
         try:
             # What a peer has left out comes with its progress.
-            await runner.reset(record, latest=record.latest and not of_peer)
+            await runner.reset(record, latest=record.latest and not of_peer, start_ms=start_ms)
         except BaseException:
             self._stop(runner)
             raise
@@ -494,9 +508,18 @@ class Groups:
         authorize(self._with_topics(caller, [topic]), Scope.READ, topics=[name])
         return sorted(each for each in self.retried.runs if each.topic == name)
 
+    def parked_in(self, topic: str) -> list[tuple[GroupRunner, Park]]:
+        """Return the keys behind the dead letters of a topic, for a caller of `retried_in`."""
+        name = topic_namespace(topic)
+        runners = self.runners.values()
+        return [(x, park) for x in runners for park in x.keys.parked() if park.letters == name]
+
     async def note_retried(self, caller: Caller, topic: str, letters: Sequence[ContentId]) -> None:
-        """Remember some durably; raises `GatewayError` unless the caller may say so."""
+        """Remember some and release their keys, durably; raises `GatewayError` to refuse it."""
         access.require_retrier(partial(self._with_topics, caller), topic)
+        for runner in list(self.runners.values()):
+            if runner.keys.release(topic_namespace(topic), letters):
+                await runner.saver.save()
         find = partial(runs_of, self._parts.store, topic_namespace(topic), letters)
         await self._replication.add_retried(await self._work.run(find))
 
@@ -515,29 +538,39 @@ class Groups:
         return {} if self._coordination is None else self._coordination.splits
 
     async def reset(self, topic: str, name: str, to: object, *, hops: int = 0) -> None:
-        """Have a group go on from the ``earliest`` or the ``latest`` stored messages, durably.
+        """Have a group go on from ``earliest``, ``latest`` or a time in milliseconds, durably.
 
         Raises:
-            GatewayError: there is no such group, ``to`` is neither, or the disk refuses.
+            GatewayError: there is no such group, ``to`` is none of these, or the disk refuses.
 
         """
-        if to not in ("earliest", "latest"):
-            raise GatewayError("expected earliest or latest", where="to")
+        start_ms = to if type(to) is int and RESET_MS_MIN <= to <= TIME_MS_MAX else 0
+        if start_ms:
+            self._require_new_peers("to")
+            self._require_past(start_ms, "to")
+        elif to not in ("earliest", "latest"):
+            raise GatewayError("expected earliest, latest or Unix milliseconds", where="to")
         # A peer learns of a reset before it learns what is skipped, and would hand that out.
         key, coordination = (topic, name), self._coordination
         if coordination is not None and (upstream := coordination.upstream(key, hops)):
-            await upstream.reset(key, hops, latest=to == "latest")
+            await upstream.reset(key, hops, latest=to != "earliest", start_ms=start_ms)
         else:
-            await self._reset_here(topic, name, to)
+            await self._reset_here(topic, name, to, start_ms)
         if coordination is not None:
             await coordination.spread(key)
 
-    async def _reset_here(self, topic: str, name: str, to: object) -> None:
+    def _require_past(self, start_ms: int, where: str) -> None:
+        """Refuse a start that would not skip what is published until then."""
+        if start_ms > self._parts.clock_ms() + LIVE_TOLERANCE_MS:
+            hint = "give a time in the past, or latest"
+            raise GatewayError("the time is in the future", where=where, hint=hint)
+
+    async def _reset_here(self, topic: str, name: str, to: object, start_ms: int) -> None:
         async with self._changing:
             runner = self._find(topic, name)
             generation = runner.record.generation.after(self._parts.info.get("peerId", ""))
             record = replace(runner.record, latest=False, generation=generation)
-            await runner.reset(record, latest=to == "latest")
+            await runner.reset(record, latest=to != "earliest", start_ms=start_ms)
         log(logging.INFO, "a group was reset", topic=topic, group=name, to=to)
 
     async def delete(self, topic: str, name: str) -> None:

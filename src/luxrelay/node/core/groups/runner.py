@@ -20,6 +20,7 @@ from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.payloads import PayloadFetcher
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.jobs.returning import IDS_MAX
+from luxrelay.node.core.groups.keys.driver import KeyDriver
 from luxrelay.node.core.groups.lanes import comparison, reading
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.queue_release import QueueRelease
@@ -46,6 +47,7 @@ from luxrelay.node.core.groups.values import (
     is_visitor,
 )
 from luxrelay.node.core.groups.waiting.driver import WaitingDriver
+from luxrelay.node.core.groups.waiting.finished_slots import FinishedSlots
 from luxrelay.node.core.groups.waiting.id_room import IdRoom
 from luxrelay.node.core.groups.warnings import GroupWarnings
 from luxrelay.node.core.limits.threads import in_thread
@@ -97,6 +99,12 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
     return machine
 
 
+def _queue_release(waiting: WaitingDriver, saved: SavedGroup) -> QueueRelease:
+    release = QueueRelease(waiting.saved_seqs)
+    release.saved(saved.lanes, saved.checked_ms)
+    return release
+
+
 class GroupRunner:
     """One group at run time; all methods but `status` and `released` are called on the loop."""
 
@@ -119,13 +127,12 @@ class GroupRunner:
         self.warnings = GroupWarnings(lambda: self.record, self._state.counts, parts.clock_ms)
         self.letters = GroupLetters(parts, work, letters, self._state, self.warnings)
         self._payloads = PayloadFetcher(parts, self._state.dispatcher, self._supply)
-        table = file.path.with_suffix(TABLE_SUFFIX)
         is_queue = self.record.name in parts.queues.get(self.record.topic, ())
         self._waiting = WaitingDriver(
             parts,
             work,
             self._state,
-            table,
+            file.path.with_suffix(TABLE_SUFFIX),
             saved.table,
             record=lambda: self.record,
             warn=self.warnings.warn,
@@ -136,9 +143,11 @@ class GroupRunner:
         self._store_id, self._erasures_seen = saved.store_id, parts.store.eraser.changes
         self._unchecked_since: int | None = saved.checked_ms
         """Since when notices may be missing, Unix milliseconds; None after the comparison."""
-        self._search = False
+        self._search = self._is_searching = False
         self._store_lock = trio.Lock()
         self._deferred: list[Sequence[CommitNotice]] = []
+        self._deferred_ms: int | None = None
+        """The oldest timestamp among them."""
         self._members: dict[MemberRecord, Callable[[], None]] = {}
         self._left: list[MemberRecord] = []
         self._handover_until = 0.0
@@ -147,12 +156,9 @@ class GroupRunner:
         """The last saved form of each lane, so that a snapshot computes only those that changed."""
         self._dropped = 0
         """Lanes that only the file still has."""
-        self._release = QueueRelease(self._waiting.saved_seqs) if is_queue else None
-        if self._release is not None:
-            self._release.saved(saved.lanes, saved.checked_ms)
+        self._release = _queue_release(self._waiting, saved) if is_queue else None
         idle_max = min(parts.config.group_lanes_max, parts.store.config.namespaces_max)
         self._expiry = Expiry(parts.store, self._topic, self._state, idle_max, self._ask)
-        self.finished = self._waiting.finished
         self._remembers_finished = is_queue and peers.connected()[1] > 0
         self.progress = PeerProgress(
             parts,
@@ -164,12 +170,16 @@ class GroupRunner:
             releases=self._release is not None,
         )
         self.failures = PeerFailures(parts, work, self._state, self._waiting, self._compared)
+        self.keys = KeyDriver(
+            parts, self._state, saved, peers, changed=self._keys_changed, step=self.step
+        )
         self.overview = GroupOverview(
             parts,
             self.record.key,
             self._state,
             self._waiting,
             self._members,
+            keys=self.keys,
             peers=peers,
             role=role,
         )
@@ -192,6 +202,11 @@ class GroupRunner:
         """Ends `run`."""
 
     @property
+    def finished(self) -> FinishedSlots:
+        """What its queue has deleted while a peer may not know it."""
+        return self._waiting.finished
+
+    @property
     def members(self) -> int:
         """How many it serves, including those that peers pass on."""
         return len(self._members)
@@ -205,6 +220,7 @@ class GroupRunner:
             running=sum(member.places for member in self._members),
             attended_ms=self.attended_ms,
             old_member_changes=self._old_member_changes,
+            repeats_ms=self._state.repeats_ms,
         )
 
     @property
@@ -236,12 +252,13 @@ class GroupRunner:
         try:
             with self.scope:
                 async with trio.open_nursery() as nursery:
-                    for job in self._use_store, self._keep_time, self._payloads.run, self.saver.run:
+                    drivers = self._payloads.run, self.keys.run, self.saver.run
+                    for job in self._use_store, self._keep_time, *drivers:
                         nursery.start_soon(faults.keep, "group", job)
         finally:
             self._parts.feed.leave([self._topic], self)
             self._waiting.ids.close()
-            if self.saver.pending or self._state.lanes.extended:
+            if self.keys.end() or self.saver.pending or self._state.lanes.extended:
                 with suppress(GatewayError):  # it is logged, and costs only repeats
                     await self.saver.save()
             with trio.CancelScope(shield=True):
@@ -320,11 +337,16 @@ class GroupRunner:
             self._close_erased(now)
         # Two relays that both deliver would repeat each other's work.
         hands_over = now < self._handover_until and self._peers.members(self.record.key)
-        if waits := bool(self._members) and (hands_over or not self._may_deliver()):
+        waits = bool(self._members) and (hands_over or not self._may_deliver())
+        if self.keys.before_dispatch(delivers=bool(self._members) and not waits):
+            self.saver.request(urgent=True)
+        if waits:
             self._timer.deadline = min(self._timer.deadline, now + _HANDOVER_POLL_S)
         else:
             self._handover_until = 0.0
-            state.dispatch(now, self._expiry.expired_ms(self._parts.clock_ms()))
+            expired_ms = self._expiry.expired_ms(self._parts.clock_ms())
+            state.dispatch(now, expired_ms, unnoted_ms=self._unnoted_ms())
+            self.keys.after_dispatch()
         for member in state.dispatcher.take_woken():
             if (wake := self._members.get(member)) is not None:
                 wake()
@@ -337,6 +359,16 @@ class GroupRunner:
                 self._timer.deadline = wake_at
         if self._next_use() is not None:
             self._work_due.set()
+
+    def _unnoted_ms(self) -> int | None:
+        """Return from when the stored messages may be dated that the state has not been told of."""
+        searches = self._search or self._is_searching or self._unchecked_since is not None
+        return 0 if searches or self._state.arrivals.doubted else self._deferred_ms
+
+    def _keys_changed(self) -> None:
+        self.saver.request()
+        self._peers.changed(self.record, (), ())  # also a peer's news, which may not reach all
+        self.step()
 
     def _close_erased(self, now: float) -> None:
         """End the erased jobs in memory; those on disk are never read again."""
@@ -400,6 +432,8 @@ class GroupRunner:
             self.step()
         elif len(self._deferred) < PENDING_MAX:
             self._deferred.append(notes)
+            oldest_ms = min(each.timestamp for each in notes)
+            self._deferred_ms = min(oldest_ms, self._deferred_ms or oldest_ms)
         else:
             self.look_everywhere()
 
@@ -435,6 +469,7 @@ class GroupRunner:
                 yield
             finally:
                 deferred, self._deferred = self._deferred, []
+                self._deferred_ms = None
                 for notes in deferred:
                     self._apply(notes)
                 self.step()
@@ -524,7 +559,9 @@ class GroupRunner:
             partial(reading.heads_of, self._parts.store, self._topic)
         )
         self._search = False
+        self._is_searching = True
         await self._in_slices(heads, self._state.reader.found)
+        self._is_searching = False
 
     async def _read(self) -> None:
         state, parts = self._state, self._parts
@@ -682,6 +719,7 @@ class GroupRunner:
         """Learn a peer's totals, when it last knew of a member, and what members have confirmed."""
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
         self._note_old_members(offer.old_member_changes)
+        self.keys.hear(offer.parks, offer.repeats_ms)
         if self._state.counts.hear(offer.totals):
             self.saver.request()
         if offer.told_periods and self.partner_losses.hear(offer.told_periods):
@@ -736,13 +774,13 @@ class GroupRunner:
             await self.saver.save(whole=True)
         self._peers.changed(record, (), ())
 
-    async def reset(self, record: GroupRecord, *, latest: bool) -> None:
-        """Go on from the earliest or the latest stored message of each lane, durably."""
+    async def reset(self, record: GroupRecord, *, latest: bool, start_ms: int = 0) -> None:
+        """Go on from `reading.starts`, durably."""
         store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
         async with self._reading():
             overflows = self._parts.feed.overflows
             starts = partial(reading.starts, store, self._topic, now_ms, latest=latest)
-            lanes = await self._work.wait_and_run(starts)
+            lanes = await self._work.wait_and_run(partial(starts, start_ms=start_ms))
             await self._waiting.discard()
             state.configure(record.settings, trio.current_time())
             state.reset(lanes, trio.current_time(), now_ms)
@@ -782,4 +820,4 @@ class GroupRunner:
         )
         state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms
-        return self._saving
+        return self.keys.to_save(self._saving, whole=whole)

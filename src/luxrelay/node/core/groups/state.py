@@ -19,6 +19,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import MemberReport
+from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.node.core.groups.jobs.dispatch import (
     DEAD_LETTER_RETRY_S,
     Dispatcher,
@@ -28,6 +29,8 @@ from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.jobs.rejoining import RejoiningLanes
 from luxrelay.node.core.groups.jobs.returning import ReturningMembers
+from luxrelay.node.core.groups.keys.order import EVERYTHING, NOTHING
+from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.lanes.arrivals import LaneArrivals
 from luxrelay.node.core.groups.lanes.lane_reader import GroupReader
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
@@ -89,6 +92,9 @@ class GroupMachine:
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
         self.returning = ReturningMembers()
+        self.parks = ParkedKeys()
+        self.repeats_ms = 0
+        """A lost coordinator may have run the jobs that were sent up to this time."""
         self._load(lanes, epoch_ms)
 
     def _load(self, lanes: GroupLaneTable, epoch_ms: int) -> None:
@@ -96,8 +102,15 @@ class GroupMachine:
         self.lanes, self._schedule = lanes, ReadSchedule(topic_namespace(self.topic))
         self._ids.forget_jobs()
         self.jobs = OpenJobs(
-            self.dispatcher, lanes, self._schedule, self._ids, self._handle, epoch_ms=epoch_ms
+            self.dispatcher,
+            lanes,
+            self._schedule,
+            self._ids,
+            self._handle,
+            parks=self.parks if self.dispatcher.settings.by_key else ParkedKeys(),
+            epoch_ms=epoch_ms,
         )
+        self.jobs.key_order.mark_repeats(self.repeats_ms)
         jobs, schedule = self.jobs, self._schedule
         self.waiting = WaitingJobs(jobs)
         self.reports = LossReports(
@@ -129,10 +142,12 @@ class GroupMachine:
         return now + self.dispatcher.settings.ack_wait_ms / 1000
 
     def _offered(self, content_id: ContentId, now: float) -> GroupJob | None:
-        """Return a job unless it is unknown or waits for an earlier one of its lane."""
+        """Return a job unless it is unknown or waits for an earlier one of its lane or key."""
         if (job := self.jobs.get(content_id)) is None:
             return self.jobs.packs.job_of(content_id)
         if self.dispatcher.settings.ordered and self.lanes[job.order[1]].current is not job:
+            return None
+        if self.jobs.key_order.held_in(job):
             return None
         if job.pack is not None and job.pack.is_open:  # the member has got it whole elsewhere
             self.jobs.packs.shut(job.pack, now)
@@ -158,16 +173,38 @@ class GroupMachine:
             )
         one_timer = not member.job_timers
         self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
-        for content_id in report.ack:
-            if content_id not in member.jobs and self.jobs.is_new(content_id):
-                self.returning.acknowledge(content_id, now)
-            self.jobs.finish(content_id, now)
+        self._acknowledge(member, report.ack, now)
         self._take_back(member, report, now)
         for content_id in report.progress:
             if job := member.jobs.get(content_id):
                 dispatcher.extend(job, member, now)
         if report.window is not None:
             dispatcher.set_window(member, report.window, now)
+
+    def _acknowledge(self, member: MemberRecord, ids: Iterable[ContentId], now: float) -> None:
+        for content_id in ids:
+            if content_id not in member.jobs:
+                if self.jobs.is_new(content_id):
+                    self.returning.acknowledge(content_id, now)
+                if self.dispatcher.settings.by_key and not self._is_in_turn(content_id, now):
+                    continue
+            self.jobs.finish(content_id, now)
+
+    def _is_in_turn(self, content_id: ContentId, now: float) -> bool:
+        """Return whether the acknowledgement of a job that its member does not have may end it."""
+        jobs = self.jobs
+        if (job := jobs.get(content_id) or jobs.packs.job_of(content_id)) is not None:
+            # Its key's next job would begin while another member still runs this one.
+            if job.holder in self.dispatcher.members and jobs.key_order.key_of(job):
+                return False
+        elif content_id in jobs.finished:
+            return True
+        found = jobs.packs.find(content_id)
+        message, index = (job, 0) if found is None else (found[0].job, found[1])
+        is_held = message is not None and bool(jobs.key_order.held_in(message) >> index & 1)
+        if is_held or message is None:
+            jobs.key_order.early.add(content_id, now)
+        return not is_held
 
     def _take_back(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         for content_id in (*report.reject, *report.nak):
@@ -185,20 +222,42 @@ class GroupMachine:
     def _job_changed(self, job: GroupJob) -> None:
         self.lanes.changed.add(job.message.namespace_id)
 
-    def dispatch(self, now: float, expired_ms: int = 0) -> None:
-        """Give out what the members have room for, except what expires up to ``expired_ms``."""
-        held_max = self._limits.unacknowledged_max
+    def dispatch(self, now: float, expired_ms: int = 0, *, unnoted_ms: int | None = None) -> None:
+        """Give out what the members have room for, except what expires up to ``expired_ms``.
+
+        The driver may yet tell of unread messages that are dated ``unnoted_ms`` or later.
+        """
         if self.jobs.reading_ahead and self._is_stuck():
             self.jobs.stop_reading_ahead(now)
+
+        def frontier() -> bytes:
+            # A member that has returned sends its acknowledgements before its window.
+            if not any(x.window for x in self.dispatcher.members) or self._awaits_members(now):
+                return NOTHING
+            unnoted = EVERYTHING if unnoted_ms is None else unnoted_ms.to_bytes(8)
+            return min(unnoted, self.jobs.unread_from(waiting=True))
+
+        while True:
+            self.jobs.key_order.release(frontier, now)
+            self._give_out(now, expired_ms)
+            if not self.jobs.key_order.note_ended():  # a copy ends as soon as its turn comes
+                return
+
+    def _give_out(self, now: float, expired_ms: int) -> None:
+        held_max = self._limits.unacknowledged_max
         self.jobs.packs.open(now, held_max, expired_ms)
+        if not self._awaits_members(now):
+            until = self._schedule.oldest() if self.reader.can_read() else None
+            self.dispatcher.dispatch(now, until, held_max, expired_ms)
+
+    def _awaits_members(self, now: float) -> bool:
         if self.expected > 1 and (members := self.dispatcher.members):
             self._rejoin_by = self._rejoin_by or now + REJOIN_S
             if sum(x.reported for x in members) < self.expected and now < self._rejoin_by:
-                return
+                return True
             self.expected = 0
         self._rejoin_by = None
-        until = self._schedule.oldest() if self.reader.can_read() else None
-        self.dispatcher.dispatch(now, until, held_max, expired_ms)
+        return False
 
     def _is_stuck(self) -> bool:
         """Return whether the group has no room to read, and no job whose end would make some."""
@@ -206,6 +265,24 @@ class GroupMachine:
         has_free_jobs = dispatcher.ready or dispatcher.opening or dispatcher.expired
         has_jobs = has_free_jobs or any(x.jobs for x in dispatcher.members)
         return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
+
+    def parks_key(self, job: GroupJob) -> bool:
+        """Return whether a job's dead letter would; that of an outsider's job holds nobody up."""
+        return not job.error.startswith(REFUSED_JOB) and self.jobs.key_order.key_of(job) is not None
+
+    def park(self, job: GroupJob, letter_id: ContentId, now_ms: int) -> None:
+        """Park the key of a job whose dead letter is stored; `dead_lettered` must follow."""
+        found = self.jobs.key_order.key_of(job)
+        if found and job in self.dispatcher.dead and self.parks_key(job):
+            letters = topic_namespace(self.dispatcher.settings.dead_letters)
+            self.parks.park(*found, letters, letter_id, now_ms)
+
+    def mark_repeats(self, until_ms: int) -> bool:
+        """Raise `repeats_ms`; return whether that was news."""
+        if is_news := self.dispatcher.settings.by_key and until_ms > self.repeats_ms:
+            self.repeats_ms = until_ms
+            self.jobs.key_order.mark_repeats(until_ms)
+        return is_news
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""
@@ -265,6 +342,8 @@ class GroupMachine:
         self.dispatcher.clear()
         self._ids.forget_finished()
         self.handled.clear()
+        self.parks = ParkedKeys()
+        self.repeats_ms = 0
         reported = self.losses.reported  # a restart takes the unconfirmed gaps from these
         self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)
         self.losses.reported = reported

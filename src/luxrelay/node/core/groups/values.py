@@ -7,7 +7,7 @@ from itertools import batched
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
-from luxrelay.bus.model.groups import Blocked, id_of_job
+from luxrelay.bus.model.groups import Blocked, Ordered, id_of_job
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.node.store import NamespaceHead, StoredMessage
 from luxrelay.node.store.ranges import ReleasedRange, spans
@@ -17,6 +17,8 @@ RECORD_IDS_MAX: Final = 16
 """Ids in one `RecordIds`, so that limits on finished messages bound their bytes too."""
 TIME_MS_MAX: Final = 2**53
 """Later timestamps of jobs count as this one, so that sums of them fit a table's integers."""
+NEVER_MS: Final = 2**62
+"""When a row is due whose jobs all wait for others of their keys."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +37,11 @@ class GroupSettings:
     """Messages of different senders are different jobs, also if they have the same id or key."""
     by_key: bool = False
     """A key's next record is delivered only after the one before it; never with ``ordered``."""
+
+
+def order_of(group: GroupSettings | GroupStatus) -> Ordered:
+    """Return ``ordered`` and ``by_key`` as the one setting that users give."""
+    return "key" if group.by_key else group.ordered
 
 
 GroupKey = tuple[str, str]
@@ -157,6 +164,15 @@ class JobStatus:
         return id_of_job(self.header.content_id, self.record)
 
 
+class ParkedKey(NamedTuple):
+    """A parked key as an operator sees it."""
+
+    key: str | None
+    """None if its dead letter, which alone has the text, is not stored here."""
+    letter_id: ContentId
+    parked_ms: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupActivity:
     """What only a group's coordinator knows; `GroupStatus` explains the fields."""
@@ -219,6 +235,9 @@ class GroupStatus:
     created_ms: int = 0
     envelopes: bool = True
     """Its members, or the last that it had, remove a message's envelope."""
+    parked_keys: int = 0
+    parked: Sequence[ParkedKey] = ()
+    """The first few of them."""
 
     @property
     def due(self) -> int:
@@ -344,8 +363,47 @@ class PackIds(NamedTuple):
     """As in `JobMetadata`, by key."""
 
 
+class MessageKeys(NamedTuple):
+    """The keys of a message, in a group that is ordered by key."""
+
+    place: bytes
+    """Where it stands among the messages of each of them; begins with a timestamp."""
+    keys: Mapping[int, bytes]
+    """The hash of each record's key, by index; a plain message has index 0."""
+    is_late: bool = False
+    """It repeats an old job, whose place is not known."""
+
+
+class KeyEntry(NamedTuple):
+    """A key that has unfinished jobs in a message on disk."""
+
+    key: bytes
+    place: bytes
+    has_timer: bool = False
+    """The first of them waits for a time, at which the message comes back by itself."""
+
+
+class Park(NamedTuple):
+    """A key whose jobs wait behind a dead letter. Of two for one key, the greater is the later."""
+
+    key: bytes
+    parked_ms: int
+    letter_id: ContentId
+    released_ms: int
+    """When the letter was retried or skipped; 0 until then."""
+    letters: NamespaceId
+    """The letter's topic."""
+    place: bytes
+    """The `message_order` of the job that has failed."""
+
+    @property
+    def job_ms(self) -> int:
+        """The timestamp of that job."""
+        return int.from_bytes(self.place[:8])
+
+
 class JobMetadata(NamedTuple):
-    """The id and the delay of a message, with what the group's table has of that id."""
+    """The id, delay and keys of a message, with what the group's table has of that id."""
 
     job_id: JobId | None
     not_before_ms: int = 0
@@ -357,6 +415,7 @@ class JobMetadata(NamedTuple):
     records: PackIds | None = None
     may_repeat: bool = False
     """The table has had to delete ids of its time."""
+    keys: MessageKeys | None = None
 
 
 class WaitingRow(NamedTuple):
@@ -374,6 +433,7 @@ class WaitingRow(NamedTuple):
     job_id: JobId | None = None
     is_copy: bool = False
     pack: SavedPack | None = None
+    keys: Sequence[KeyEntry] = ()
 
     @property
     def failed(self) -> int:

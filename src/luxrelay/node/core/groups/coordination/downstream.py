@@ -28,7 +28,7 @@ from luxrelay.node.core.groups.coordination.frames import (
 from luxrelay.node.core.groups.coordination.pipe import FramePipe
 from luxrelay.node.core.groups.jobs.dispatch import Output
 from luxrelay.node.core.groups.membership import Member, MemberSink, rejoin_error
-from luxrelay.node.core.groups.values import GroupKey, GroupRecord
+from luxrelay.node.core.groups.values import GroupRecord
 from luxrelay.node.net.guarded import Faults
 from luxrelay.node.net.scopes import ReadyReport
 
@@ -56,7 +56,7 @@ class GroupService(Protocol):
         """Replace the token of a member."""
 
     async def reset(self, topic: str, name: str, to: object, *, hops: int = 0) -> None:
-        """Have a group go on from the earliest or the latest messages."""
+        """Have a group go on from the earliest or the latest messages, or from a time."""
 
 
 class _RemoteMember:
@@ -109,8 +109,9 @@ class Downstream:
         match frame:
             case JoinFrame() if frame.number not in self._members:
                 self._join(frame)
-            case ResetFrame(number, key, latest, hops):
-                self._start(number, partial(self._reset, key, hops, latest=latest))
+            case ResetFrame(number, key, latest, hops, start_ms):
+                to = start_ms or ("latest" if latest else "earliest")
+                self._start(number, partial(self._groups.reset, *key, to, hops=hops))
             case WithdrawFrame(number):
                 self._vouched.pop(number, None)
             case ReportFrame() | RenewFrame() | TakenFrame() | LeaveFrame():
@@ -154,9 +155,6 @@ class Downstream:
                 )
         finally:
             del self._members[join.number]
-
-    async def _reset(self, key: GroupKey, hops: int, *, latest: bool) -> None:
-        await self._groups.reset(*key, "latest" if latest else "earliest", hops=hops)
 
     def _start(self, number: int, work: Callable[[], Awaitable[None]]) -> None:
         if max(len(self._vouched), len(self._nursery.child_tasks)) > FORWARDED_MAX:

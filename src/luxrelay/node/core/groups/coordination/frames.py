@@ -28,7 +28,7 @@ from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.groups.coordination.election import GroupRoute
 from luxrelay.node.core.groups.coordination.records import converter
 from luxrelay.node.core.groups.jobs.dispatch import Output
-from luxrelay.node.core.groups.values import GroupActivity, GroupKey, GroupRecord
+from luxrelay.node.core.groups.values import TIME_MS_MAX, GroupActivity, GroupKey, GroupRecord
 
 MEMBERS: Final = "/lux/relay/members/1.3.0"
 PROTOCOLS: Final = MEMBERS, "/lux/relay/members/1.2.0"
@@ -97,6 +97,7 @@ class ResetFrame(NamedTuple):
     key: GroupKey
     latest: bool
     hops: int
+    start_ms: int = 0
 
 
 # From the other relay.
@@ -230,5 +231,7 @@ def _is_within_limits(frame: MemberFrame) -> bool:
                 request.ack_wait_ms is None or ACK_WAIT_MS_MIN <= request.ack_wait_ms <= WAIT_MS_MAX
             )
             and 0 <= (request.max_attempts or 0) <= ATTEMPTS_MAX
+            and 0 <= request.start_ms <= TIME_MS_MAX
+            and not (request.ordered and request.by_key)
         )
     return True

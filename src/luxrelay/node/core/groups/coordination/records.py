@@ -21,9 +21,10 @@ from luxrelay.node.core.access.topic_limit import TopicLimit
 _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
 ADDED: Final[Mapping[str, Mapping[str, object]]] = {
-    "JoinRequest": {"by_key": False},
     "Delivery": {"run": 0},
     "MemberReport": {"ack_records": {}},
+    "JoinRequest": {"by_key": False, "start_ms": 0},
+    "ResetFrame": {"start_ms": 0},
     "GroupSettings": {"by_key": False},
 }
 """For the name of a record, the fields that 0.8.0 lacks, each with its default."""

@@ -105,10 +105,10 @@ class Upstream:
         finally:
             del self._inboxes[number]
 
-    async def reset(self, key: GroupKey, hops: int, *, latest: bool) -> None:
+    async def reset(self, key: GroupKey, hops: int, *, latest: bool, start_ms: int) -> None:
         """Have the coordinator reset a group; raises its `GatewayError`."""
         with self._numbered() as (number, inbox):
-            self.pipe.send(ResetFrame(number, key, latest, hops + 1))
+            self.pipe.send(ResetFrame(number, key, latest, hops + 1, start_ms))
             await inbox.take(ANSWER_S)
 
     async def serve(

@@ -1,7 +1,7 @@
 """`JobCensus`: how many jobs a group has left, how many are not due yet, and the oldest due one.
 
-A job is *delayed* while it waits for its delay, its next attempt or another job with its id, or in
-an ordered group behind such a job. Its age counts from the end of its delay.
+A job is *delayed* while it waits for its delay, its next attempt or another job with its id or key,
+or in an ordered group behind such a job. Its age counts from the end of its delay.
 
 Only a message shows its delay and its records, and a group reads messages only while it has members
 here. So the census reads the others itself, and remembers a summary of each block of them. A block
@@ -113,7 +113,7 @@ class JobCensus:
                 continue
             jobs = list(lane.jobs.values()) if lane else []
             packs = self._saved_packs(head)
-            delayed += sum(_delayed_in(job, now) for job in jobs)
+            delayed += sum(self._delayed_in(job, now) for job in jobs)
             delayed += len(set(waiting) - {pack.seq for pack in packs})
             delayed += sum(_is_later(x, now_ms) for pack in packs for x in pack.states.values())
             delayed += sum(block.delayed for block in blocks)
@@ -175,7 +175,14 @@ class JobCensus:
         first = (lane and lane.current) or job
         if self._group.dispatcher.settings.ordered:
             return any(_is_delayed(each, now) for each in first.parts)
-        return _delayed_in(first, now) >= max(1, first.size)
+        return self._delayed_in(first, now) >= max(1, first.size)
+
+    def _delayed_in(self, job: GroupJob, now: float) -> int:
+        """Return how many records of a message are delayed."""
+        if _is_delayed(job, now):
+            return job.size
+        held = self._group.jobs.key_order.held_in(job).bit_count()
+        return held + sum(_is_delayed(each, now) for each in job.parts[1:])
 
     def _unread(self, head: NamespaceHead, now_ms: int) -> tuple[SeqRanges, list[int]]:
         """Return a lane's unread sequences: those to look at, and those that wait to retry."""
@@ -229,13 +236,6 @@ def _is_delayed(job: GroupJob, now: float) -> bool:
 
 def _is_later(state: SavedJob, now_ms: int) -> bool:
     return state.due_ms > now_ms and not state.reason
-
-
-def _delayed_in(job: GroupJob, now: float) -> int:
-    """Return how many records of a message are delayed."""
-    if _is_delayed(job, now):
-        return job.size
-    return sum(_is_delayed(each, now) for each in job.parts[1:])
 
 
 def _blocks_of(

@@ -1,7 +1,8 @@
 """`OpenJobs`: the jobs that a group has in memory, from their reading to their end; no I/O.
 
-A job is offered to the dispatcher when it is read, or in an ordered group when it is its lane's
-next one. Only then can it become the first of its id, so two senders never wait for each other.
+A job is offered to the dispatcher when it is read, or in an ordered group when it is the next of
+its lane or key. Only then can it become the first of its id, so two senders never wait for each
+other.
 
 An ordered lane is *held* while a peer may have earlier jobs that were deleted here; see `losses`.
 Its jobs end in their order, copies too, so a job that has a finished one behind it is late.
@@ -19,12 +20,16 @@ from operator import attrgetter
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.model.groups import REQUEST_LINE, id_of_job
 from luxrelay.bus.records.index_sets import bits_of, indexes_of
+from luxrelay.bus.records.order import message_order
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
+from luxrelay.node.core.groups.keys.order import EVERYTHING, KeyOrder
+from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
@@ -35,6 +40,7 @@ from luxrelay.node.core.groups.values import (
     GroupPage,
     JobId,
     JobMetadata,
+    LaneKey,
     PackIds,
     SavedJob,
     WaitingRow,
@@ -61,6 +67,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         schedule: The order in which they are read.
         ids: What the group knows of ids.
         handled: Called with each message that is finished here.
+        parks: The group's parked keys.
         epoch_ms: The Unix milliseconds at which the monotonic clock was 0.
 
     """
@@ -73,6 +80,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         ids: JobIds,
         handled: Callable[[FinishedMessage], None],
         *,
+        parks: ParkedKeys,
         epoch_ms: int,
     ) -> None:
         super().__init__()
@@ -85,6 +93,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.reading_ahead: dict[NamespaceId, None] = {}
         self.doubted: dict[GroupJob, None] = {}
         """Copies whose first may be gone; only a new read, with its look at the table, tells."""
+        has_rows = any(lane.on_disk.rows for lane in lanes.values())
+        self.key_order = KeyOrder(self, parks, has_rows=has_rows)
         self.packs = OpenPacks(
             dispatcher,
             self.finished,
@@ -123,6 +133,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         # In the topic's own namespace, the messages of one slot are those of different senders.
         rivals = _by_slot(headers, shared) if ordered and page.head.parent != name else {}
         times: dict[ContentId, int] = {}
+        self._reopen_early(page)
         for message, header in zip(messages, headers, strict=True):
             seq, content_id, only = header.seq, header.content_id, lane.only.get(header.seq)
             contested, metadata = bool(only) or seq in shared, page.metadata.get(content_id)
@@ -151,6 +162,14 @@ class OpenJobs(dict[ContentId, GroupJob]):
             lane.erased = page.head.erased
             self._read.append(lane)
             self.reading_ahead.pop(name, None)
+
+    def _reopen_early(self, page: GroupPage) -> None:
+        """Leave it to their keys whether jobs count that were acknowledged before this read."""
+        for content_id, metadata in page.metadata.items() if self.key_order.early else ():
+            if metadata.keys is not None:
+                records = (id_of_job(content_id, index) for index in metadata.keys.keys)
+                for each in filter(self.key_order.early.__contains__, (content_id, *records)):
+                    self.finished.pop(each, None)
 
     def _order_rivals(
         self, lane: GroupLaneState, rivals: Sequence[MsgHeader], now_ms: int
@@ -229,6 +248,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         job.not_before_ms = metadata.not_before_ms
         if metadata.not_before_ms > now_ms:
             job.is_early, job.due = True, self._end_of_delay(job, now)
+        elif metadata.keys is not None:
+            self.key_order.add(job, metadata.keys, now, now_ms)
         job.may_repeat |= metadata.may_repeat
         if (job_id := metadata.job_id) is None:
             return True
@@ -265,7 +286,31 @@ class OpenJobs(dict[ContentId, GroupJob]):
             if metadata is None or self._apply_metadata(job, metadata, now, now_ms):
                 self._offer(job, now)
 
+    def allow(self, job: GroupJob, bits: int, late: int, now: float) -> None:
+        """Offer a plain message, or some records of a pack, because it is their keys' turn."""
+        if job.pack is None:
+            job.late |= bool(late)
+            self._offer(job, now)
+        else:
+            self.packs.allow(job.pack, bits, late)
+
+    def unread_from(self, *, waiting: bool = False) -> bytes:
+        """Return the lowest place of a message that can be read, or that is still waited for."""
+        firsts = [self.schedule.oldest(), self.schedule.oldest_waiting() if waiting else None]
+        places = list(map(self._place_of, filter(None, firsts)))
+        if waiting:  # only a payload shows its keys
+            lacking = (job for job, until in self.dispatcher.lacking.items() if until is not None)
+            places += (message_order(job.message.header) for job in lacking)
+        return min(places, default=EVERYTHING)
+
+    def _place_of(self, first: LaneKey) -> bytes:
+        from_ms, name = first
+        after = self.lanes[name].progress.next_read(0, 0).after if name in self.lanes else 0
+        return from_ms.to_bytes(8) + name + min(after + 1, MAX_U64).to_bytes(8)
+
     def _offer(self, job: GroupJob, now: float) -> None:
+        if job.pack is None and self.key_order.held_in(job):
+            return
         if job.is_void:
             self._finish_copy(job, now)
             return
@@ -393,12 +438,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def drop(self, job: GroupJob, now: float) -> GroupLaneState:
         """Remove a job from memory, and return its lane."""
         del self[job.content_id]
+        self.key_order.drop(job)
         if job.pack is not None:
             self.packs.discard(job.pack, now)
         self.dispatcher.remove(job, now)
         if job.job_id is not None:
             self.ids.remove(job, job.job_id)
-            self.doubted.pop(job, None)
+        self.doubted.pop(job, None)
         lane = self.lanes[name := job.order[1]]
         del lane.jobs[job.content_id]
         lane.jobs = lane.jobs or {}  # a dict does not shrink by itself
@@ -473,6 +519,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         """Follow the wall clock, and keep the dispatcher from ending a wait that is not over."""
         self._follow_clock(now, now_ms)
         delayed = self.dispatcher.delayed
+        if self.dispatcher.settings.by_key:  # only a new read gives them a place in their keys
+            self._doubt(job for job in delayed if job.is_early and job.not_before_ms <= now_ms)
         for job in (each for each in delayed if each.is_early):
             job.is_early = job.not_before_ms > now_ms
             job.due = self._end_of_delay(job, now) if job.is_early else now

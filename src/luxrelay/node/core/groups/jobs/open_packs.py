@@ -105,7 +105,7 @@ class OpenPacks:
 
     def job_of(self, record_id: ContentId) -> GroupJob | None:
         """Return the job of a record, if it has one; a record of a run gets its own."""
-        if (found := self._find(record_id)) is None:
+        if (found := self.find(record_id)) is None:
             return None
         pack, index = found
         self._single_out(pack, 1 << index)
@@ -114,7 +114,7 @@ class OpenPacks:
     def single_out(self, record_ids: Iterable[ContentId]) -> None:
         """Give those of some records that are in runs jobs of their own."""
         records = defaultdict[PackOfJobs, int](int)
-        for pack, index in filter(None, map(self._find, record_ids)):
+        for pack, index in filter(None, map(self.find, record_ids)):
             records[pack] |= 1 << index
         for pack, own in records.items():
             self._single_out(pack, own)
@@ -125,12 +125,13 @@ class OpenPacks:
 
     def id_of(self, record_id: ContentId) -> tuple[GroupJob, JobId] | None:
         """Return the pack and the id of an unfinished record, unless that id is unique."""
-        if (found := self._find(record_id)) is None:
+        if (found := self.find(record_id)) is None:
             return None
         pack, index = found
         return (pack.job, pack.ids[index].job_id) if index in pack.ids else None
 
-    def _find(self, record_id: ContentId) -> tuple[PackOfJobs, int] | None:
+    def find(self, record_id: ContentId) -> tuple[PackOfJobs, int] | None:
+        """Return the pack and the index of a record, if that pack is in memory."""
         if (pack := self._packs.get(record_id[INDEX_BYTES:])) is None:
             return None
         index = record_index(pack.job.content_id, record_id)
@@ -372,7 +373,7 @@ class OpenPacks:
             own[run.pack] |= run.run
         finished, others = defaultdict[PackOfJobs, int](int), []
         for each in ids:
-            if own and (found := self._find(each)) and own[found[0]] >> found[1] & 1:
+            if own and (found := self.find(each)) and own[found[0]] >> found[1] & 1:
                 finished[found[0]] |= 1 << found[1]
             else:
                 others.append(each)
@@ -388,7 +389,7 @@ class OpenPacks:
 
     def finish(self, record_id: ContentId, now: float) -> bool:
         """End a record that was acknowledged or made a dead letter; False for an unknown id."""
-        if (found := self._find(record_id)) is None:
+        if (found := self.find(record_id)) is None:
             return False
         self._finish_records(found[0], 1 << found[1], now)
         return True

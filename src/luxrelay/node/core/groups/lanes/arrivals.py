@@ -44,8 +44,10 @@ class LaneArrivals:
 
     def _arrived(self, name: NamespaceId, stored: Sequence[Arrival]) -> None:
         seqs, _, times = zip(*stored, strict=True)
+        has_hole = min(seqs) > self._lanes.entry(name).progress.last + 1
         self._lanes.extend(name, min(seqs), max(seqs), max(times))
-        self._reader.read_later(name, min(times))
+        from_ms = self._reader.before_hole(min(times)) if has_hole else min(times)
+        self._reader.read_later(name, from_ms)
         if min(seqs) <= self._lanes[name].progress.position:
             self._reopen_for(name, stored)
 

@@ -64,6 +64,14 @@ class GroupReader:
         if self._dispatcher.members:  # the first member makes the driver look at every lane
             self._schedule.add(name, from_ms)
 
+    def before_hole(self, next_ms: int) -> int:
+        """Return from when a lane is to be read whose next message follows missing ones.
+
+        They are older, so a group that is ordered by key waits for them with other lanes too.
+        """
+        is_by_key = self._dispatcher.settings.by_key
+        return max(0, next_ms - self._limits.gap_wait_ms) if is_by_key else next_ms
+
     def found(self, heads: Iterable[NamespaceHead]) -> None:
         """Learn of the lanes that have messages, and have those read that have unread ones."""
         for head in heads:
@@ -79,8 +87,9 @@ class GroupReader:
         """Return whether the group has members, and room for more jobs and payloads."""
         dispatcher, packs = self._dispatcher, self._jobs.packs
         has_work = dispatcher.ready or packs.waiting
-        has_payloads = has_work and 2 * (dispatcher.kept_bytes + packs.size_bytes) >= KEPT_BYTES_MAX
-        has_room = self.room and packs.size_bytes < PACKS_BYTES_MAX
+        size_bytes = packs.size_bytes + self._jobs.key_order.size_bytes
+        has_payloads = has_work and 2 * (dispatcher.kept_bytes + size_bytes) >= KEPT_BYTES_MAX
+        has_room = self.room and size_bytes < PACKS_BYTES_MAX
         return bool(dispatcher.members and has_room and not has_payloads)
 
     @property
@@ -151,6 +160,7 @@ class GroupReader:
         long: bool,
         *,
         owed: bool = False,
+        is_row: bool = False,
     ) -> list[Gap]:
         """Take the page of one lane; with ``long`` a hole is waited for while a catch-up runs."""
         name, ordered = read.namespace_id, self._dispatcher.settings.ordered
@@ -175,8 +185,10 @@ class GroupReader:
             self._lanes.changed.add(name)
         lane.has_more = False
         if (rest := page.messages[len(messages) :]) or (page.stalled and not moved):
-            self._schedule.wait(name, rest[0].timestamp if rest else 0, now + self._poll_s)
-        elif page.more or read.to:
+            from_ms = self.before_hole(rest[0].timestamp) if rest else 0
+            self._schedule.wait(name, from_ms, now + self._poll_s)
+        # A row tells nothing new of its lane, which would only hold up later jobs until its read.
+        elif page.more or (read.to and not is_row):
             lane.has_more = True
             has_enough = ordered and len(lane.jobs) >= LANE_READ_MAX
             from_ms = page.next_ms or (messages[-1].timestamp if messages else 0)
@@ -201,7 +213,8 @@ class GroupReader:
             others = {x.header.content_id for x in page.messages} - {x.content_id for x in own}
             lane.reopen(own, [(name, seq)] if others else ())
             if inside(lane.progress.unread, seq):
-                gaps += self._page(GroupRead(0, name, seq - 1, seq), page, now, now_ms, False)
+                read = GroupRead(0, name, seq - 1, seq)
+                gaps += self._page(read, page, now, now_ms, False, is_row=True)
         return self._after_pages(gaps, now)
 
     def reopen_rows(self, rows: Iterable[WaitingRow], shared: Container[Slot]) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.model.requests import LAST_MAX
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs
 from luxrelay.node.core.groups.lanes.progress import RANGES_MAX
@@ -23,7 +24,7 @@ from luxrelay.node.core.groups.values import (
     StoredSlots,
 )
 from luxrelay.node.core.subscriptions.reading import READ_BYTES, all_heads, released_in
-from luxrelay.node.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage
+from luxrelay.node.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage, layout
 from luxrelay.node.store.ranges import ReleasedRange, spans
 from luxrelay.node.store.reading.merge import LaneFrom
 
@@ -41,21 +42,46 @@ def heads_of(store: RelayStore, topic: NamespaceId) -> list[NamespaceHead]:
 
 
 def starts(
-    store: RelayStore, topic: NamespaceId, now_ms: int, *, latest: bool
+    store: RelayStore, topic: NamespaceId, now_ms: int, *, latest: bool, start_ms: int = 0
 ) -> dict[NamespaceId, SavedLane]:
-    """Return where a group starts. What was deleted by now is no gap of that group."""
+    """Return where a group starts; with ``latest``, behind all that is older than ``start_ms``.
+
+    What was deleted by now is no gap of that group.
+    """
+    heads = heads_of(store, topic)  # first, so that what is stored meanwhile is above them
+    firsts = _firsts_since(store, topic, start_ms, now_ms) if start_ms else {}
+
+    def left_out(head: NamespaceHead) -> int:
+        return min(head.latest_seq, firsts.get(head.namespace_id, MAX_U64) - 1) if latest else 0
+
     return {
         head.namespace_id: SavedLane(
-            checkpoint_at(store, head, head.latest_seq if latest else 0),
+            checkpoint_at(store, head, left_out(head)),
             lost=[(1, head.floor)] if head.floor else (),
             elsewhere=spans(store.released_ranges(head.namespace_id, 1, MAX_U64, RANGES_MAX)),
             extent=LaneExtent(
                 1 if head.floor else head.earliest_seq, head.latest_seq, head.newest_ms
             ),
         )
-        for head in heads_of(store, topic)
+        for head in heads
         if head.messages or not 0 < head.floor_ms <= now_ms
     }
+
+
+def _firsts_since(
+    store: RelayStore, topic: NamespaceId, since_ms: int, now_ms: int
+) -> dict[NamespaceId, int]:
+    """Return each lane's lowest sequence that is dated at or after a time."""
+    firsts: dict[NamespaceId, int] = {}
+    keys = [x.order_key for x in store.losers.entries(now_ms, topic) if x.timestamp >= since_ms]
+    start = layout.u64(since_ms)
+    while start:
+        page, start = store.keys_from(topic, start, LAST_MAX, now_ms)
+        for key in (*keys, *page):
+            name, seq = layout.split_slot(key[8:])
+            firsts[name] = min(seq, firsts.get(name, seq))
+        keys = []
+    return firsts
 
 
 def checkpoint_at(store: RelayStore, head: NamespaceHead, seq: int) -> Checkpoint:

@@ -41,6 +41,10 @@ class ReadSchedule:
         """Return the lowest timestamp that a message may have which can be read, and its lane."""
         return min(filter(None, (self._reading, self._due.oldest(self._topic))), default=None)
 
+    def oldest_waiting(self) -> LaneKey | None:
+        """Return the same for the lanes that wait for a missing message."""
+        return min(((ms, name) for name, (_, ms) in self._waiting.items()), default=None)
+
     def add(self, name: NamespaceId, from_ms: int) -> None:
         """Schedule a lane for reading, unless it is paused; a waiting lane becomes due."""
         if name in self._paused:

@@ -4,8 +4,8 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, islice
-from typing import Final
+from itertools import accumulate, chain, islice
+from typing import Final, NamedTuple
 
 from luxrelay.bus import Code, ContentId, MsgHeader, lane, sha3_commitment, topic_namespace
 from luxrelay.bus.crypto.bound import sign_header_bound
@@ -33,6 +33,15 @@ _FULL_MS: Final = 1000
 """How long no letters are made for a topic that was full; each costs a proof and a signature."""
 
 
+class Outcome(NamedTuple):
+    """What has become of one job's dead letter."""
+
+    fault: str
+    """Why it is not stored; empty if it is."""
+    letter_id: ContentId = ContentId(b"")
+    """Of its last message."""
+
+
 class DeadLetters:
     """Shared by all groups of a relay, because they may use one topic and so one lane."""
 
@@ -43,24 +52,23 @@ class DeadLetters:
         """The topics that were full within `_FULL_MS`: when, and why."""
         self._lock = threading.Lock()
 
-    def publish(self, group: GroupRecord, jobs: Sequence[GroupJob]) -> list[str]:
-        """Publish the first jobs durably; return why each is not stored, or empty text. Blocks."""
+    def publish(self, group: GroupRecord, jobs: Sequence[GroupJob]) -> list[Outcome]:
+        """Publish the first jobs durably, and return the outcome of each; blocks."""
         parts, name = self._parts, group.settings.dead_letters
         parent = topic_namespace(name)
         if parts.ingest.barrier.left_ms():  # its own lane may be longer at its peers
-            return ["the relay is catching up"] * len(jobs)
+            return [Outcome("the relay is catching up")] * len(jobs)
         if parts.is_shared(name):  # the roster may have shared it after the join
-            return [SHARED] * len(jobs)
+            return [Outcome(SHARED)] * len(jobs)
         if why := self._why_full(name):
-            return [why] * len(jobs)
+            return [Outcome(why)] * len(jobs)
         policies = parts.ingest.policies(parent)
         # The relay's key pays no fees, may take reserved lanes, and may be a policy's writer. A
         # restricted token profits from that only in a topic that is named for dead letters.
         privileged = not group.owner or name == group.topic + DEAD_LETTERS
         if not privileged and any(map(_limits_writers, policies.values())):
-            return ["its policy limits the writers, and the group is not the operator's"] * len(
-                jobs
-            )
+            why = "its policy limits the writers, and the group is not the operator's"
+            return [Outcome(why)] * len(jobs)
         policy_hash, *_ = policies or [default_policy_hash(parent)]
         letters: list[list[bytes]] = []
         packs = _FailedPacks(jobs[:_BATCH_MAX])
@@ -89,10 +97,18 @@ class DeadLetters:
                 items, trusted=not group.owner, own=privileged, user=group.owner
             )
         faults = ("" if each.stored else each.reason or "it was refused" for each in receipts)
-        found = [max(islice(faults, len(each))) for each in letters]
+        ends = accumulate(map(len, letters))
+        found = [
+            Outcome(
+                max(islice(faults, len(each))), MsgHeader.decode(items[end - 1].header).content_id
+            )
+            for each, end in zip(letters, ends, strict=True)
+        ]
         if receipts[-1].code == Code.STORE_FULL:
+            why = found[-1].fault + self.retried.obstacle(parent)
             with self._lock:
-                self._full[name] = now_ms, found[-1]
+                self._full[name] = now_ms, why
+            found = [Outcome(why) if each.fault else each for each in found]
             found += found[-1:] * (len(jobs) - len(found))
         return found
 

@@ -9,8 +9,10 @@ from luxrelay.bus.seq_ranges import minus, union
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.groups.access import MemberTokens
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
+from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.keys.parks import PARKS_MAX
 from luxrelay.node.core.groups.lanes.reading import heads_of
-from luxrelay.node.core.groups.letters.dead_letters import DeadLetters
+from luxrelay.node.core.groups.letters.dead_letters import DeadLetters, Outcome
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import GroupRecord
 from luxrelay.node.core.groups.warnings import GroupWarnings
@@ -42,19 +44,30 @@ class GroupLetters:
     async def publish(self, record: GroupRecord) -> None:
         """Store the dead letters of the jobs that are given up, or have them tried again later."""
         self._state.jobs.packs.divide_dead(trio.current_time())
-        jobs = list(self._state.dispatcher.dead)
-        faults = ["no member has shown a valid token that may publish there"] * len(jobs)
+        if not (jobs := self._with_room_to_park(list(self._state.dispatcher.dead))):
+            return
+        outcomes = [Outcome("no member has shown a valid token that may publish there")] * len(jobs)
         # A peer may have stopped vouching for a token that a member elsewhere still uses.
         for caller in self.callers.values():
             self.tokens.add(caller)
         if self.tokens.allow(record.settings.dead_letters):
             await self.check_evictions()  # these may be the first, and evict each other
-            faults = await self._work.wait_and_run(partial(self._letters.publish, record, jobs))
-        for job, fault in zip(jobs, faults, strict=False):
+            outcomes = await self._work.wait_and_run(partial(self._letters.publish, record, jobs))
+        for job, (fault, letter_id) in zip(jobs, outcomes, strict=False):
+            if not fault:
+                self._state.park(job, letter_id, self._parts.clock_ms())
             self._state.dead_lettered(job, trio.current_time(), fault=fault)
-        if fault := next(filter(None, faults), ""):
+        if fault := next((each.fault for each in outcomes if each.fault), ""):
             words = "a dead letter is not stored yet, and stays in its group"
             self._warnings.warn(words, why=fault)
+
+    def _with_room_to_park(self, jobs: list[GroupJob]) -> list[GroupJob]:
+        """Block the jobs whose keys cannot be parked, so that they hold them; return the others."""
+        surplus = set(list(filter(self._state.parks_key, jobs))[self._state.parks.room :])
+        fault = f"the group has {PARKS_MAX:,} parked keys; retry or skip their dead letters"
+        for job in filter(surplus.__contains__, jobs):
+            self._state.dead_lettered(job, trio.current_time(), fault=fault)
+        return [job for job in jobs if job not in surplus]
 
     async def check_evictions(self) -> None:
         """Make room in the dead-letter topic, and count what it has lost since the last call."""

@@ -1,4 +1,4 @@
-"""`RetriedLetters`: which dead letters were put back, at whichever relay.
+"""`RetriedLetters`: which dead letters were put back or skipped, at whichever relay.
 
 The record is a set of ranges that only grows, so relays merge theirs by a union. A range goes when
 its letters are past the horizon of their topic. It belongs to no group, since letters outlast a
@@ -20,7 +20,11 @@ from typing import Final
 import trio
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus.model.groups import id_of_job
+from luxrelay.bus.records.dead_letter import letter_of_line
+from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.errors import GatewayError
+from luxrelay.node.core.groups.lanes.reading import heads_of, messages_in
 from luxrelay.node.core.groups.storage.file import write_retried
 from luxrelay.node.core.groups.values import RetriedRange
 from luxrelay.node.core.limits.threads import in_thread
@@ -70,6 +74,23 @@ class RetriedLetters:
 
         if ranges:
             self._parts.store.drop_retried(lane, is_retried)
+
+    def obstacle(self, topic: NamespaceId) -> str:
+        """Return a clause that names a letter behind which retried ones stay, if any; blocks."""
+        store, now_ms = self._parts.store, self._parts.clock_ms()
+        for head in heads_of(store, topic):
+            name = head.namespace_id
+            if not (retried := union((x.first, x.last) for x in self.of_lane(name))):
+                continue
+            kept = within(minus([(1, retried[-1][1])], retried), head.earliest_seq, head.latest_seq)
+            for message in messages_in(store, name, kept, now_ms, page=1):
+                if (letter := letter_of_line(message.blob or b"")) and letter.part != 1:
+                    job_id = id_of_job(letter.header.content_id, letter.index).hex()[:12]
+                    return (
+                        f"; the dead letter {job_id} of {letter.topic[:80]} keeps later ones that "
+                        "were retried, so `group retry` or `group skip` it"
+                    )
+        return ""
 
     def _matters(self, span: RetriedRange) -> bool:
         return span.newest_ms > self._parts.store.horizon_ms(span.topic, self._parts.clock_ms())

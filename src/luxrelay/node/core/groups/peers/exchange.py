@@ -18,12 +18,14 @@ from luxrelay.bus.model.groups import (
     ATTEMPTS_MAX,
     ERROR_CHARS_MAX,
     GROUP_NAME,
+    KEY_HASH_BYTES,
     WAIT_MS_MAX,
 )
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
+from luxrelay.node.core.groups.keys.message_keys import ORDER_BYTES
 from luxrelay.node.core.groups.values import (
     ID_KEY_BYTES,
     RECORD_IDS_MAX,
@@ -37,6 +39,7 @@ from luxrelay.node.core.groups.values import (
     JobId,
     LostJobs,
     LostPeriod,
+    Park,
     RecordIds,
     RetriedRange,
     Totals,
@@ -56,6 +59,8 @@ CONTENTS_MAX: Final = 2048
 """Slots whose contents one frame names."""
 FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
+PARKS_SENT_MAX: Final = 2048
+"""Parked keys in a frame."""
 RETRIED_MAX: Final = 8192
 """Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288
@@ -103,6 +108,9 @@ class GroupOffer(NamedTuple):
     """Losses that a member has confirmed."""
     told_periods: Sequence[LostPeriod] = ()
     """The same for the possible losses of partners."""
+    parks: Sequence[Park] = ()
+    repeats_ms: int = 0
+    """See `GroupMachine.repeats_ms`."""
 
 
 class Frame(NamedTuple):
@@ -166,6 +174,8 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         losses=(pb.GroupLoss(**each._asdict()) for each in offer.losses),
         told=(pb.GroupLoss(**each._asdict()) for each in offer.told),
         told_periods=(pb.GroupLostPeriod(**each._asdict()) for each in offer.told_periods),
+        parks=(pb.GroupPark(**each._asdict()) for each in offer.parks),
+        repeats_ms=offer.repeats_ms,
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
@@ -225,7 +235,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) + len(state.packs) <= FAILURES_MAX
-        and state.old_member_changes <= _NUMBER_MAX
+        and max(state.old_member_changes, state.repeats_ms) <= _NUMBER_MAX
         and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
         <= _NUMBER_MAX
         and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
@@ -264,7 +274,20 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         losses=list(map(_to_loss, state.losses)) or (),
         told=list(map(_to_loss, state.told)) or (),
         told_periods=list(map(_to_period, state.told_periods)) or (),
+        parks=list(map(_to_park, state.parks)) or (),
+        repeats_ms=state.repeats_ms,
     )
+
+
+def _to_park(sent: pb.GroupPark) -> Park:
+    sizes = len(sent.key), len(sent.letter_id), len(sent.letters), len(sent.place)
+    if sizes != (KEY_HASH_BYTES, HASH_BYTES, NAMESPACE_BYTES, ORDER_BYTES):
+        raise _malformed()
+    if max(sent.parked_ms, sent.released_ms) > _NUMBER_MAX:
+        raise _malformed()
+    letter_id = ContentId(sent.letter_id)
+    letters = NamespaceId(sent.letters)
+    return Park(sent.key, sent.parked_ms, letter_id, sent.released_ms, letters, sent.place)
 
 
 def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) -> JobFailure:

@@ -75,7 +75,7 @@ class PeerMerge:
                     lane.only[seq] = left
             if len(ids) > 1:
                 lane.remember_contested(named.intersection(ids), now)
-        self._jobs.finished_elsewhere(contents, now)
+        self._jobs.finished_elsewhere([x for x in contents if not self._runs(x.content_id)], now)
         self._losses.finished(name, of_seqs(each.seq for each in contents))
         if done:
             progress.skip(of_seqs(done), stored.checkpoint)
@@ -86,6 +86,12 @@ class PeerMerge:
         if progress.unread:
             self._waiting.check_holes(name)
             self._reader.read_later(name)
+
+    def _runs(self, content_id: ContentId) -> bool:
+        """Return whether a member here runs a key's job of a message, beside which no next may."""
+        if (job := self._jobs.get(content_id)) is None or not self._jobs.key_order.size_of(job):
+            return False
+        return any(each.holder in self._dispatcher.members for each in job.parts)
 
     def take_failures(self) -> list[JobFailure]:
         """Return the attempts that have failed here since the last call, and packs' progress."""
@@ -140,7 +146,9 @@ class PeerMerge:
             if job.pack is None and job.lacks_payload:
                 self._jobs.packs.take(job, theirs)
                 return True
-            return job.pack is not None and self._jobs.packs.merge(job.pack, theirs, now)
+            if job.pack is None or self._runs(pack_id):
+                return False
+            return self._jobs.packs.merge(job.pack, theirs, now)
         if not self._is_unread((name, theirs.seq), pack_id):
             return False
         before = lane.packs.get(pack_id)

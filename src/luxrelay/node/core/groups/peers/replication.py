@@ -5,7 +5,8 @@ finished since the last, from a journal in memory. Then, for lanes of which the 
 something, it sends the finished ranges; the peer answers with those that it lacks, and gets their
 content ids from the store. The attempts that have failed follow, the dead letters that were put
 back, and the losses that members have confirmed. A round's last frame says how many members each
-group has, and how many jobs they have.
+group has, and how many jobs they have. A group's parked keys go before every frame about it, or a
+peer could take over with a dead letter's job finished and its key free.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -21,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Final, Protocol
 
 import trio
@@ -31,11 +32,14 @@ from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.seq_ranges import SeqRanges, within
 from luxrelay.errors import FrameError, GatewayError
 from luxrelay.gossip import PeerId
+from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
+from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.letters.retried import RetriedLetters
 from luxrelay.node.core.groups.peers import exchange
 from luxrelay.node.core.groups.peers.absence import Absence
 from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer, LaneOffer
 from luxrelay.node.core.groups.peers.failure_outbox import FailureOutbox
+from luxrelay.node.core.groups.peers.tips import PeerTips, Tips
 from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.values import (
     FinishedMessage,
@@ -125,6 +129,8 @@ class _ReplicationPeer:
     told: dict[GroupKey, frozenset[LostJobs]] = field(default_factory=dict)
     told_periods: dict[GroupKey, frozenset[LostPeriod]] = field(default_factory=dict)
     """The confirmed losses that it has got."""
+    parks: dict[GroupKey, tuple[ParkedKeys, int]] = field(default_factory=dict)
+    """The version of each group's parked keys that it has got."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -171,6 +177,7 @@ class Replication:
             if peers is not None
         }
         self._inbound = InboundStreams()
+        self._tips = PeerTips(parts)
         self._asks = parts.clock_ms()
         self._pulling = False
         self._now: Callable[[], float] = trio.current_time
@@ -215,6 +222,24 @@ class Replication:
     def running(self, key: GroupKey) -> int:
         """Return how many jobs those members have."""
         return sum(jobs for _, jobs in self._members(key))
+
+    def lost_until_ms(self, key: GroupKey) -> int:
+        """Return until when a peer may have run jobs that it has not told of; 0 if none may."""
+        links = (link for link in self._links.values() if key in link.members)
+        return max(map(self._ran_until_ms, links), default=0)
+
+    def _ran_until_ms(self, link: _ReplicationPeer) -> int:
+        # A peer that has run for longer than that without a word was the other side of a split.
+        ago_s = max(0.0, trio.current_time() - link.heard_at - RETURN_WAIT_S)
+        return self._clock_ms() - round(1000 * ago_s)
+
+    async def tips(self, key: GroupKey, deadline: float) -> Tips:
+        """Return `PeerTips.ask`."""
+        return await self._tips.ask(key, deadline)
+
+    def has_old_peer(self) -> bool:
+        """Return whether a connected peer has groups, but none that are ordered by key."""
+        return any(not x.declines and self._tips.lacks_protocol(x.peer) for x in self._connected())
 
     def relays_serving(self, key: GroupKey) -> int:
         """Return how many of those peers serve members of a group."""
@@ -272,6 +297,7 @@ class Replication:
             async with trio.open_nursery() as nursery:
                 for outbound in self._outbound.values():
                     nursery.start_soon(faults.keep, "group", outbound.keep)
+                nursery.start_soon(self._tips.run, faults)
                 await self._watch_absences(peers)
         finally:
             peers.host.unhandle(exchange.GROUPS)
@@ -351,6 +377,7 @@ class Replication:
             changed = {*runners, *self._groups.deleted}
             link.failures.send_all()
             link.retried, link.told, link.told_periods = frozenset(), {}, {}
+            link.parks = {}
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
@@ -502,6 +529,23 @@ class Replication:
         return [each for each in wanted if each[:2] in lanes]
 
     async def _call(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
+        for offer in frame.groups:
+            await self._send_parks(link, stream, offer.record.key)
+        return await self._exchange(link, stream, frame)
+
+    async def _send_parks(self, link: _ReplicationPeer, stream: RelayStream, key: GroupKey) -> None:
+        if (runner := self._groups.runners.get(key)) is None or not runner.keys.parks.version:
+            link.parks.pop(key, None)
+            return
+        parks = runner.keys.parks
+        group = runner.offer()
+        sent, version = link.parks.get(key, (None, 0))
+        news = parks.since(version if sent is parks else 0)
+        link.parks[key] = parks, parks.version  # a round that fails is followed by everything
+        for some in batched(news, exchange.PARKS_SENT_MAX, strict=False):
+            await self._exchange(link, stream, Frame([group._replace(parks=some)]))
+
+    async def _exchange(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
         with trio.fail_after(_CALL_S):
             await self._write(stream, frame._replace(asks=self._asks))
             answer = await self._read(stream)
@@ -532,11 +576,14 @@ class Replication:
                     await self._write(stream, answer)
 
     async def _answer(self, link: _ReplicationPeer, frame: Frame) -> Frame:
+        ran_until_ms = self._ran_until_ms(link) if link.members else 0
         link.heard_at, answers = trio.current_time(), []
         if frame.asks != (asked := link.asks):
             link.asks, link.everything, link.declines = frame.asks, True, False
             if frame.asks > asked + 1:  # it has restarted
                 self._expect_return(link.members, link.heard_at)
+                for runner in filter(None, map(self._groups.runners.get, link.members)):
+                    runner.keys.hear((), ran_until_ms)
                 link.members.clear()
             link.due.set()
         for offer in frame.groups:

@@ -38,6 +38,7 @@ from luxrelay.node.core.groups.values import (
     LostPeriod,
     OnDisk,
     PackSum,
+    Park,
     RetriedRange,
     SavedLane,
     Slot,
@@ -91,6 +92,11 @@ class SavedGroup:
     """The records of unfinished packs, by sequence; in a line, only the new ones."""
     pack_sums: Mapping[NamespaceId, Sequence[PackSum]] = field(default_factory=dict)
     """The same for ranges of further packs; in a line, only of the lanes where they changed."""
+    parks: Sequence[Park] = ()
+    """In a line, only those that have changed."""
+    repeats_ms: int = 0
+    is_delivering: bool = False
+    """It is ordered by key and hands out jobs, so this state may be behind."""
 
 
 class GroupFile:
@@ -187,9 +193,20 @@ def read_group(path: Path) -> SavedGroup:
             told_periods=_told_periods(states) or (),
             pack_sizes=_pack_sizes(states),
             pack_sums=_pack_sums(states),
+            parks=[_park(row) for each in states for row in each.get("parks", ())] or (),
+            repeats_ms=int(last.get("repeats_ms", 0)),
+            is_delivering=bool(last.get("is_delivering")),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
+
+
+def _park(row: Sequence[Any]) -> Park:
+    key, at_ms, letter, released_ms, topic, place = row
+    letter_id = ContentId(from_hex(letter))
+    return Park(
+        from_hex(key), int(at_ms), letter_id, int(released_ms), _name(topic), from_hex(place)
+    )
 
 
 def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
@@ -308,6 +325,9 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "counted_elsewhere": any(elsewhere) and elsewhere,
         "pack_sizes": {name.hex(): [*sizes.items()] for name, sizes in saved.pack_sizes.items()},
         "pack_sums": {name.hex(): sums for name, sums in saved.pack_sums.items()},
+        "parks": [[x.hex() if isinstance(x, bytes) else x for x in each] for each in saved.parks],
+        "repeats_ms": saved.repeats_ms,
+        "is_delivering": saved.is_delivering,
     }
     if saved.told is not None:
         value["told"] = [[lane.hex(), *rest] for lane, *rest in saved.told]

@@ -13,11 +13,13 @@ import trio
 
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.jobs.census import JobCensus
 from luxrelay.node.core.groups.jobs.open_packs import records_in
 from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.keys.message_keys import entries_of, keys_of
 from luxrelay.node.core.groups.lanes import reading
 from luxrelay.node.core.groups.lanes.lane_reader import READ_MAX
 from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
@@ -31,6 +33,7 @@ from luxrelay.node.core.groups.values import (
     GroupTurn,
     JobFailure,
     JobMetadata,
+    MessageKeys,
     SavedPack,
     Slot,
     TableVersion,
@@ -58,6 +61,8 @@ GAPS_MAX: Final = 65_536
 """Gaps after which a check for expired rows leaves the rest to the next one."""
 READ_IDS_MAX: Final = 32_768
 """Ids of records in one read."""
+ROWS_AHEAD: Final = 32
+"""Rows that come back before their keys' turn, so that a busy key does not wait for each."""
 _RETRY_S: Final = 1.0
 
 
@@ -128,6 +133,8 @@ class WaitingDriver:
             return None
         if self.ids.is_urgent:
             return self._tidy_ids
+        if self._state.jobs.key_order.asked or self._state.jobs.key_order.needs_sweep:
+            return self._follow_keys
         if self._state.waiting.has_surplus:
             return self._move_out
         due_ms = self.table.next_due_ms
@@ -155,25 +162,40 @@ class WaitingDriver:
         self.ids.check()
         return ()
 
+    async def _follow_keys(self) -> Sequence[Gap]:
+        keys = self._state.jobs.key_order
+        questions = keys.questions()
+
+        def follow() -> tuple[dict[bytes, bytes], bool]:
+            if keys.needs_sweep:
+                self.table.wake_keys()
+            return self.table.follow_keys(questions, ROWS_AHEAD, self._parts.clock_ms())
+
+        if (found := await self._try(follow)) is not None:
+            keys.looked_up(questions, found[0], has_rows=found[1])
+        return ()
+
     async def _move_out(self) -> Sequence[Gap]:
         waiting, number = self._state.waiting, self._version.number + 1
 
-        def add() -> bool:
-            self.table.add(self._dated(rows), number)
-            return True
+        def add() -> list[WaitingRow]:
+            self.table.add(dated := self._dated(rows), number)
+            return dated
 
         if rows := waiting.surplus(trio.current_time()):
-            if await self._try(add):
+            if added := await self._try(add):
                 self._version = self._version._replace(number=number)
+                self._state.jobs.key_order.moved(entry for row in added for entry in row.keys)
                 waiting.moved(rows, trio.current_time())
             else:
                 waiting.not_moved(rows, trio.current_time())
         return ()
 
     def _dated(self, rows: Sequence[WaitingRow]) -> list[WaitingRow]:
-        """Give the rows of unread slots their age and their records, for the census; blocks."""
+        """Give the rows of unread slots their keys, and for the census age and records; blocks."""
         store, now_ms, times = self._parts.store, self._parts.clock_ms(), dict[Slot, int]()
         packs: dict[Slot, SavedPack] = {}
+        keys = defaultdict[Slot, list[MessageKeys]](list)
         for name, own in by_lane(row for row in rows if not row.content_id).items():
             messages = reading.messages_in(store, name, of_seqs(x.slot[1] for x in own), now_ms)
             with suppress(StoreError):  # a read of the jobs will report it
@@ -181,10 +203,13 @@ class WaitingDriver:
                     times[name, each.seq] = since_ms(each, now_ms)
                     if records := records_in(each):
                         packs[name, each.seq] = SavedPack(each.seq, each.header.content_id, records)
+                    keys[name, each.seq] += filter(None, [self._keys_of(each)])
 
         def dated(row: WaitingRow) -> WaitingRow:
             pack = row.pack or packs.get(row.slot)
-            return row._replace(since_ms=times.get(row.slot, 0), pack=pack)
+            unfinished = pack.unfinished if pack else 1
+            entries = [entry for each in keys[row.slot] for entry in entries_of(each, unfinished)]
+            return row._replace(since_ms=times.get(row.slot, 0), pack=pack, keys=entries)
 
         return [row if row.content_id else dated(row) for row in rows]
 
@@ -202,7 +227,7 @@ class WaitingDriver:
                 )[name]
                 pages[name, seq] = page
                 size_bytes += sum(len(each.blob or b"") for each in page.messages)
-                size_bytes += RECORD_ID_BYTES * sum(map(most_ids, page.messages))
+                size_bytes += RECORD_ID_BYTES * sum(map(self._most_ids, page.messages))
                 if size_bytes >= READ_BYTES:
                     break
             taken = self._take(list(pages))
@@ -252,12 +277,18 @@ class WaitingDriver:
             pages = reading.pages(
                 store, self._topic, turn, now_ms, is_queue=is_queue, bytes_max=bytes_max
             )
-            ids = sum(most_ids(each) for page in pages.values() for each in page.messages)
+            ids = sum(self._most_ids(each) for page in pages.values() for each in page.messages)
             if ids > READ_IDS_MAX and bytes_max > 1:  # they take far more memory than their packs
                 return read(max(1, bytes_max * READ_IDS_MAX // (2 * ids)))
             return {name: self._marked(page) for name, page in pages.items()}
 
         return await self._work.wait_and_run(read)
+
+    def _most_ids(self, message: StoredMessage) -> int:
+        """Return how many of a message's records may have an id, or a key that the group reads."""
+        if self._state.dispatcher.settings.by_key:
+            return stated_records(message.header, message.blob, message.excerpt)
+        return most_ids(message)
 
     async def supply(self, job: GroupJob, message: StoredMessage) -> None:
         """Give a job its message with the payload that it has lacked."""
@@ -285,7 +316,15 @@ class WaitingDriver:
             if ids := record_ids_of(message, per_sender=per_sender):
                 own = metadata or JobMetadata(None)
                 found[message.header.content_id] = self.ids.look_up_records(own, ids)
+            if keys := self._keys_of(message):
+                own = found.get(message.header.content_id, JobMetadata(None))
+                found[message.header.content_id] = own._replace(keys=keys)
         return found
+
+    def _keys_of(self, message: StoredMessage) -> MessageKeys | None:
+        if not (settings := self._state.dispatcher.settings).by_key:
+            return None
+        return keys_of(message, self._state.parks.of_letter, per_sender=settings.ids_per_sender)
 
     # Peers.
 

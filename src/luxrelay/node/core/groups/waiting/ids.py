@@ -60,6 +60,8 @@ def metadata_of(
         return JobMetadata(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
         job_id = job_id_of(envelope.id, header, per_sender=per_sender)
+    elif envelope.letters:  # a command that was killed before it released the key is run again
+        job_id = job_id_of(envelope.letters[0], header, per_sender=False)
     not_before_ms = time_ms + envelope.delay_ms if envelope.delay_ms else 0
     return JobMetadata(job_id, not_before_ms) if job_id or not_before_ms else None
 

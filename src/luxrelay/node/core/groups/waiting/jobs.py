@@ -8,24 +8,29 @@ A relay that only follows a peer's progress has not read the jobs that wait ther
 holes among the finished sequences, or as the peer's failed attempts, and makes rows of both when a
 lane has many.
 
-A pack is one row, so it leaves memory only when all its unfinished records wait.
+A pack is one row, so it leaves memory only when all its unfinished records wait. A row whose jobs
+all wait for their keys is never due by itself; see `KeyOrder`.
 
 An ordered group needs no rows: a waiting job is its lane's next one, so the whole lane sleeps.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import starmap
 from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.seq_ranges import inside, minus, of_seqs
 from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
-from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.jobs.records import GroupJob, Order
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
-from luxrelay.node.core.groups.values import JobFailure, OnDisk, WaitingRow
+from luxrelay.node.core.groups.values import NEVER_MS, JobFailure, OnDisk, WaitingRow
 
 IN_MEMORY_MAX: Final = 512
 """Waiting jobs at which half of them leave memory."""
+KEYED_BYTES: Final = 32 * 1024
+"""A message with keys counts as one waiting job for each such part of the memory that it takes."""
 HOLES_MAX: Final = 64
 """Unread ranges of a lane at which all but the newest half become rows; or its unread failures."""
 HOLE_ROWS_MAX: Final = 4096
@@ -61,25 +66,45 @@ class WaitingJobs:
             found[job if job.pack is None else job.pack.job].append(job)
         if dispatcher.settings.ordered:
             return found
-        return {job: own for job, own in found.items() if own[0] is job or len(own) == job.size}
+        keys = self._jobs.key_order
+        found |= {job: [] for job in keys.idle if job not in found}
+        unread = self._jobs.unread_from()
+        return {
+            job: own
+            for job, own in found.items()
+            if self._all_wait(job, own) and not keys.is_needed(job, unread)
+        }
+
+    def _all_wait(self, job: GroupJob, delayed: Sequence[GroupJob]) -> bool:
+        """Return whether a message has only some delayed jobs, and those that their keys hold."""
+        held = self._jobs.key_order.held_in(job).bit_count()
+        return job in delayed[:1] or len(delayed) + held == job.size
+
+    def _load(self, job: GroupJob, delayed: Sequence[GroupJob]) -> int:
+        """Return what a movable message counts towards `IN_MEMORY_MAX`."""
+        keyed = self._jobs.key_order.size_of(job) // KEYED_BYTES
+        return max(1, self._weight(job) * len(delayed), keyed)
 
     def _are_many(self) -> bool:
-        """Return whether enough of the delayed jobs can leave memory."""
-        if not self._jobs.packs:
+        """Return whether enough of the waiting jobs can leave memory."""
+        if not (self._jobs.packs or self._jobs.key_order.idle):
             return True
-        return sum(self._weight(x) * len(own) for x, own in self._movable().items()) > IN_MEMORY_MAX
+        return sum(starmap(self._load, self._movable().items())) > IN_MEMORY_MAX
 
     @property
     def uncounted(self) -> int:
         """The jobs in memory that take no place; bounded, in case the disk refuses them."""
-        return min(2 * IN_MEMORY_MAX, self._delayed() + self._jobs.dispatcher.suspects)
+        waiting = self._delayed() + len(self._jobs.key_order.idle)
+        return min(2 * IN_MEMORY_MAX, waiting + self._jobs.dispatcher.suspects)
 
     @property
     def has_surplus(self) -> bool:
         """Whether `surplus` is due."""
         if self._fragmented or self._jobs.doubted:
             return True
-        return self._delayed() > IN_MEMORY_MAX and self._are_many()
+        keys = self._jobs.key_order
+        keyed = keys.size_bytes and (keys.size_bytes + self._jobs.packs.size_bytes) // KEYED_BYTES
+        return max(self._delayed() + len(keys.idle), keyed) > IN_MEMORY_MAX and self._are_many()
 
     def check_holes(self, name: NamespaceId) -> None:
         """Learn that a lane may have more unread ranges."""
@@ -93,25 +118,28 @@ class WaitingJobs:
         jobs, dispatcher = self._jobs, self._jobs.dispatcher
         jobs.read_doubted_again(now)
         rows, movable = self._holes(), self._movable()
-        left = sum(self._weight(job) * len(own) for job, own in movable.items())
+        left = sum(starmap(self._load, movable.items()))
         if left <= IN_MEMORY_MAX:
             return rows
 
-        def rank(job: GroupJob) -> tuple[bool, float]:
+        def rank(job: GroupJob) -> tuple[bool, float, Order]:
             # Blocked jobs go last, since only those in memory show on the health page.
-            return min((each not in dispatcher.blocked, each.due) for each in movable[job])
+            waits = ((each not in dispatcher.blocked, each.due) for each in movable[job])
+            return *min(waits, default=(True, math.inf)), job.order
 
         by_due = sorted(movable, key=rank)
         while left > IN_MEMORY_MAX // 2:
             own = movable[job := by_due.pop()]
-            left -= self._weight(job) * len(own)
-            due = min(max(x.due, now + DEAD_LETTER_RETRY_S) if x.reason else x.due for x in own)
+            left -= self._load(job, own)
+            dues = (max(x.due, now + DEAD_LETTER_RETRY_S) if x.reason else x.due for x in own)
+            due = min(dues, default=now)
             if dispatcher.settings.ordered:
                 jobs.unload(job, due, now)
                 continue
             for each in own:
                 dispatcher.withdraw(each)  # it must not be delivered while its row is written
-            rows.append(jobs.row_of(job, due))
+            row = jobs.row_of(job, due)._replace(keys=jobs.key_order.leave(job, own))
+            rows.append(row if own else row._replace(due_ms=NEVER_MS))
         return rows
 
     def _holes(self) -> list[WaitingRow]:
@@ -133,7 +161,9 @@ class WaitingJobs:
     def _waiting_of(self, row: WaitingRow) -> list[GroupJob]:
         """Return a row's jobs, except those that a member has finished or claimed meanwhile."""
         job = self._jobs.get(row.content_id)
-        return [x for x in job.parts if x.due and x.holder is None] if job is not None else []
+        if job is None or (job.pack is None and self._jobs.key_order.held_in(job)):
+            return []
+        return [x for x in job.parts if x.due and x.holder is None]
 
     def moved(self, rows: Sequence[WaitingRow], now: float) -> None:
         """Free the memory of rows that the table has."""
@@ -148,15 +178,17 @@ class WaitingJobs:
             lane.forget_read()
             lanes.changed.add(name)
         for row in rows:
-            if waiting := self._waiting_of(row):
-                job = self._jobs[row.content_id]
-                if waiting[0] is job or len(waiting) == job.size:
-                    self._jobs.drop(job, now)
-                else:
-                    self.not_moved([row], now)
+            if (job := self._jobs.get(row.content_id)) is None:
+                continue
+            if self._all_wait(job, self._waiting_of(row)):
+                self._jobs.drop(job, now)
+            else:
+                self.not_moved([row], now)
+        self._jobs.key_order.stay()
 
     def not_moved(self, rows: Iterable[WaitingRow], now: float) -> None:
         """Keep the jobs whose rows could not be written."""
+        self._jobs.key_order.stay()
         for row in rows:
             for job in self._waiting_of(row):
                 self._jobs.dispatcher.add(job, now)
@@ -169,10 +201,12 @@ class WaitingJobs:
         for name, own in by_lane(rows).items():
             _, _, count, failed = lanes[name].on_disk
             lanes[name].on_disk = OnDisk(*spans[name], count - len(own), failed - _failed(own))
+            self._jobs.key_order.taken(entry for row in own for entry in row.keys)
             lanes.changed.add(name)
 
     def table_lost(self) -> None:
         """Have everything read again that may have had a row."""
+        self._jobs.key_order.table_lost()
         for name, lane in self._jobs.lanes.items():
             if lane.on_disk.rows:
                 lane.progress.reopen([lane.on_disk.span])

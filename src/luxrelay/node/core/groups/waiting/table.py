@@ -6,7 +6,8 @@ opening undoes what is later than the file. A taken row is deleted once a saved 
 
 A table that is missing, damaged or does not have the file's version is *lost*. The file has the
 span of each lane's rows, and the group then reads those spans again: that repeats jobs and skips
-none. A group creates its table only when it has something to put there.
+none. The keys of a row count only while that row does. A group creates its table only when it has
+something to put there.
 """
 
 import errno
@@ -14,7 +15,7 @@ import json
 import os
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -25,8 +26,10 @@ from luxrelay.base.os.system import open_file
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
+from luxrelay.node.core.groups.keys import index
 from luxrelay.node.core.groups.storage.saved_jobs import pack_json, pack_of
 from luxrelay.node.core.groups.values import (
+    NEVER_MS,
     FinishedIds,
     FinishedMessage,
     Slot,
@@ -107,9 +110,12 @@ class WaitingTable:
 
     def add(self, rows: Iterable[WaitingRow], number: int) -> None:
         """Add rows in a new version."""
-        values = (_values(row, number) for row in rows)
+        insert = "INSERT INTO jobs VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
         with self._changing() as database:
-            database.executemany("INSERT INTO jobs VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)", values)
+            for row in rows:
+                cursor = database.execute(insert, _values(row, number))
+                if row.keys:
+                    index.add(database, cursor.lastrowid, row.keys)
             database.execute("UPDATE version SET newest = ?", [number])
 
     def due(self, now_ms: int, limit: int) -> list[Slot]:
@@ -133,7 +139,10 @@ class WaitingTable:
         rows, spans, keys = list[WaitingRow](), {}, list(map(_key, slots))
         with self._changing() as database:
             for key in keys:
-                rows += map(_row, database.execute(_ROWS + "slot = ?", [key]))
+                found = list(map(_row, database.execute(_ROWS + "slot = ?", [key])))
+                if entries := index.of_slot(database, key):
+                    found[0] = found[0]._replace(keys=entries)
+                rows += found
             update = "UPDATE jobs SET taken = ? WHERE taken = 0 AND slot = ?"
             database.executemany(update, ((number, key) for key in keys))
             database.execute("UPDATE version SET newest = ?", [number])
@@ -187,6 +196,23 @@ class WaitingTable:
         """Return how many records the rows have beyond one each."""
         query = "SELECT sum(records - 1) FROM jobs WHERE taken = 0 AND pack IS NOT NULL"
         return sum(count or 0 for (count,) in self._select(query))
+
+    # Keys.
+
+    def follow_keys(
+        self, questions: Mapping[bytes, bytes], ahead: int, now_ms: int
+    ) -> tuple[dict[bytes, bytes], bool]:
+        """Return `index.follow`, and whether the table has any keys."""
+        if not self.exists:
+            return {}, False
+        with self._changing() as database:
+            return index.follow(database, questions, ahead, now_ms), index.has_any(database)
+
+    def wake_keys(self) -> None:
+        """Do as `index.wake_firsts` does."""
+        if self.exists:
+            with self._changing() as database:
+                index.wake_firsts(database)
 
     # Finished slots.
 
@@ -311,7 +337,8 @@ class WaitingTable:
             with database:
                 database.execute("BEGIN")
                 (self._return_to_version if self.exists else self._create)(database)
-                database.execute(_DROPPED_SCHEMA)
+                for statement in (_DROPPED_SCHEMA, *index.SCHEMA):
+                    database.execute(statement)
                 if "pack" not in (
                     x[1] for x in database.execute("PRAGMA table_info(jobs)").fetchall()
                 ):
@@ -384,4 +411,5 @@ def _row(values: Sequence[Any]) -> WaitingRow:
     with suppress(ValueError, TypeError, AttributeError):  # without it the records are repeated
         pack = None if text is None else pack_of(json.loads(text))
     state = attempts, bool(suspect), reason, error
+    due_ms = 0 if due_ms == NEVER_MS else due_ms  # once read again, its keys hold it
     return WaitingRow(_slot(key), content_id, due_ms, since_ms, *state, pack=pack)

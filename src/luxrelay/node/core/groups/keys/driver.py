@@ -1,0 +1,170 @@
+"""`KeyDriver`: what a group that is ordered by key needs of its peers, its file and the clock.
+
+A coordinator that is lost has run jobs of which no other relay knows, and nothing shows which. So
+all that were sent by then count as possible repeats, and no delivery of one is a first attempt.
+"""
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.records.dead_letter import DeadLetter
+from luxrelay.errors import ClientRemoteError, StoreError
+from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
+from luxrelay.node.core.groups.keys.parks import ParkedKeys
+from luxrelay.node.core.groups.ports import Peers
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.storage.file import SavedGroup
+from luxrelay.node.core.groups.values import GroupKey, Park, ParkedKey
+from luxrelay.node.core.parts import RelayParts
+
+WAIT_S_MIN: Final = 1.0
+"""The peers get as long as a missing message does, but no less than this."""
+SHOWN_MAX: Final = 8
+"""Parked keys that a group's status names."""
+
+
+class KeyDriver:
+    """Of one group; on the loop, unless a method says otherwise.
+
+    Args:
+        parts: Of the relay.
+        state: The group.
+        saved: What it was loaded from.
+        peers: The other relays.
+        changed: Has the group saved, sent to the peers and stepped.
+        step: Only the last.
+
+    """
+
+    def __init__(
+        self,
+        parts: RelayParts,
+        state: GroupMachine,
+        saved: SavedGroup,
+        peers: Peers,
+        *,
+        changed: Callable[[], None],
+        step: Callable[[], None],
+    ) -> None:
+        self._parts = parts
+        self._state = state
+        self._key: GroupKey = saved.record.key
+        self._peers = peers
+        self._is_alone = not peers.connected()[1]
+        self._changed = changed
+        self._step = step
+        self._due = trio.Event()
+        self._saved: tuple[ParkedKeys | None, int] = None, 0
+        self.is_delivering = False
+        self._has_ended = False
+        state.parks.merge(saved.parks)
+        state.mark_repeats(saved.repeats_ms)
+        if saved.is_delivering:  # it was killed
+            until_ms = saved.checked_ms + round(1000 * RETURN_WAIT_S)
+            state.mark_repeats(min(until_ms, parts.clock_ms()))
+
+    @property
+    def parks(self) -> ParkedKeys:
+        """The group's; a reset replaces them."""
+        return self._state.parks
+
+    def before_dispatch(self, *, delivers: bool) -> bool:
+        """Learn whether this relay hands out the jobs; return whether that is to be saved."""
+        state = self._state
+        if self._is_alone:
+            state.jobs.key_order.peers_asked_at = math.inf
+        delivers = delivers and state.dispatcher.settings.by_key and not self._has_ended
+        if delivers == self.is_delivering:
+            return False
+        self.is_delivering = delivers
+        if delivers:
+            state.jobs.key_order.take_over(self._parts.clock_ms())
+            state.mark_repeats(self._peers.lost_until_ms(self._key))
+        return True
+
+    def after_dispatch(self) -> None:
+        """Wake `run` if jobs wait for it."""
+        if self.is_delivering:
+            self._due.set()
+
+    def end(self) -> bool:
+        """Learn that the relay stops in good order; return whether that is to be saved."""
+        self._has_ended = True
+        return self.before_dispatch(delivers=False)
+
+    async def run(self) -> None:
+        """Ask the peers whenever a job waits for that, until cancelled."""
+        while True:
+            keys = self._state.jobs.key_order
+            if not (self.is_delivering and keys.awaits_peers):
+                await self._next_step()
+                continue
+            asked_at = trio.current_time()
+            deadline = asked_at + max(self._parts.config.gap_wait_ms / 1000, WAIT_S_MIN)
+            tips = await self._peers.tips(self._key, deadline)
+            with trio.move_on_at(deadline):
+                while tips := self._lacking(tips):
+                    await self._next_step()
+            keys.peers_asked_at = asked_at
+            self._step()
+            await trio.lowlevel.checkpoint()
+
+    async def _next_step(self) -> None:
+        self._due = trio.Event()
+        await self._due.wait()
+
+    def _lacking(self, tips: Mapping[NamespaceId, int]) -> dict[NamespaceId, int]:
+        lanes = self._state.lanes
+        return {x: seq for x, seq in tips.items() if x not in lanes or lanes[x].progress.last < seq}
+
+    def hear(self, parks: Sequence[Park], repeats_ms: int) -> None:
+        """Take what a peer has."""
+        if self.parks.merge(parks) | self._state.mark_repeats(repeats_ms):
+            self._changed()
+
+    def release(self, letters: NamespaceId, ids: Collection[ContentId]) -> bool:
+        """Release the keys behind some dead letters; return whether there were any."""
+        if is_news := self.parks.release(letters, ids, self._parts.clock_ms()):
+            self._changed()
+        return is_news
+
+    def to_save(self, group: SavedGroup, *, whole: bool) -> SavedGroup:
+        """Return a state with what is to be saved of the keys."""
+        parks = self.parks
+        saved, version = self._saved
+        self._saved = parks, parks.version
+        return replace(
+            group,
+            parks=parks.since(version if saved is parks and not whole else 0),
+            repeats_ms=self._state.repeats_ms,
+            is_delivering=self.is_delivering,
+        )
+
+    # Any thread may call these.
+
+    def parked(self) -> list[Park]:
+        """Return the parked keys, the oldest first; none unless the group is ordered by key."""
+        return self.parks.parked() if self._state.dispatcher.settings.by_key else []
+
+    def lost_ms(self) -> int:
+        """Return the latest date that a job may have which the group has lost."""
+        return max((each.newest_ms for each in self._state.losses.reported.copy()), default=0)
+
+    def shown(self, parks: Sequence[Park]) -> list[ParkedKey]:
+        """Return the first parks with the text of their keys; blocks."""
+        return [ParkedKey(self._text(x), x.letter_id, x.parked_ms) for x in parks[:SHOWN_MAX]]
+
+    def _text(self, park: Park) -> str | None:
+        info = self._parts.info
+        network = info["network"] if info.get("signing") == "bound" else ""
+        with suppress(StoreError, ClientRemoteError):
+            found, _ = self._parts.store.get_contents([park.letter_id], self._parts.clock_ms())
+            if found and found[0].blob:
+                return DeadLetter.decode(found[0].blob, network, unproven=True).key
+        return None

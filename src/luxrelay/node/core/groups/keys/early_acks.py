@@ -1,0 +1,42 @@
+"""`EarlyAcks`: acknowledgements of jobs whose turn has not come at this relay; no I/O.
+
+They come after a failover, which may have lost those of the same key's earlier jobs. These then run
+again, and so must the acknowledged one, or the key would end with an old value.
+"""
+
+from collections import OrderedDict
+from typing import Final
+
+from luxrelay.bus import ContentId
+
+ACKS_MAX: Final = 8192
+KEPT_S: Final = 60.0
+"""Beyond these, a job is repeated."""
+
+
+class EarlyAcks:
+    """Of one group."""
+
+    def __init__(self) -> None:
+        self._until = OrderedDict[ContentId, float]()
+
+    def __len__(self) -> int:
+        return len(self._until)
+
+    def __contains__(self, content_id: ContentId) -> bool:
+        return content_id in self._until
+
+    def add(self, content_id: ContentId, now: float) -> None:
+        """Remember one."""
+        self._until.setdefault(content_id, now + KEPT_S)
+        if len(self._until) > ACKS_MAX:
+            self._until.popitem(last=False)
+
+    def take(self, content_id: ContentId) -> bool:
+        """Forget one; return whether it was there."""
+        return self._until.pop(content_id, None) is not None
+
+    def expire(self, now: float) -> None:
+        """Forget the old ones."""
+        while self._until and next(iter(self._until.values())) <= now:
+            self._until.popitem(last=False)

@@ -1,0 +1,208 @@
+"""Groups that are ordered by key, and a start at a time, through the client and the command."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from luxrelay import Client, Group
+from luxrelay.bus import MsgHeader
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.cli.main import main
+from luxrelay.errors import ClientRefusedError
+from luxrelay.node.core.groups import runner
+from luxrelay.node.core.groups.keys import parks
+from luxrelay.node.core.groups.waiting import jobs as waiting
+from luxrelay.node.health.groups import group_problems
+
+from .conftest import TOPIC, now_ms
+from .test_consumer_groups import PRIVATE, WAIT_S, delivered, one, relays  # noqa: F401
+from .test_retries import Shop
+
+# ruff: noqa: F811  the fixture is imported
+
+
+@pytest.fixture
+def shop(relays, tmp_path, monkeypatch, capsys, eventually):
+    monkeypatch.setattr(waiting, "IN_MEMORY_MAX", 4)
+    relay = relays(group_unacknowledged_max=16)
+    with Client(relay.stand.address, relay.token) as client:
+        yield Shop(
+            relay, client, tmp_path, monkeypatch=monkeypatch, capsys=capsys, eventually=eventually
+        )
+
+
+def worker(shop, **settings):
+    group = Group("billing", ordered="key", **settings)
+    return shop.client.subscribe(TOPIC, group=group, max_in_flight=64)
+
+
+def publish(shop, *words, client=None, **options):
+    """The first letter of each is its key."""
+    for word in words:
+        (client or shop.client).publish(TOPIC, word, key=word[0], **options)
+
+
+def finish(jobs, count):
+    done = []
+    for _ in range(count):
+        (job := one(jobs)).ack(wait=True)
+        done.append(job.text + " late" * job.late)
+    return done
+
+
+def park(shop, jobs, eventually, error=""):
+    before = shop.relay.status().dead_lettered
+    one(jobs).reject(error)
+    eventually(lambda: shop.relay.status().dead_lettered > before)
+
+
+def has_nothing_else(shop, jobs):
+    shop.client.publish(TOPIC, "no key")
+    return finish(jobs, 1) == ["no key"]
+
+
+def test_a_parked_key_waits_on_disk_through_a_restart_and_its_retry_runs_first(shop, eventually):
+    later = [f"a{number}" for number in range(1, 40)]
+    publish(shop, "a0")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        publish(shop, *later, "b0")
+        assert finish(jobs, 1) == ["b0"]
+    (group,) = shop.relay.stand.relay.groups.runners.values()
+    assert len(group._state.jobs) <= waiting.IN_MEMORY_MAX
+    assert len(shop.run("dead-letters")) == 1
+    shop.relay.stand.stop()
+    shop.relay.start()
+
+    with worker(shop) as jobs:
+        assert has_nothing_else(shop, jobs)
+        status = shop.relay.status()
+        assert (status.lag, status.delayed, [x.key for x in status.parked]) == (39, 39, ["a"])
+        assert "group-parked" in repr(list(group_problems(shop.relay.stand.relay.groups, now_ms)))
+        assert [(x["key"], x["state"]) for x in shop.run("dead-letters")] == [("a", "parked")]
+        assert shop.retry("--record-key", "a") == 1
+        assert finish(jobs, 40) == ["a0", *later]
+    assert not shop.relay.status().parked_keys
+
+
+def test_a_key_whose_letter_is_skipped_goes_on(shop, eventually, capsys):
+    """The group has a topic of its own for letters, which no command is told."""
+    publish(shop, "a0", "a1")
+    with worker(shop, dead_letters=PRIVATE) as jobs:
+        park(shop, jobs, eventually)
+        (letter,) = shop.run("dead-letters")
+        assert main(["group", "list", "--gateway", shop.relay.stand.address]) == 0
+        assert "has parked keys: 'a'" in capsys.readouterr().out
+        assert shop.run("skip", letter["id"][:12])["skipped"] == [letter["id"]]
+        assert finish(jobs, 1) == ["a1"]
+        assert shop.retry("--all") == 0
+        assert shop.retry(letter["id"]) == 1
+        assert finish(jobs, 1) == ["a0 late"]
+
+
+def test_a_retry_that_was_published_twice_runs_once(shop, eventually, monkeypatch):
+    publish(shop, "a0", "a1")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        with monkeypatch.context() as killed:
+            killed.setattr("luxrelay.cli.group.retried.RetryRecord.add", lambda *_: None)
+            assert shop.retry("--all") == 1
+        assert has_nothing_else(shop, jobs)
+        assert shop.retry("--all") == 1
+        assert finish(jobs, 2) == ["a0", "a1"]
+
+
+@pytest.mark.slow
+def test_a_retry_asks_before_it_passes_lost_jobs_and_a_key_outlasts_its_letter(
+    shop, eventually, monkeypatch, capsys
+):
+    monkeypatch.setattr(runner, "EXPIRY_CHECK_S", 0.1)
+    publish(shop, "a0", "a1")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+    shop.run("dead-letters")
+    (group,) = shop.relay.stand.relay.groups.runners.values()
+    with monkeypatch.context() as lost:
+        lost.setattr(group.keys, "lost_ms", now_ms)
+        words = ["group", "retry", TOPIC, "--all", "--gateway", shop.relay.stand.address]
+        assert main([*words, *shop._trusted]) == 1
+        assert "confirm with --yes" in capsys.readouterr().err
+
+    store = shop.relay.stand.relay.parts.store
+    store.expire(now_ms() + 2 * store.config.cold_store_ttl_ms)
+    eventually(lambda: shop.relay.status().expired == 1)
+    assert group.keys.lost_ms() >= group.keys.parked()[0].job_ms
+    assert [each.key for each in shop.relay.status().parked] == [None]
+    assert len(shop.run("skip", "--record-key", "a")["skipped"]) == 1
+    assert not shop.relay.status().parked_keys
+
+
+def test_senders_keys_are_kept_apart_and_a_forged_retry_takes_no_place(shop, eventually):
+    publish(shop, "a0", "a1")
+    with worker(shop, ids_per_sender=True) as jobs:
+        park(shop, jobs, eventually)
+        forged = MessageEnvelope(retry=True, key="a", letters=("00" * 32,))
+        shop.relay.publish(wrap(b"other", MessageEnvelope(key="a")), wrap(b"forged", forged))
+        assert finish(jobs, 2) == ["other", "forged late"]
+        assert shop.retry("--all") == 1
+        assert finish(jobs, 2) == ["a0", "a1"]
+
+
+def test_beyond_the_limit_on_parked_keys_a_failed_job_holds_its_key(shop, eventually, monkeypatch):
+    monkeypatch.setattr(parks, "PARKS_MAX", 1)
+    publish(shop, "a0", "b0", "b1")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        one(jobs).reject()
+        assert "parked keys" in eventually(lambda: shop.relay.status().blocked)[0].detail
+        assert has_nothing_else(shop, jobs)
+
+
+def test_a_delayed_job_does_not_hold_its_key(shop):
+    publish(shop, "a0", delay_s=600)
+    publish(shop, "a1")
+    with worker(shop) as jobs:
+        assert finish(jobs, 1) == ["a1"]
+
+
+def test_a_group_that_gives_up_its_order_runs_the_parked_jobs(shop, eventually):
+    later = [f"a{number}" for number in range(1, 20)]
+    publish(shop, "a0", *later)
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        assert has_nothing_else(shop, jobs)
+    with shop.client.subscribe(TOPIC, group=Group("billing", ordered=False)) as jobs:
+        assert sorted(finish(jobs, 19)) == sorted(later)
+
+
+@pytest.mark.parametrize(("acknowledged", "runs"), [([1], [0, 1, 2]), ([0, 1], [2])])
+def test_a_key_that_goes_back_after_a_failover_runs_on_to_its_end(relays, acknowledged, runs):
+    """A worker brings acknowledgements to a coordinator that has not read their jobs."""
+    relay = relays()
+    blobs = (wrap(b"%d" % number, MessageEnvelope(key="a")) for number in range(3))
+    ids = ["0x" + MsgHeader.decode(each.header).content_id.hex() for each in relay.publish(*blobs)]
+    group = relay.socket(ordered="key")
+    group.send(type="report", ack=[ids[number] for number in acknowledged], window=4)
+    for number in runs:
+        assert delivered(group, 1)[0]["contentId"] == ids[number]
+        group.send(type="report", ack=[ids[number]])
+
+
+def test_a_group_starts_and_is_reset_at_a_time(shop, monkeypatch):
+    began = datetime.now(UTC).replace(microsecond=0) - timedelta(seconds=5)
+    _, second, third = times = [began + timedelta(seconds=number) for number in range(3)]
+    signed = (
+        shop.relay.signer.sign(b"a%d" % number, 1000 * int(time.timestamp()))
+        for number, time in enumerate(times)
+    )
+    shop.relay.stand.publish(list(signed))
+    with pytest.raises(ClientRefusedError, match="in the future"):
+        shop.client.subscribe(TOPIC, group="billing", start=third + timedelta(hours=1))
+    with shop.client.subscribe(TOPIC, group="billing", start=third) as jobs:
+        assert finish(jobs, 1) == ["a2"]
+
+    monkeypatch.setenv("LUXRELAY_TOKEN", shop.relay.stand.token("admin"))
+    admin = "--gateway", shop.relay.stand.admin_address
+    assert main(["group", "reset", TOPIC, "billing", "--to", second.isoformat(), *admin]) == 0
+    with shop.client.subscribe(TOPIC, group="billing", start=third) as jobs:
+        assert finish(jobs, 2) == ["a1", "a2"]

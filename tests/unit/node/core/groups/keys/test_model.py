@@ -1,0 +1,14 @@
+"""Samples of the histories; `make nightly PART=model-keys` runs 10,000."""
+
+import pytest
+from tests.unit.node.core.groups.keys.histories import first_failure
+
+
+def test_a_few_histories_keep_the_laws():
+    assert not first_failure(range(8))
+
+
+@pytest.mark.long
+def test_many_histories_keep_the_laws():
+    """Enough for each rule whose removal `tests/mutants/keys.toml` tries."""
+    assert not first_failure(range(8, 300))
