@@ -141,13 +141,25 @@ def work(job: SimpleNamespace) -> None:
     """Run the records as the jobs of a group."""
     numbers = count()
     stop = threading.Event()
+    topic = f"{job.topic}/0"
 
     def handle(_job: object) -> None:
         if next(numbers) == job.records:
             stop.set()
 
+    async def handle_async(each: object) -> None:
+        handle(each)
+
+    async def work_async() -> None:
+        async with AsyncClient(job.relays, job.token) as client:
+            with measured():
+                await client.work(topic, handle_async, group="workers", stop=stop)
+
+    if job.options == "async":
+        asyncio.run(work_async())
+        return
     with Client(job.relays, job.token) as client, measured():
-        client.work(f"{job.topic}/0", handle, group="workers", stop=stop)
+        client.work(topic, handle, group="workers", stop=stop)
 
 
 if __name__ == "__main__":
