@@ -34,6 +34,7 @@ PARTS = {
     "large-store": ("relay.large_store",),
     "store-size": ("relay.store_size",),
     "group": ("client.group",),
+    "table": ("client.table",),
     "crowd": ("client.crowd",),
     "crowd-clients": ("client.crowd clients",),
     "fleet": ("relay.fleet",),

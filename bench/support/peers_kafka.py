@@ -55,11 +55,12 @@ def client_settings(addresses: str) -> dict[str, Any]:
     return {"bootstrap.servers": addresses, "log_level": 0}
 
 
-def create_topic(addresses: str, topic: str) -> None:
+def create_topic(addresses: str, topic: str, config: dict[str, str] | None = None) -> None:
     """Create a topic with one partition, which keeps a sender's order, on all brokers."""
     admin = library("confluent_kafka.admin")
     client = admin.AdminClient(client_settings(addresses))
-    client.create_topics([admin.NewTopic(topic, 1, BROKERS)])[topic].result(WAIT_S)
+    new = admin.NewTopic(topic, 1, BROKERS, config=config or {})
+    client.create_topics([new])[topic].result(WAIT_S)
 
 
 @contextmanager

@@ -1,11 +1,14 @@
 """The newest record of each key outlives the retention, at every relay and for every reader."""
 
 import asyncio
+import gzip
 import json
+import os
 import shutil
 import urllib.request
 from base64 import b64decode
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +21,7 @@ from .test_patterns_carried import ROOM, WAIT_S, Relays
 
 pytestmark = pytest.mark.slow
 SHIPMENTS = "/fleet/1/shipments"
+CHAT = Path(os.environ.get("LUXRELAY_CHAT_FILE", "/nowhere"))
 
 
 def with_tables(folder, count, eventually):
@@ -172,3 +176,17 @@ def test_a_wiped_or_restored_relay_has_the_table_when_it_is_ready(tmp_path, even
         shutil.copytree(tmp_path / "backup", data(relays, 2))
         relays.start(2)
         assert texts(relays, 2) == texts(relays, 1, 2) == expected
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not CHAT.is_file(), reason="LUXRELAY_CHAT_FILE names no file")
+def test_the_last_line_of_each_author_outlives_a_real_chat(two, topic):
+    with gzip.open(CHAT, "rt") as file, Client(two.relay(1)) as client:
+        last = {}
+        for line in map(json.loads, file):
+            client.send(topic, line["text"], key=line["sender"])
+            last[line["sender"]] = line["text"]
+    await_expiry(two, 1, 2)
+    assert len(last) == 17_526
+    assert texts(two, 1, topic=topic) == last
+    two.eventually(lambda: texts(two, 2, topic=topic) == last, WAIT_S, every_s=1)

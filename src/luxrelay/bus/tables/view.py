@@ -6,7 +6,9 @@ Theory of operation
 views. Records are signed, so a relay can only withhold them, and one honest relay makes up for it.
 *An erasure is a relay's word*, so it clears only that relay's view. It also hides the copies of
 relays that cannot take back their own: one that does not answer, and a partner, which obeys other
-orders. A partner's word hides nothing else.
+orders. A partner's word hides nothing else. Where relays of the reader's firm disagree, one
+may be hiding a key or replaying an erased one: the key is *disputed*, and counts as erased only if
+more say so than show a record.
 *A relay may withdraw its pages*, when a record has turned out to be refused or a repeat. Its former
 view counts until the new one is whole, so that no key falls back meanwhile.
 *A key is crowded* if as many unwanted senders as a relay keeps have newer records than any wanted
@@ -44,6 +46,11 @@ def _order(version: Version[object]) -> bytes:
     return version[0] + version[1].to_bytes(INDEX_BYTES)
 
 
+def _erasers(floors: Iterable[tuple[int, bytes]], version: Version[object]) -> set[int]:
+    """Return the relays whose floors cover a record."""
+    return {relay for relay, floor in floors if _order(version) <= floor}
+
+
 class TableMerge[Source]:
     """A relay is its place in the reader's list.
 
@@ -63,6 +70,7 @@ class TableMerge[Source]:
         self.values: dict[str, Version[Source]] = {}
         """The newest record of each key, unless that is a deletion."""
         self._deletions: dict[str, Version[Source]] = {}
+        self._disputed: set[str] = set()
         self._unwanted: dict[str, dict[bytes, bytes]] = {}
         """The orders of the newest records of unwanted senders, by key and sender."""
         self._full: set[str] = set()
@@ -167,6 +175,10 @@ class TableMerge[Source]:
         name = key_hash(self._topic, key)
         return any(name in view.floors for view in self._all_views())
 
+    def first_disputed(self) -> str | None:
+        """Return a key that one relay has erased, and another still shows."""
+        return min(self._disputed.copy(), default=None)
+
     def _all_views(self) -> list[_View[Source]]:
         return [*self._views, *self._former.values()]
 
@@ -192,15 +204,16 @@ class TableMerge[Source]:
             name = b"" if self._keys is None else key_hash(self._topic, key)
             floors = [(view.relay, view.floors[name]) for view in views if name in view.floors]
             shown = [
-                version
+                (view.relay, version)
                 for view in views
                 if (version := view.records.get(key))
-                and not any(
-                    _order(version) <= floor and self._hides(eraser, view.relay)
-                    for eraser, floor in floors
-                )
+                and not any(self._hides(x, view.relay) for x in _erasers(floors, version))
             ]
-            self._set(key, max(shown, key=_order, default=None))
+            newest = max((version for _, version in shown), key=_order, default=None)
+            erasers = _erasers(floors, newest) if newest else set()
+            erasers = {x for x in erasers if not self._is_partner(x)}
+            (self._disputed.add if erasers else self._disputed.discard)(key)
+            self._set(key, None if len(erasers) > len({x for x, _ in shown}) else newest)
 
     def _set(self, key: str, version: Version[Source] | None) -> None:
         before = self.values.get(key)

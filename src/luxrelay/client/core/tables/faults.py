@@ -35,13 +35,17 @@ def doubt_of(said: Collection[str], absent: Mapping[str, str], *, needs_all: boo
     return ""
 
 
-def crowded(topic: str, key: str) -> ClientRemoteError:
-    """Return the error for a key whose wanted record the relays may have dropped."""
-    return ClientRemoteError(
-        f"other senders have overwritten the key {key!r:.100}, so its value is not known",
-        where=topic,
-        hint="limit the topic's writers with a policy, and publish the value again",
-    )
+def doubtful_key(merge: TableMerge[TopicMessage]) -> str:
+    """Return why some key may be wrong although the relays have answered; empty if none may."""
+    if (key := merge.first_crowded()) is not None:
+        return _crowded(key)
+    if (key := merge.first_disputed()) is not None:
+        return f"the relays disagree whether the key {key!r:.100} is erased"
+    return ""
+
+
+def _crowded(key: str) -> str:
+    return f"other senders have overwritten the key {key!r:.100}, so its value is not known"
 
 
 def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMessage | None:
@@ -49,6 +53,7 @@ def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMess
     if merge.is_erased(key):
         raise KeyErasedError(f"the key {key!r:.100} is erased", where=topic)
     if merge.is_crowded(key):
-        raise crowded(topic, key)
+        hint = "limit the topic's writers with a policy, and publish the value again"
+        raise ClientRemoteError(_crowded(key), where=topic, hint=hint)
     version = merge.values.get(key)
     return None if version is None else version[3]

@@ -20,7 +20,7 @@ from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.ports import ReadRelay, Task
 from luxrelay.client.core.relay_choice import FAULTS, may_retry
 from luxrelay.client.core.tables.entries import EntryReader, VerifiedEntry
-from luxrelay.client.core.tables.faults import crowded, doubt_of, telling_fault
+from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault
 from luxrelay.errors import ClientRemoteError, LuxRelayError
 
 AHEAD_MAX: Final = 1024
@@ -75,8 +75,7 @@ class TableFollower:
             if not each.is_current
         }
         doubt = doubt_of(said, absent, needs_all=self._reader.is_selective)
-        key = None if doubt else self.merge.first_crowded()
-        return doubt if key is None else crowded(self.topic, key).what
+        return doubt or doubtful_key(self.merge)
 
     async def open(self) -> None:
         """Return when it is current."""

@@ -10,7 +10,7 @@ from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.relay_choice import FAULTS
 from luxrelay.client.core.tables.entries import EntryReader
-from luxrelay.client.core.tables.faults import doubt_of, telling_fault, value_of
+from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault, value_of
 from luxrelay.errors import BusArgumentError, ClientArgumentError, LuxRelayError
 
 
@@ -60,6 +60,7 @@ async def _ask_all(
     await core.runtime.together([partial(ask, each) for each in asked])
     if not said:
         raise telling_fault(faults)
-    if doubt := doubt_of(said.values(), absent, needs_all=reader.is_selective):
+    doubt = doubt_of(said.values(), absent, needs_all=reader.is_selective)
+    if doubt := doubt or doubtful_key(merge):
         core.report_incomplete(doubt, "a table")
     return merge

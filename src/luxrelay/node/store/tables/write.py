@@ -13,6 +13,7 @@ changes nothing.
 from the table, so the log is read again, and the peers are asked again.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -72,6 +73,10 @@ class TableWrite:
         self._floors: dict[bytes, bytes] = {}
         self._repeats: dict[bytes, dict[bytes, bytes]] = {}
         """These three are by a key's hash. A repeat has the order that it repeats, if known."""
+        self._runs: defaultdict[bytes, dict[str, _Record]] = defaultdict(dict)
+        """By sender, the last record of each key among those that came in order and have no id.
+        Only that one can count, so a busy key is hashed and looked up once."""
+        self._run_ends: dict[bytes, bytes] = {}
         oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
         self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms)
         self._folded_bytes = 0
@@ -130,13 +135,20 @@ class TableWrite:
             self._repeats.setdefault(name, {}).setdefault(order, b"")
 
     def _offer(self, entry: OpenEntry, records: list[KeyedRecord]) -> None:
-        topic, offered, order = self._table.topic, self._offered, entry.order
-        if any(each[2] for each in records):
+        order, sender = entry.order, entry.sender
+        has_ids = any(each[2] for each in records)
+        if not has_ids and order > self._run_ends.get(sender, b""):
+            self._run_ends[sender] = order
+            self._runs[sender].update({key: (order, index, entry) for index, key, _, _ in records})
+            return
+        if has_ids:
             self._ids.add(entry, records)
-        else:  # then only the last record of each key can count
-            records = list({each[1]: each for each in records}.values())
-        for index, key, _, _ in records:
-            offered.setdefault(key_hash(topic, key), []).append((order, index, entry))
+        self._add((key, (order, index, entry)) for index, key, _, _ in records)
+
+    def _add(self, records: Iterable[tuple[str, _Record]]) -> None:
+        topic, offered = self._table.topic, self._offered
+        for key, record in records:
+            offered.setdefault(key_hash(topic, key), []).append(record)
 
     def _erased(self, entry: OpenEntry, erasures: Erasures) -> int:
         """Return the bits of the records that orders cover, and raise the floors of their keys."""
@@ -170,6 +182,8 @@ class TableWrite:
     def commit(self) -> None:
         """Write it; not yet durable."""
         table, state, batch = self._table, self.state, self._batch
+        for run in self._runs.values():
+            self._add(run.items())
         for key, order, original in self._ids.find(state, batch):
             self._repeats.setdefault(key_hash(table.topic, key), {})[order] = original
         self._ids.forget(state, batch, self._terms.quota_bytes)
