@@ -672,6 +672,37 @@ def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
     assert browser.errors == []
 
 
+def test_a_table_is_listed_and_a_key_found(node: Any, browser: Browser) -> None:
+    """Only of a topic that has one; a key stays text."""
+    node.tables = f'[[namespace]]\ncontent_topic = "{ORDERS}"\nkeep_latest = true\n'
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    with Client(runtime.gateway, token, pack=True) as client:
+        for number in range(160):
+            client.send(ORDERS, f"state {number}", key=f"<b>A&{number % 80}")
+        client.flush()
+        browser.open(f"http://{runtime.gateway}/#topic={ORDERS}", dark=False)
+        browser.until(says("values-title", "80 keys"))
+        click(browser, "#values-title")
+        states = browser.evaluate(texts("#value-list .text"))
+        assert len(set(states)) == 50
+        assert all(int(each.split()[1]) >= 80 for each in states)
+
+        type_into(browser, "key", "<b>A&7")
+        browser.until(
+            f"{texts('#value-list :is(.text, .envelope)')}.join() === 'key <b>A&7,state 87'"
+        )
+        pictures(browser, "table")
+        client.delete(ORDERS, key="<b>A&7")
+        browser.until(says("value-list", "deletes its key"))
+    type_into(browser, "key", "other")
+    browser.until(says("values-note", "has no record"))
+
+    browser.evaluate(f"location.hash = 'topic={TOPICS[0]}'")
+    browser.until(says("history-note", "No message is stored"))
+    assert browser.evaluate(f"{element('values')}.hidden")
+    assert browser.errors == browser.network_errors == []
+
+
 def test_groups_that_share_a_topic_have_their_own_dead_letters(node: Any, browser: Browser) -> None:
     node.topics += [ORDERS, f"{ORDERS}/dead-letters"]
     runtime, token = node.start(), token_of(node, "read", "publish")

@@ -102,6 +102,11 @@ class TableService:
                 raise GatewayError("the table is being built", where=name, code="gateway.busy")
             return self._answer(name, read_key(table, key, all_senders=all_senders))
 
+    def count_keys(self, name: str) -> int:
+        """Return how many keys a topic's table has, deleted and erased ones included."""
+        table = self._tables.find(topic_namespace(name))
+        return 0 if table is None else table.state.keys
+
     def _table(self, name: str) -> TopicTable | None:
         """Return None for a topic without messages: a reader must not use up the tables."""
         if not self.settings.is_kept(name):

@@ -31,7 +31,7 @@ from luxrelay.node.core.tables import TableService, no_table
 from luxrelay.node.store.tables.feed import CURSOR_BYTES, FeedEntry
 
 WAIT_MS_MAX: Final = 30_000
-_TOPIC: Final = (
+TOPIC_PARAMS: Final = (
     Param(name="topic", kind=text_of(1, NAME_BYTES_MAX), sentence="Its name."),
     Param(name="namespace", kind=hex_of(NAMESPACE_BYTES), sentence="Its id, in place of the name."),
 )
@@ -51,7 +51,7 @@ def table_routes(relay: Relay) -> list[Route]:
             partial(_page, relay),
             "The newest record of each key of a topic, and then their changes",
             "TablePage",
-            *_TOPIC,
+            *TOPIC_PARAMS,
             Param(
                 name="cursor",
                 kind=cursor_of(CURSOR_BYTES),
@@ -74,7 +74,7 @@ def table_routes(relay: Relay) -> list[Route]:
             partial(_key, relay),
             "The newest record of one key",
             "TableKey",
-            *_TOPIC,
+            *TOPIC_PARAMS,
             Param(name="key", kind=text_of(1, KEY_BYTES_MAX), required=True, sentence="The key."),
             _ALL,
             sentence="value is the record without its proof; null if the key has none.",
@@ -84,7 +84,7 @@ def table_routes(relay: Relay) -> list[Route]:
     ]
 
 
-async def _tables(relay: Relay, request: HttpRequest) -> tuple[TableService, str]:
+async def tables_for(relay: Relay, request: HttpRequest) -> tuple[TableService, str]:
     """Return the service and the topic's name, once the caller may read that here."""
     topic, queries = topic_of_query(request.values), relay.queries(request.caller)
     queries.authorize_topic(topic)
@@ -101,7 +101,7 @@ async def _tables(relay: Relay, request: HttpRequest) -> tuple[TableService, str
 
 async def _page(relay: Relay, request: HttpRequest) -> Response:
     values = request.values
-    tables, name = await _tables(relay, request)
+    tables, name = await tables_for(relay, request)
     deadline = trio.current_time() + values["wait_ms"] / 1000
 
     def encoded() -> tuple[Response, bool]:
@@ -120,7 +120,7 @@ async def _page(relay: Relay, request: HttpRequest) -> Response:
 
 async def _key(relay: Relay, request: HttpRequest) -> Response:
     values = request.values
-    tables, name = await _tables(relay, request)
+    tables, name = await tables_for(relay, request)
 
     def encoded() -> Response:
         answer = tables.get(name, values["key"], all_senders=values["all"])

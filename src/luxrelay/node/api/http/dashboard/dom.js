@@ -7,6 +7,7 @@ export const at = (id) => document.getElementById(id);
 export const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 export const one = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 export const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
+export const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
 export function say(id, text) {
   const node = at(id);

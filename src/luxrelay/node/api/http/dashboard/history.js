@@ -1,8 +1,9 @@
 // One topic, with its history and its senders.
 
 import { afterTyping, get, oneAtATime } from "./api.js";
-import { ago, at, counted, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
+import { ago, at, counted, dated, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
 import { contains, labelNodes, patternOf, payloadNodes } from "./records.js";
+import { openTable, refreshTable } from "./table.js";
 
 const PAGE_MESSAGES = 50;
 const SEARCH_PAGE_MESSAGES = 500;
@@ -12,8 +13,6 @@ const SHOWN_MAX = 500;
 const SENDERS_MAX = 100;
 /** A record's cursor is that of its pack, and four digits for its index. */
 const CURSOR_CHARS = 136;
-
-const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
 /** The open topic: `topic` or `namespace`, as the API takes it. */
 let opened;
@@ -120,6 +119,7 @@ export const refreshTopic = oneAtATime("newer", async (signal) => {
   const [topic, shown, list] = [opened, newest, at("history")];
   if (!topic) return;
   if (at("senders").open) showSenders();
+  refreshTable();
   await markRetried(signal);
   if (shown === undefined) return say("newer", "");
   const { messages: [last] } = await get("v1/history", { ...topic, limit: 1 }, signal);
@@ -157,6 +157,7 @@ export function openTopic() {
   at("find").value = "";
   at("senders").open = false;
   senders.clear();
+  openTable(opened);
   showHistory(marked && above(marked.slice(0, CURSOR_CHARS)));
   if (!opened) return;
   say("topic-title", visible(topic ?? namespace));

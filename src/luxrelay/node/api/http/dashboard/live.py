@@ -3,7 +3,7 @@
 A watcher gets the samples of the last minutes, then a state every second and each stored message
 soon after its commit. What a watcher does not take is not kept for it: it gets the newest state and
 the newest messages of the feed's short memory. The page searches topics through the public API,
-and reads their history through `history.py`, so tokens and limits apply to it as to any client.
+and reads them through `history.py` and `table.py`, so tokens and limits apply as to any client.
 
 Source: docs/how-to/monitor.md.
 """
@@ -31,6 +31,7 @@ from luxrelay.node.api.http.dashboard.state import (
     network_state,
     stored_state,
 )
+from luxrelay.node.api.http.dashboard.table import table_route
 from luxrelay.node.api.http.event_json import json_text
 from luxrelay.node.api.http.exchange import (
     SUBPROTOCOL,
@@ -66,6 +67,7 @@ _SCRIPTS: Final = (
     "messages.js",
     "records.js",
     "relay.js",
+    "table.js",
     "topics.js",
 )
 PAGE_FILES: Final = {
@@ -97,7 +99,7 @@ class Dashboard:
         self._letters = OpenLetters(sources.store)
         info = relay.parts.info
         self._bound_network: str = info["network"] if info.get("signing") == "bound" else ""
-        self._history = history_route(relay, self._bound_network)
+        self._reads = [each(relay, self._bound_network) for each in (history_route, table_route)]
         self._samples = Samples(sources)
         self._names = relay.parts.names
         self._tick = trio.Event()
@@ -134,7 +136,7 @@ class Dashboard:
             answers={101: HttpAnswer("The WebSocket is open.")} | problem_answers(),
             takeover=self,
         )
-        return [*pages, self._history, live]
+        return [*pages, *self._reads, live]
 
     async def take_over(
         self, request: HttpRequest, slot: StreamSlot, stream: Stream, received: bytes

@@ -61,12 +61,12 @@ function absence({ text, bytes, isCut, isErased }) {
 }
 
 /** Returns the beginning of a payload, with its size if that is not all of it. */
-export function previewNodes(record, wanted, chars) {
+export function previewNodes(record, wanted, chars, remedy = "its topic has") {
   const { text, hex, bytes, isCut } = record, shown = hex ?? text;
   if (!shown) return [make("p", "text none", absence(record))];
   const excerpt = excerptOf(shown, wanted, chars, isCut);
   if (hex) excerpt.classList.add("bytes", "mono");
-  const notes = [hex && "Binary data is shown as hex.", (isCut || shown.length > chars) && `Cut from ${size(bytes)}; its topic has all of it.`].filter(Boolean);
+  const notes = [hex && "Binary data is shown as hex.", (isCut || shown.length > chars) && `Cut from ${size(bytes)}; ${remedy} all of it.`].filter(Boolean);
   return notes.length ? [excerpt, make("p", "text none", notes.join(" "))] : [excerpt];
 }
 
