@@ -12,7 +12,8 @@ const entry = pathToFileURL(process.argv[2]);
 const { Client } = await import(entry);
 const { connect } = await import(new URL("index.js", entry));
 const lines = createInterface(process.stdin)[Symbol.asyncIterator]();
-const job = JSON.parse((await lines.next()).value);
+// Python writes the rate of a shape without one as a word that JSON lacks.
+const job = JSON.parse((await lines.next()).value.replace(": Infinity", ": null"));
 const topic = `${job.topic}/0`;
 const client = new Client(connect(job.relays, job.token));
 const payloads = Array.from({ length: DISTINCT_RECORDS }, (_, number) => new TextEncoder().encode(order(number)));
