@@ -229,6 +229,22 @@ test("the views of a table are merged as the vectors say", () => {
   }
 });
 
+test("a relay that replays an erased value is outvoted, and the key is disputed", () => {
+  const [{ given }] = casesOf("tables").filter(({ expect }) => expect.erased.length);
+  const { keyHash, order } = given.steps.find((step) => step.do === "erased");
+  const { key } = given.steps.find((step) => step.do === "record");
+  const merge = new TableMerge(given.topicId.slice(2));
+  merge.add(0, new Map([[key, { order: "0".repeat(136), index: 0, deleted: false }]]));
+  const afterErasureAt = (relay) => {
+    merge.erase(relay, keyHash.slice(2), order.slice(2));
+    return [merge.isErased(key), merge.firstDisputed];
+  };
+
+  assert.deepEqual(afterErasureAt(1), [false, key]);
+  assert.deepEqual(afterErasureAt(2), [true, key]);
+  assert.deepEqual(afterErasureAt(0), [true, undefined]);
+});
+
 test("a topic's owner decides whose messages count", () => {
   const cases = casesOf("owners");
   assert.ok(cases.length > 40);

@@ -2,6 +2,7 @@
 
 import { RefusedError, type RelayError, RemoteError } from "../errors.js";
 import { mayPass } from "../owners/watch.js";
+import type { TableMerge, Version } from "./merge.js";
 
 /** Returns the one to throw when all relays have failed; a refusal says more than an outage. */
 export function tellingFault(faults: readonly RelayError[]): RelayError {
@@ -23,8 +24,23 @@ export function doubtOf(said: readonly string[], absent: readonly string[], need
   return absent[0] && (needsAll || !said.length) ? `a relay has not sent its table: ${absent[0]}` : "";
 }
 
+/** Returns why the value of some key is not certain; empty if there is no such key. */
+export function doubtOfKeys(merge: TableMerge<Version>): string {
+  const { firstCrowded, firstDisputed } = merge;
+  if (firstCrowded !== undefined) return overwritten(firstCrowded);
+  return firstDisputed === undefined ? "" : `the relays disagree whether the key ${quoted(firstDisputed)} is erased`;
+}
+
+export function quoted(key: string): string {
+  return JSON.stringify(key.slice(0, 100));
+}
+
+function overwritten(key: string): string {
+  return `other senders have overwritten the key ${quoted(key)}, so its value is not known`;
+}
+
 /** Returns the error for a key whose wanted record the relays may have dropped. */
 export function crowded(topic: string, key: string): RemoteError {
-  const what = `other senders have overwritten the key ${JSON.stringify(key.slice(0, 100))}, so its value is not known`;
-  return new RemoteError(`${topic}: ${what}; limit the topic's writers with a policy, and publish the value again`);
+  const advice = "limit the topic's writers with a policy, and publish the value again";
+  return new RemoteError(`${topic}: ${overwritten(key)}; ${advice}`);
 }

@@ -7,7 +7,7 @@ import type { Gateway } from "../gateway.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { opening } from "../wait.js";
-import { crowded, doubtOf, tellingFault } from "./faults.js";
+import { crowded, doubtOf, doubtOfKeys, quoted, tellingFault } from "./faults.js";
 import { readKey } from "./page.js";
 import { type TableOptions, TableReader } from "./reader.js";
 
@@ -26,13 +26,13 @@ export async function lookUp(
   const { relays, merge } = reader;
   const doubt = await opening(stop, signal, async () => {
     await reader.open();
-    return relays.retrying(() => askAll(reader, key));
+    return (await relays.retrying(() => askAll(reader, key))) || doubtOfKeys(merge);
   });
   stop.abort();
   if (doubt && relays.current.http.state.probe.needsWarning(doubt)) {
     warn(new Error(`${topic}: the value may be stale: ${doubt}`));
   }
-  if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the key ${JSON.stringify(key.slice(0, 100))} is erased`);
+  if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the key ${quoted(key)} is erased`);
   if (merge.isCrowded(key)) throw crowded(topic, key);
   return merge.values.get(key)?.message;
 }

@@ -5,7 +5,8 @@
  * are signed, so a relay can only withhold them, and one honest relay makes up for it.
  *
  * An erasure is a relay's word, so it clears only that relay's view. It also hides the copies of relays that cannot
- * take back their own: one that does not answer, and a partner, which obeys other orders.
+ * take back their own: one that does not answer, and a partner, which obeys other orders. Where one relay erases
+ * what another shows, either may lie: the key is disputed, and counts as erased only if more relays say so.
  *
  * A relay may withdraw its pages. Its former view counts until the new one is whole, so no key falls back meanwhile.
  *
@@ -63,6 +64,7 @@ export class TableMerge<V extends Version> {
   readonly #unwanted = new Map<string, Map<string, string>>();
   /** Those of the keys that have `SENDERS_MAX`. */
   readonly #full = new Set<string>();
+  readonly #disputed = new Set<string>();
 
   constructor(namespace: string) {
     this.#namespace = fromHex(namespace);
@@ -108,6 +110,10 @@ export class TableMerge<V extends Version> {
 
   get firstCrowded(): string | undefined {
     return this.#full.values().find((key) => this.isCrowded(key));
+  }
+
+  get firstDisputed(): string | undefined {
+    return this.#disputed.values().next().value;
   }
 
   /** Takes records out of all views, because the reader no longer admits their senders. */
@@ -216,16 +222,21 @@ export class TableMerge<V extends Version> {
     const views = this.#allViews;
     for (const key of keys) {
       const hash = this.#keys ? this.#hashOf(key) : "";
-      const erasers = views.filter(({ floors }) => floors.has(hash));
+      const isErased = views.some(({ floors }) => floors.has(hash));
+      const erasersOf = (version: V): number[] =>
+        views.filter(({ floors }) => orderOf(version) <= (floors.get(hash) ?? "")).map(({ relay }) => relay);
+      const holders = new Set<number>();
       let newest: V | undefined;
       for (const { relay: holder, records } of views) {
         const version = records.get(key);
-        if (!version || !isNewer(version, newest)) continue;
-        const hides = ({ relay, floors }: View<V>): boolean =>
-          orderOf(version) <= (floors.get(hash) ?? "") && this.#hides(relay, holder);
-        if (!erasers.some(hides)) newest = version;
+        if (!version || (isErased && erasersOf(version).some((eraser) => this.#hides(eraser, holder)))) continue;
+        holders.add(holder);
+        if (isNewer(version, newest)) newest = version;
       }
-      this.#set(key, newest);
+      const erasers = new Set(isErased && newest ? erasersOf(newest).filter((relay) => !this.#isPartner(relay)) : []);
+      if (erasers.size) this.#disputed.add(key);
+      else this.#disputed.delete(key);
+      this.#set(key, erasers.size > holders.size ? undefined : newest);
     }
   }
 

@@ -10,7 +10,7 @@ import { ArgumentError, RemoteError } from "../errors.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { Condition, opening } from "../wait.js";
-import { crowded, doubtOf, tellingFault } from "./faults.js";
+import { crowded, doubtOf, doubtOfKeys, tellingFault } from "./faults.js";
 import { Feed } from "./feed.js";
 import { type TableOptions, TableReader } from "./reader.js";
 
@@ -75,9 +75,7 @@ export class Table implements Iterable<[string, Message]> {
     const absent = this.#feeds
       .filter(({ isCurrent }) => !isCurrent)
       .map(({ fault, gateway }) => fault?.message ?? `${gateway.http.url} is still sending`);
-    const doubt = doubtOf(said, absent, isSelective);
-    const key = doubt ? undefined : merge.firstCrowded;
-    return key === undefined ? doubt : crowded(this.topic, key).message;
+    return doubtOf(said, absent, isSelective) || doubtOfKeys(merge);
   }
 
   get size(): number {
