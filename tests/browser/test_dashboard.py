@@ -25,6 +25,7 @@ from ports import held_port  # in tests/support
 from luxrelay import Client, Group
 from luxrelay.bus import SigningKey, topic_namespace
 from luxrelay.client import LaneSigner, RelayClient
+from luxrelay.keyfile import read_or_create
 from luxrelay.node.cluster.consortium.roster import Roster
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, peer_id_of
@@ -701,6 +702,38 @@ def test_a_table_is_listed_and_a_key_found(node: Any, browser: Browser) -> None:
     browser.until(says("history-note", "No message is stored"))
     assert browser.evaluate(f"{element('values')}.hidden")
     assert browser.errors == browser.network_errors == []
+
+
+def test_the_settings_of_topics_are_shown_with_their_sources(
+    node: Any, browser: Browser, tmp_path: Path
+) -> None:
+    """A command's change appears without a reload."""
+    key = tmp_path / "operator.key"
+    node.sections["node"]["operator_keys"] = [read_or_create(key).public_field.hex()]
+    node.sections["gateway"]["anonymous"] = "nobody"
+    node.tables = (
+        f'[[namespace]]\ncontent_topic = "{ORDERS}"\nttl_ms = "2h"\nquota_bytes = "64MiB"\n'
+        '[[namespace]]\npattern = "/logs/**"\nttl_ms = "90m"\n'
+    )
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    unlock(browser, token)
+    browser.until(says("topic-rows", f"{ORDERS}0never2 h0 % of quota"))
+    click(browser, "#settings summary")
+    browser.until(says("setting-rows", f"{ORDERS}2 hfile64 MiB, 0 % usedfile"))
+    assert browser.evaluate(says("setting-rows", "/logs/**90 minfile"))
+
+    words = "topic", "set", ORDERS, "--retention", "3d", "--key", str(key)
+    done = run_command(*words, "--gateway", runtime.gateway, variables={"LUXRELAY_TOKEN": token})
+
+    assert done.returncode == 0, done.stderr
+    browser.until(says("setting-rows", f"{ORDERS}3 dclusterthe file has 2 h"))
+    browser.until(says("topic-rows", "3 d"))
+    pictures(browser, "settings")
+    browser.evaluate("location.hash = 'topic=/logs/1/<b>web'")
+    browser.until(f"{texts('#setting-rows th')}.join() === '/logs/1/<b>web'")
+    assert browser.evaluate(says("setting-rows", "90 minpattern /logs/**"))
+    assert browser.errors == []
 
 
 def test_groups_that_share_a_topic_have_their_own_dead_letters(node: Any, browser: Browser) -> None:

@@ -1,7 +1,7 @@
 // Formatting, and building the page. What others have written only ever becomes text.
 
 /** The relay cuts names to this length in what it sends every second. */
-const TOPIC_CHARS_MAX = 200;
+export const TOPIC_CHARS_MAX = 200;
 
 export const at = (id) => document.getElementById(id);
 export const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -33,6 +33,14 @@ export function span(seconds) {
   if (s < 172800) return Math.floor(s / 3600) + " h " + Math.floor((s % 3600) / 60) + " min";
   return Math.floor(s / 86400) + " d " + Math.floor((s % 86400) / 3600) + " h";
 }
+
+/** Returns a configured time in the largest unit that states it exactly. */
+export function period(ms) {
+  const [unitMs, unit] = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1000, "s"], [1, "ms"]].find(([each]) => ms % each === 0);
+  return `${whole.format(ms / unitMs)} ${unit}`;
+}
+
+export const share = (part, all) => `${Math.floor((100 * part) / (all || Infinity))} %`;
 
 export function ago(ms, now) {
   return ms ? span(Math.max(0, now - ms) / 1000) + " ago" : "never";

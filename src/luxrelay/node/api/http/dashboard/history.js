@@ -3,6 +3,7 @@
 import { afterTyping, get, oneAtATime } from "./api.js";
 import { ago, at, counted, dated, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
 import { contains, labelNodes, patternOf, payloadNodes } from "./records.js";
+import { openSettings } from "./settings.js";
 import { openTable, refreshTable } from "./table.js";
 
 const PAGE_MESSAGES = 50;
@@ -158,6 +159,7 @@ export function openTopic() {
   at("senders").open = false;
   senders.clear();
   openTable(opened);
+  openSettings(opened?.topic);
   showHistory(marked && above(marked.slice(0, CURSOR_CHARS)));
   if (!opened) return;
   say("topic-title", visible(topic ?? namespace));

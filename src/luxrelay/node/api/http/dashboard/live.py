@@ -67,6 +67,7 @@ _SCRIPTS: Final = (
     "messages.js",
     "records.js",
     "relay.js",
+    "settings.js",
     "table.js",
     "topics.js",
 )
@@ -122,7 +123,7 @@ class Dashboard:
     def _read_state(self, net: dict[str, Any]) -> dict[str, Any]:
         now_ms = self._sources.clock_ms()
         groups = groups_state(self._groups(), self._letters, self._retried.runs, now_ms)
-        return stored_state(self._sources, net) | groups
+        return stored_state(self._sources, net, self._names) | groups
 
     def routes(self) -> list[Route]:
         """Return the routes of the page and its WebSocket."""

@@ -6,6 +6,7 @@ import { showGroups } from "./groups.js";
 import { openTopic, refreshTopic } from "./history.js";
 import { drawMessages, showMessages } from "./messages.js";
 import { sampledTroubles, showRelay, startSamples, withPeerNames } from "./relay.js";
+import { showSettings } from "./settings.js";
 import { refreshTopics, searchTopics, showRecentTopics } from "./topics.js";
 
 const RETRY_FIRST_MS = 500;
@@ -155,6 +156,7 @@ setInterval(() => {
   if (at("main").hidden || document.hidden || at("health").dataset.state === "waiting") return;
   refreshTopics();
   refreshTopic();
+  showSettings();
 }, REFRESH_MS);
 setInterval(() => {
   if (!page.socket || Date.now() - page.heard <= SILENCE_MS) return;

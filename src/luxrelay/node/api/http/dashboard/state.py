@@ -16,8 +16,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from luxrelay.base.parsing.wire import to_hex
+from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import VerdictKind, topic_namespace
+from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.gossip import PeerId
 from luxrelay.node.api.http.dashboard.letters import OpenLetters
 from luxrelay.node.api.http.dashboard.troubles import troubles
@@ -26,6 +27,7 @@ from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.groups.values import GroupStatus, RetriedRange, is_visitor
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.reports import peer_rows
+from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespace
 from luxrelay.node.net.stats import NetStats
 from luxrelay.node.store import RelayStore
@@ -135,7 +137,9 @@ def _listed_peers(sources: DashboardSources) -> dict[str, str]:
     return found
 
 
-def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str, Any]:
+def stored_state(
+    sources: DashboardSources, net: Mapping[str, Any], names: TopicDirectory
+) -> dict[str, Any]:
     """Return the state, given the result of `network_state`; called in a worker thread."""
     now_ms = sources.clock_ms()
     store = sources.store.stats()
@@ -180,7 +184,15 @@ def stored_state(sources: DashboardSources, net: Mapping[str, Any]) -> dict[str,
     }
     listed = [each._asdict() for each in troubles(health, state)]
     total = max(len(topics), status.get("topics", {}).get("named", 0))
-    return state | {"troubles": listed, "topics": topics[:TOPICS_MAX], "topicsTotal": total}
+    shown = [each | _bounds(names, each["id"]) for each in topics[:TOPICS_MAX]]
+    return state | {"troubles": listed, "topics": shown, "topicsTotal": total}
+
+
+def _bounds(names: TopicDirectory, topic_id: str) -> dict[str, int]:
+    if not (name := names.name_of(from_hex(topic_id))):
+        return {}
+    topic = names.with_bounds(TopicInfo(name))
+    return {"ttlMs": topic.ttl_ms, "quotaBytes": topic.quota_bytes, "usedBytes": topic.used_bytes}
 
 
 def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:

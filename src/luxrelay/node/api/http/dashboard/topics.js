@@ -1,7 +1,7 @@
 // The list of topics: those that were written last, or those that a search finds.
 
 import { afterTyping, get, oneAtATime } from "./api.js";
-import { ago, at, counted, make, say, topicLink, update, whole } from "./dom.js";
+import { ago, at, counted, make, period, say, share, topicLink, update, whole } from "./dom.js";
 
 const FOUND_MAX = 50;
 
@@ -18,7 +18,9 @@ function showList(topics, now) {
     const name = make("td", "name", topicLink(each.topic, idOf(each)));
     if (each.missing) name.append(make("small", "warn", `${whole.format(each.missing)} missing`));
     const count = make("td", "n", whole.format(each.messages) + (each.more ? "+" : ""));
-    return make("tr", "", name, count, make("td", "n", ago(each.lastTimestamp, now)));
+    // A limited token learns neither.
+    const bounds = each.ttlMs ? [period(each.ttlMs), make("small", "", `${share(each.usedBytes, each.quotaBytes)} of quota`)] : [];
+    return make("tr", "", name, count, make("td", "n", ago(each.lastTimestamp, now)), make("td", "n", ...bounds));
   }));
   at("topic-table").hidden = !topics.length;
 }
