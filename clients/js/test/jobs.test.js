@@ -454,3 +454,44 @@ test("acknowledgements that a fast worker has not waited for are repeated after 
   );
   await assertNoJobIsLeft(t, client);
 });
+
+test("with order by key, keys run side by side, each in order, and a dead letter parks only its key", async (t) => {
+  const client = new Client(direct(a), { pack: true, onWarning: () => {} });
+  t.after(() => client.close({ flush: false }));
+  const keys = ["bad", "flaky", "x", "y"];
+  for (let step = 0; step < 20; step++) for (const key of keys) await client.send(topicOf(t), `${step}`, { key });
+  await client.flush();
+  const done = Object.fromEntries(keys.map((key) => [key, []]));
+  const running = new Set();
+  const overlaps = [];
+  let mostRunning = 0;
+  const handler = async ({ key, text, attempt }) => {
+    if (running.has(key)) overlaps.push(key);
+    mostRunning = Math.max(mostRunning, running.add(key).size);
+    await eventually(() => mostRunning > 1);
+    running.delete(key);
+    if (text === "3" && (key === "bad" || (key === "flaky" && attempt === 1))) throw new Error("failed");
+    done[key].push(Number(text));
+  };
+
+  const options = { group: "g", ordered: "key", concurrency: 8, maxAttempts: 2, retryDelaysMs: [50] };
+  const worker = await client.work(topicOf(t), handler, options);
+  await deadLetter(t, client);
+  await client.publish(topicOf(t), "20", { key: "x" });
+  await eventually(() => done.x.length === 21 && done.y.length === 20 && done.flaky.length === 20);
+  await worker.close();
+
+  const upTo = (count) => [...Array(count).keys()];
+  assert.deepEqual([done, overlaps], [{ bad: upTo(3), flaky: upTo(20), x: upTo(21), y: upTo(20) }, []]);
+});
+
+test("a new group can start at a time", async (t) => {
+  const now = Date.now();
+  const at = (seq, agoMs) => signed(t, keyNumber(1), seq, `${agoMs} ms ago`, { timestamp: now - agoMs });
+  await put(a, at(1, 3000), at(2, 2000), at(3, 1000));
+
+  const { client, member } = await joined(t, 0, { start: new Date(now - 2000) });
+
+  assert.equal((await member.receive()).text, "2000 ms ago");
+  await assert.rejects(client.subscribe(topicOf(t), { group: "h", start: new Date(NaN) }), { code: "client.argument" });
+});

@@ -58,7 +58,7 @@ const GROUP_OPTIONS = ["start", "ordered", "ackWaitMs", "maxAttempts", "deadLett
 
 export type MemberEvent =
   | SubscriberEvent
-  /** The group can neither deliver nor finish this message; in an ordered group, its sender's later ones wait. */
+  /** The group can neither deliver nor finish this message; in an ordered group, later ones of its sender or key wait. */
   | {
       readonly type: "blocked";
       readonly lane: string;
@@ -88,10 +88,13 @@ export interface MemberOptions {
   owners?: Owners | undefined;
   /** How many jobs it may have that are not settled: 1, and 256 at most. */
   maxInFlight?: number;
-  /** Where a new group starts: at all stored messages (the default), or after them. */
-  start?: "earliest" | "latest";
-  /** This and the next four change the whole group; the relay keeps them. */
-  ordered?: boolean;
+  /** Where a new group starts: at all stored messages (the default), after them, or at a time. */
+  start?: "earliest" | "latest" | Date;
+  /**
+   * Runs one job at a time: of each key with `"key"`, and of each sender with `true`.
+   * This and the next four change the whole group; the relay keeps them.
+   */
+  ordered?: boolean | "key";
   ackWaitMs?: number;
   maxAttempts?: number;
   deadLetters?: string;
@@ -184,9 +187,10 @@ export class Member implements AsyncIterable<Job> {
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
     const settings = Object.fromEntries(GROUP_OPTIONS.map((name) => [name, options[name]]));
-    this.#request = { topic, group, ...settings, format: "binary" };
+    const start = startOf(options.start);
+    this.#request = { topic, group, ...settings, start, format: "binary" };
     const [first = this.#relays.current] = this.#relays.all;
-    if (options.start === "latest") this.#earlier = new EarlierRun(first.http.url, topic, group);
+    if (start && start !== "earliest") this.#earlier = new EarlierRun(first.http.url, topic, group);
   }
 
   /** How long a job may go without `inProgress`, as the group has it. */
@@ -533,6 +537,12 @@ export class Member implements AsyncIterable<Job> {
     this.#gaveUp ||= this.#hurriedAt < Infinity;
     throw new UnreachableError(NOT_SAVED);
   }
+}
+
+function startOf(start: unknown): string | number | undefined {
+  if (start === undefined || start === "earliest" || start === "latest") return start;
+  if (start instanceof Date && !isNaN(start.getTime())) return Math.max(1, start.getTime());
+  throw new ArgumentError('start must be "earliest", "latest" or a Date');
 }
 
 /** Returns the content of a message that is one job. Acknowledging a whole pack would finish records that have not run. */
