@@ -667,9 +667,33 @@ def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
     done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
 
     assert done.returncode == 0, done.stderr
-    browser.until(f"{says('history', 'Retried.')} && {says('group-rows', '01 retried')}")
+    browser.until(
+        f"{says('history', 'Retried or skipped.')} && {says('group-rows', '01 retried, skipped')}"
+    )
     assert browser.evaluate(texts("#group-rows td.warn")) == []
     pictures(browser, "retried")
+    assert browser.errors == []
+
+
+def test_a_parked_key_is_named_until_its_letter_is_skipped(node: Any, browser: Browser) -> None:
+    node.topics += [ORDERS, f"{ORDERS}/dead-letters"]
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    with Client(runtime.gateway, token) as client:
+        for text in "loaded", "delivered":
+            client.publish(ORDERS, text, key="<b>S17")
+        client.subscribe(ORDERS, group=Group("billing", ordered="key")).receive(60).reject("bad")
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.until(f"{texts('#group-rows :is(.pill, .parked a)')}.join() === '1 parked key,<b>S17'")
+    pictures(browser, "parked")
+    click(browser, ".parked a")
+    browser.until(says("history", "loaded"))
+    (job_id,) = re.findall(r"id (\w{12})", browser.evaluate(texts("#history .letter"))[0])
+
+    words = "group", "skip", ORDERS, job_id, "--gateway", runtime.gateway
+    done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
+
+    assert done.returncode == 0, done.stderr
+    browser.until(f"{says('group-rows', 'No members')} && !{says('group-rows', 'S17')}")
     assert browser.errors == []
 
 
@@ -754,7 +778,7 @@ def test_groups_that_share_a_topic_have_their_own_dead_letters(node: Any, browse
     done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
 
     assert done.returncode == 0, done.stderr
-    browser.until(f"{cells}.join() === '05 retried or expired,4'")
+    browser.until(f"{cells}.join() === '05 retried, skipped or expired,4'")
     assert browser.errors == []
 
 

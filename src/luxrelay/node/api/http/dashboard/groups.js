@@ -1,12 +1,15 @@
 // The consumer groups: how far each is behind, and which job holds it up.
 
-import { at, counted, make, numberCell, say, span, topicLink, update, whole } from "./dom.js";
+import { ago, at, counted, make, numberCell, say, span, topicLink, update, visible, whole } from "./dom.js";
+
+const KEY_CHARS_MAX = 80;
 
 /** Returns how a group is doing, and whether that is good, doubtful or bad. */
 function condition(group) {
   if (group.owner === "user") return ["An end user's", "idle"];
   if (group.overdue) return ["Job may hang", "bad"];
   if (group.blocked) return ["Blocked", "bad"];
+  if (group.parkedKeys) return [counted(group.parkedKeys, "parked key"), "bad"];
   if (!group.members && group.peerMembers) return ["At a peer", "good"];
   if (!group.members) return ["No members", group.due ? "waiting" : "idle"];
   return [group.lag > group.delayed ? "Working" : "Up to date", "good"];
@@ -18,7 +21,17 @@ function whereabouts(job, group) {
   return !group.coordinator && !group.members && group.peerMembers ? "a peer's dashboard shows who holds it" : "waiting";
 }
 
-function jobCell(group) {
+/** Returns the keys that have been parked longest, as links to the dead letters. */
+function parkedList({ parked, parkedKeys, deadLetters, deadLettersId }, now) {
+  const items = parked.map(({ key, parkedAt }) => {
+    const name = key === null ? "a key whose dead letter is gone" : visible(key.length > KEY_CHARS_MAX ? key.slice(0, KEY_CHARS_MAX) + "…" : key);
+    return make("li", "", topicLink(deadLetters, deadLettersId, name), make("small", "", `parked ${ago(parkedAt, now)}`));
+  });
+  if (parkedKeys > parked.length) items.push(make("li", "", make("small", "", `and ${whole.format(parkedKeys - parked.length)} more`)));
+  return make("ul", "parked", ...items);
+}
+
+function jobCell(group, now) {
   const { oldest, overdue } = group, cell = make("td", "job");
   // The job that hangs need not be the oldest: an older one may wait for a member.
   for (const job of overdue && overdue.contentId !== oldest?.contentId ? [oldest, overdue] : [oldest]) {
@@ -26,6 +39,7 @@ function jobCell(group) {
     const link = topicLink(group.topic, group.topicId, `${span(job.ageMs / 1000)} old`, job.cursor);
     cell.append(make("div", "", link, make("small", "", whereabouts(job, group))));
   }
+  if (group.parkedKeys) cell.append(parkedList(group, now));
   if (!cell.children.length) cell.append("–");
   return cell;
 }
@@ -36,25 +50,26 @@ function deadLetterCell(group) {
   const link = topicLink(group.deadLetters, group.deadLettersId, bound + whole.format(open));
   link.setAttribute("aria-label", `${bound}${counted(open, "open dead letter")} of ${group.group}`);
   const cell = make("td", open ? "n warn" : "n", link);
-  if (open < all) cell.append(make("small", "", `${whole.format(all - open)} retried or expired`));
+  if (open < all) cell.append(make("small", "", `${whole.format(all - open)} retried, skipped or expired`));
   return cell;
 }
 
-function groupRow(group) {
+function groupRow(group, now) {
   const [text, state] = condition(group), pill = make("span", "pill", text);
   pill.dataset.state = state;
   const name = make("th", "name", make("b", "", group.group), make("small", "", topicLink(group.topic, group.topicId)));
   name.scope = "row";
   const members = numberCell(group.members + group.peerMembers);
-  return make("tr", "", name, make("td", "", pill), numberCell(group.lag), jobCell(group), deadLetterCell(group), members, numberCell(group.redelivered), numberCell(group.expired, group.expired));
+  return make("tr", "", name, make("td", "", pill), numberCell(group.lag), jobCell(group, now), deadLetterCell(group), members, numberCell(group.redelivered), numberCell(group.expired, group.expired));
 }
 
-export function showGroups({ groups, groupsTotal }) {
+export function showGroups({ groups, groupsTotal, ms }) {
   // Not by lag, or the rows would move under the pointer every second.
   const isBad = (group) => Number(condition(group)[1] === "bad");
   groups.sort((a, b) => isBad(b) - isBad(a) || a.topic.localeCompare(b.topic) || a.group.localeCompare(b.group));
-  update(at("group-rows"), groups.map(groupRow));
+  update(at("group-rows"), groups.map((group) => groupRow(group, ms)));
   at("group-table").hidden = !groups.length;
   const some = groupsTotal > groups.length ? ` These are the ${groups.length} of ${whole.format(groupsTotal)} groups that are furthest behind.` : "";
-  say("groups-note", groups.length ? "Lag is the number of stored jobs that are not finished." + some : "None yet. A group appears when its first worker joins.");
+  const parks = groups.some(({ parkedKeys }) => parkedKeys) ? " The jobs of a parked key wait until its dead letter is retried or skipped." : "";
+  say("groups-note", groups.length ? "Lag is the number of stored jobs that are not finished." + some + parks : "None yet. A group appears when its first worker joins.");
 }

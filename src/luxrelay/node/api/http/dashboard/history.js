@@ -32,7 +32,7 @@ const entriesOf = ({ messages }) => messages.flatMap((message) => message.record
 /** A page holds what is below its cursor, so this is the cursor of the page that begins with a message. */
 const above = (cursor) => (BigInt("0x" + cursor) + 1n).toString(16).padStart(cursor.length, "0");
 
-/** Marks the dead letters that `luxrelay group retry` has put back. */
+/** Marks the dead letters that `luxrelay group retry` has put back, or `skip` has given up. */
 async function markRetried(signal) {
   const labels = at("history").querySelectorAll(".letter");
   if (!labels.length || !opened.topic) return;
@@ -41,7 +41,7 @@ async function markRetried(signal) {
     const { lane, seq, timestamp } = label.dataset;
     const isRetried = retried.some(({ namespaceId, first, last, newestMs }) => namespaceId === lane && first <= seq && seq <= last && timestamp <= newestMs);
     label.classList.toggle("retried", isRetried);
-    label.firstElementChild.textContent = isRetried ? "Retried. " : "";
+    label.firstElementChild.textContent = isRetried ? "Retried or skipped. " : "";
   }
 }
 

@@ -219,7 +219,8 @@ def groups_state(
 
     def urgency(group: GroupStatus) -> tuple[bool, bool, int]:
         age_ms = group.oldest.age_ms if group.oldest else 0
-        return not is_visitor(group.owner), bool(group.overdue or group.blocked), age_ms
+        is_stuck = bool(group.overdue or group.blocked or group.parked_keys)
+        return not is_visitor(group.owner), is_stuck, age_ms
 
     shown = heapq.nlargest(GROUPS_MAX, statuses, key=urgency)
     topics = {each.dead_letters for each in shown if each.totals.dead_lettered} - {""}
