@@ -71,9 +71,7 @@ class Changes(Messages):
         """The relay returns with a retention that has run out meanwhile."""
         away, other = run.rng.sample(run.cluster.relays, 2)
         topic = self._create(away)
-        run.note("kill", relay=away.name)
-        away.end()
-        self._lengthen(topic, other)
+        self._lengthen(topic, other, killed=away)
         self._admit(other)
         time.sleep(_SHORT_MS / 1000)
         bring_back(run, away)
@@ -137,12 +135,15 @@ class Changes(Messages):
         self._topics.append(topic := _Topic(subject, _SHORT_MS, []))
         return topic
 
-    def _lengthen(self, topic: _Topic, relay: Relay) -> None:
+    def _lengthen(self, topic: _Topic, relay: Relay, killed: Relay | None = None) -> None:
         """Publish under the short retention, and keep what was still due when it was lengthened."""
         payloads, began = [self.run.rng.randbytes(16) for _ in range(3)], time.monotonic()
         with self._client(relay) as client:
             for each in payloads:
                 client.publish(topic.name.replace("*", "a"), each)
+        if killed is not None:
+            self.run.note("kill", relay=killed.name)
+            killed.end()
         topic.ttl_ms = self.run.rng.randint(1, 30) * _DAY_MS
         self._confirm(relay, "topic", "set", topic.name, "--retention", f"{topic.ttl_ms}ms")
         if 1000 * (time.monotonic() - began) < _SHORT_MS:

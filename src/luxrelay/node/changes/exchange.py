@@ -57,6 +57,7 @@ class ChangeExchange:
         self._book = book
         self.peers = {PeerId(each): PeerChanges() for each in listed}
         self._seen = book.state, 0.0
+        self.revision = 0
         self.changed: Observers[()] = Observers()
 
     @property
@@ -100,6 +101,7 @@ class ChangeExchange:
             known.is_read = False
         known.is_read = True
         if before != (known.is_read, known.has, known.waiting):
+            self.revision += 1
             self.changed.notify()
 
     async def _read_some(

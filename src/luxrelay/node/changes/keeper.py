@@ -1,9 +1,10 @@
 """`ChangeKeeper`: decides which changes are in force, and gives the relay their topics.
 
 A change comes into force at once, unless it would keep less of a topic that has messages here.
-Each relay judges that for itself. Such a change waits until every peer has it and has shown its
-own changes, among which may be one that keeps more. It also needs an erase key's signature, unless
-it is in force at every peer: then it was made while the topic was empty. Later changes pass it.
+Each relay judges that for itself. Such a change waits until every peer has it and has shown its own
+changes, among which may be one that keeps more. It also needs an erase key's signature, unless it
+is in force at every peer, two at least: then it was made while the topic was empty. Later changes
+pass it.
 """
 
 import logging
@@ -103,13 +104,19 @@ class ChangeKeeper:
     async def keep(self) -> None:
         """Apply changes until cancelled."""
         while True:
+            revision = self.exchange.revision
             if self.book.state.saved.waiting:
                 await trio.to_thread.run_sync(self.settle)
-            while self._store.is_moving and await trio.to_thread.run_sync(self._move_some):
-                if not self._judged.issuperset(self.book.state.saved.waiting):
+            while self._store.is_moving and self._is_idle(revision):
+                began = trio.current_time()
+                if not await trio.to_thread.run_sync(self._move_some):
                     break
-                await trio.sleep(_LOOK_S)  # clients get the store between two steps
+                await trio.sleep(trio.current_time() - began)  # half of the time is the clients'
             await self._due.wait(_AGAIN_S)
+
+    def _is_idle(self, revision: int) -> bool:
+        """Return whether nothing has happened that could put a change in force."""
+        return self._has_judged_all() and revision == self.exchange.revision
 
     def _move_some(self) -> bool:
         try:
@@ -126,8 +133,10 @@ class ChangeKeeper:
                     await trio.sleep(_LOOK_S)
 
     def _has_heard(self, peer: PeerId) -> bool:
-        is_read = self.exchange.peers[peer].is_read
-        return is_read and self._judged.issuperset(self.book.state.saved.waiting)
+        return self.exchange.peers[peer].is_read and self._has_judged_all()
+
+    def _has_judged_all(self) -> bool:
+        return self._judged.issuperset(self.book.state.saved.waiting)
 
     def may_delete_expired(self) -> bool:
         """Return False while expired messages may yet get a longer life; it does not block."""
@@ -180,7 +189,7 @@ class ChangeKeeper:
     def _is_settled(self, change: Change, peers: Mapping[PeerId, PeerChanges]) -> bool:
         if lacking(peers, change):
             return False
-        is_in_force = bool(peers) and all(change.digest not in x.waiting for x in peers.values())
+        is_in_force = len(peers) > 1 and all(change.digest not in x.waiting for x in peers.values())
         return change.key in self._file.erase_keys or is_in_force
 
     def _stored(self) -> StoredTopics:
@@ -238,7 +247,9 @@ class ChangeKeeper:
     def _apply(self, config: NodeConfig) -> None:
         """In this order a topic is never carried without its policy and its retention."""
         parts = self.parts
-        is_longer = self._store.take(store_config_of(config))
+        bounds = store_config_of(config)
+        # The store pauses for a time that grows with its lanes, so not for a mere policy.
+        is_longer = bounds != store_config_of(parts.topics.config) and self._store.take(bounds)
         parts.policies.retain(config)
         parts.topics.replace(config)
         parts.hosted.configure(*configured_of(config))
