@@ -136,6 +136,22 @@ def test_a_record_from_the_future_waits_and_is_reported(shop):
     assert (shop.values(), shop.warnings()) == ({"S1": b"later"}, "")
 
 
+def test_a_value_returns_when_the_policy_turns_out_to_refuse_what_has_replaced_it(shop):
+    shop.put({"S1": b"admitted"})
+    shop.put({"S1": b"refused", "S2": b"refused"})
+    cursor = read_feed(shop.table(), b"", all_senders=False).cursor
+    rules = shop.store.tables.rules
+
+    strict = replace(rules, admits=lambda _, header: header.seq == 1, policies=lambda _: "2")
+    shop.store.tables.follow(strict)
+    assert shop.values() == {"S1": b"admitted"}
+    assert read_feed(shop.table(), cursor, all_senders=False).restart
+
+    shop.expire()
+    shop.store.tables.follow(replace(rules, policies=lambda _: "the owner has listed it"))
+    assert shop.values() == {"S1": b"refused", "S2": b"refused"}
+
+
 def test_a_crash_between_the_log_and_the_table_loses_nothing(shop, monkeypatch):
     shop.put({"S1": b"old"})
     assert shop.values()
