@@ -60,7 +60,7 @@ class AdminServicer(RelayAdminServicer):
     ) -> pb.ListFollowedResponse:
         """Return the hosted namespaces."""
         with self._call("ListFollowed", context):
-            carry, followed_max, entries, _ = self._loop.call(self._admin.namespaces)
+            carry, followed_max, entries = self._loop.call(self._admin.namespaces)[:3]
             return pb.ListFollowedResponse(
                 carry=carry, followed_max=followed_max, namespaces=map(_hosted_frame, entries)
             )
