@@ -6,6 +6,8 @@ copy, and leaves out a client's start and what the relays use while idle. The tr
 each shape, since the machine's speed changes within minutes. The shapes in TypeScript are
 left out until ``make npm`` has built that client.
 
+The release has no keys, so it runs `group-by-key` in no order.
+
 Prints one JSON line a result; its ratio is this tree's time over the release's.
 Usage: ``python -m bench.client.records [SHAPE ...] [--rounds 3] [--scale 1]``
 """
@@ -72,6 +74,7 @@ SHAPES = {
     "group": Shape(100_000, taker="work"),
     "group-async": Shape(50_000, "async", taker="work"),
     "group-id": Shape(100_000, "id", taker="work", release_part=20),
+    "group-by-key": Shape(100_000, "key", taker="work"),
     "100-topics": Shape(100_000, topics=100),
     "2000-topics": Shape(100_000, topics=2000, release_part=10),
     "typescript": Shape(400_000, taker="read", is_typescript=True),

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from itertools import count, cycle, islice
 from types import SimpleNamespace
 
-from luxrelay import AsyncClient, Client
+from luxrelay import AsyncClient, Client, Group
 
 DISTINCT_BYTES = 4_000_000
 """More than a compressor looks back."""
@@ -88,6 +88,9 @@ def send_all(
     if job.options == "key-and-id" and job.has_keys:
         for number, topic, payload in records:
             client.send(topic, payload, key=f"c{number % 9973}", id=f"order-{number}")
+    elif job.options == "key" and job.has_keys:
+        for number, topic, payload in records:
+            client.send(topic, payload, key=f"c{number % 9973}")
     elif job.options in {"id", "key-and-id"}:
         for number, topic, payload in records:
             client.send(topic, payload, id=f"order-{number}")
@@ -142,6 +145,7 @@ def work(job: SimpleNamespace) -> None:
     numbers = count()
     stop = threading.Event()
     topic = f"{job.topic}/0"
+    group = Group("workers", ordered="key" if job.options == "key" and job.has_keys else None)
 
     def handle(_job: object) -> None:
         if next(numbers) == job.records:
@@ -153,13 +157,13 @@ def work(job: SimpleNamespace) -> None:
     async def work_async() -> None:
         async with AsyncClient(job.relays, job.token) as client:
             with measured():
-                await client.work(topic, handle_async, group="workers", stop=stop)
+                await client.work(topic, handle_async, group=group, stop=stop)
 
     if job.options == "async":
         asyncio.run(work_async())
         return
     with Client(job.relays, job.token) as client, measured():
-        client.work(topic, handle, group="workers", stop=stop)
+        client.work(topic, handle, group=group, stop=stop)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ def test_a_worker_that_is_passed_on_gets_each_record(relays, eventually, coordin
         stack.enter_context(idle)
         peer_id = relays.at(coordinator).gossip[0].rpartition("/")[2]
         eventually(lambda: relays.groups(other)[0]["coordinator"] == peer_id)
-        relays.submit_pack(range(5))
-        assert relays.numbers(other, 5) == [0, 1, 2, 3, 4]
+        relays.submit_pack(range(600))  # enough for runs, and for the widest window
+        assert relays.numbers(other, 600) == list(range(600))
         assert relays.groups(other)[0]["coordinator"] == peer_id
     eventually(lambda: relays.lags(coordinator) == {GROUP: 0})

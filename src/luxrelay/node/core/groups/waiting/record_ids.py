@@ -33,7 +33,8 @@ def record_ids_of(message: StoredMessage, *, per_sender: bool) -> PackIds | None
     texts = {
         index: text
         for index, (_, cell) in rows_by_index(header, message.blob, message.excerpt).items()
-        if cell and (text := usual[0] if (usual := id_and_key(cell)) else decode_fields(cell).id)
+        if cell[1:2].strip(b"\0")  # it may have an id, which follows its first byte
+        and (text := usual[0] if (usual := id_and_key(cell)) else decode_fields(cell).id)
     }
     keys = dict(zip(texts, id_keys(texts.values(), header, per_sender=per_sender), strict=True))
     return PackIds(keys, min(header.timestamp, TIME_MS_MAX)) if keys else None
