@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from luxrelay.base.parsing.wire import from_hex, to_hex
-from luxrelay.bus import VerdictKind, topic_namespace
+from luxrelay.bus import NamespaceId, VerdictKind, topic_namespace
 from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.gossip import PeerId
 from luxrelay.node.api.http.dashboard.letters import OpenLetters
@@ -189,7 +189,7 @@ def stored_state(
 
 
 def _bounds(names: TopicDirectory, topic_id: str) -> dict[str, int]:
-    if not (name := names.name_of(from_hex(topic_id))):
+    if not (name := names.name_of(NamespaceId(from_hex(topic_id)))):
         return {}
     topic = names.with_bounds(TopicInfo(name))
     return {"ttlMs": topic.ttl_ms, "quotaBytes": topic.quota_bytes, "usedBytes": topic.used_bytes}
