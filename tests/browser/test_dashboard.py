@@ -680,10 +680,12 @@ def test_a_parked_key_is_named_until_its_letter_is_skipped(node: Any, browser: B
     runtime, token = node.start(), token_of(node, "read", "publish")
     with Client(runtime.gateway, token) as client:
         for text in "loaded", "delivered":
-            client.publish(ORDERS, text, key="<b>S17")
+            client.publish(ORDERS, text, key="<b>crate")
         client.subscribe(ORDERS, group=Group("billing", ordered="key")).receive(60).reject("bad")
     browser.open(f"http://{runtime.gateway}/", dark=False)
-    browser.until(f"{texts('#group-rows :is(.pill, .parked a)')}.join() === '1 parked key,<b>S17'")
+    browser.until(
+        f"{texts('#group-rows :is(.pill, .parked a)')}.join() === '1 parked key,<b>crate'"
+    )
     pictures(browser, "parked")
     click(browser, ".parked a")
     browser.until(says("history", "loaded"))
@@ -693,7 +695,7 @@ def test_a_parked_key_is_named_until_its_letter_is_skipped(node: Any, browser: B
     done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
 
     assert done.returncode == 0, done.stderr
-    browser.until(f"{says('group-rows', 'No members')} && !{says('group-rows', 'S17')}")
+    browser.until(f"{says('group-rows', 'No members')} && !{says('group-rows', 'crate')}")
     assert browser.errors == []
 
 
