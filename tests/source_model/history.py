@@ -20,6 +20,8 @@ from unittest.mock import patch
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.errors import LuxRelayError
+from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
+from luxrelay.spark.source.relays import resting
 
 from . import seams
 from .law import Law
@@ -148,6 +150,8 @@ def run(kind, seed, *, features=(), verbose=False):
         history.has = {*features} or history.has
         if history.kind == "liar":  # it names no cluster, so the source cannot tell them apart
             history.has.discard("clusters")
+        if "resting" in history.has:  # as if the stream had very many lanes
+            stack.enter_context(patch.object(resting, "AWAKE_MAX", 0))
         try:
             history.play()
         except Violation as violation:
@@ -171,6 +175,8 @@ class History:
         self.has |= {*rng.choice(_TOGETHER).split()} & {*FEATURES[self.kind]}
         if self.kind == "faulty":
             self.has.add(rng.choice(["stops", "stops", "slow_tasks"]))
+        self.has |= {"packs"} if seed % 2 else set()
+        self.has |= {"resting"} if seed % 4 > 1 else set()
         self.ttl_ms = rng.choice([40_000, 4 * MINUTE_MS, 4 * MINUTE_MS, 10 * MINUTE_MS])
         self.token_file = folder / "token"
         self.token_file.write_text("token")
@@ -364,7 +370,7 @@ class History:
         self._is_calm = was_calm
         is_sound = not any(x.lies or x.is_impaired for x in self.job.relays)
         if is_sound and not self.world.last_event_ms and self.query.committed != before:
-            self.law.check_size(self.query.committed, self.query.status, self.lanes)
+            self.law.check_size(unpacked(self.query.committed), self.query.status, self.lanes)
 
     def stop(self):
         if self.query.reader:
@@ -426,7 +432,7 @@ class History:
         if any(re.match("horizon:[^*]", key) for key in self.query.committed):
             return  # that release would have kept this topic's lanes for longer
         lanes = (lane for lane in self.lanes if lane.topic in self.job.topics)
-        if release < "0.3" and any(x.id.hex() not in self.query.committed for x in lanes):
+        if release < "0.3" and any(x.id.hex() not in unpacked(self.query.committed) for x in lanes):
             return  # that release kept every lane
         self.stop()
         self.tell(f"the checkpoint is one of {release}")
@@ -443,7 +449,7 @@ class History:
         known = {x.sender for x in self.lanes if x.topic == topic}
         known -= {x.sender for x in self.lanes if x.cluster == cluster}
         sender = max(known) if known and self.chance("clusters", 0.8) else len(self.lanes) + 1
-        self.lanes.append(Lane(topic, sender, skew_ms, cluster))
+        self.lanes.append(Lane(topic, sender, skew_ms, cluster, "packs" in self.has))
         return self.lanes[-1]
 
     def _carriers(self, topic, relays):
@@ -465,6 +471,9 @@ class History:
         else:
             return
         self.send(lane, rng.choice([1, 1, 2, 4, 8]))
+        # A topic's newest lane never rests, so such a history needs more of them.
+        if self.chance("resting", 0.7) and (origins := self._origins(topic)):
+            self.send(self._new_lane(topic, origins), 1)
 
     def _origins(self, topic):
         """Return the relays at which a sender may publish."""
@@ -709,7 +718,9 @@ class History:
             return True
         except Exception as error:  # noqa: BLE001  the law judges it
             self.tell(f"the query fails: {self._shown(error)}")
-            if "startingOffsets names" in str(error) and query.committed is None:
+            # A sequence that nobody has sent is refused in other words while a liar is away.
+            is_unsent = self.job.ahead and "can be read serves sequence" in str(error)
+            if ("startingOffsets names" in str(error) or is_unsent) and query.committed is None:
                 self.law.check_refused_start(self.job)
                 self.job, query.reader = self.job.from_earliest, None
                 return True
@@ -751,9 +762,10 @@ class History:
         away = {x.address: x.fault for x in self.job.relays if away.get(x.address) == x.fault}
         if has_batch := query.logged is not None:
             if self._verbose:
-                self.tell(f"    end: {self._shown(json.dumps(query.logged))}")
+                self.tell(f"    end: {self._shown(json.dumps(unpacked(query.logged)))}")
             rows = query.run()
             self._tell_batch(rows, is_new=is_new)
+            law.seen["resting"] += any(key.startswith("lanes:") for key in query.committed)
             law.committed(self._planned_with, rows, query.status)
         if away and not (has_batch or self._available_now):
             law.check_away(query.status, away)
@@ -764,7 +776,7 @@ class History:
         whole = [self.law.by_id.get(row["content_id"]) for row in rows if row["payload"]]
         names = ("lost", "missing", "missed", "disputed_losses")
         shown = [f"{x}={getattr(status, x)}" for x in names if getattr(status, x, None)]
-        delivered = listed(filter(None, whole)) + " null" * (len(rows) - len(whole))
+        delivered = listed({*whole} - {None}) + " null" * (len(rows) - len(whole))
         line = self._shown(" ".join(["batch" if is_new else "replay", f"[{delivered}]", *shown]))
         if self._verbose or not self.world.story[-1].endswith(line):
             self.tell(line)

@@ -16,7 +16,7 @@ micro-batch is not due, and an added relay counts only for what is still within 
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
    own topic's retention and margin.
 
-The exceptions, each for something that the source cannot know:
+The exceptions, each for something that the source cannot know; a run counts how often most apply:
 
 - A wiped store's unseen messages leave no trace.
 - With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none,
@@ -115,7 +115,7 @@ class Law:
         self._wiped_ms, self._is_in_batch = 0, False
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
-        self._last_lax_rows, self._may_miss = [], False
+        self._last_lax_rows, self._may_miss = [], set()
         self._gone_before = []
         """What was erased or had lost its payload when its topic was selected."""
         self._owing = set()
@@ -127,12 +127,18 @@ class Law:
         self.seen = Counter()
         """What has happened, so that a test can tell that the histories are not trivial."""
 
+    def _excuses(self, exceptions):
+        """Return whether one of some exceptions applies, and count the first that does."""
+        if name := next((name for name, applies in exceptions.items() if applies), None):
+            self.seen[f"excused: {name}"] += 1
+        return name is not None
+
     # What happens.
 
     def signed(self, message):
         concerns = message.topic in self._selected_until and self._is_after_start(message)
         self.records[message] = Record(concerns_query=concerns)
-        self.by_id[message.content_id] = message
+        self.by_id |= dict.fromkeys([message.content_id, *message.records], message)
 
     def stored(self, message, relay, *, bare):
         record = self.records[message]
@@ -156,6 +162,7 @@ class Law:
         if is_new and job != self._first_job:
             self._selected_until = {}
         for record in self._dropped_by_tasks:
+            self._excuses({"a loss in the last batch of a lax run": record.due_from})
             record.due_from.clear()
         self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
@@ -182,7 +189,8 @@ class Law:
         return len(self.holders(message, self.job)) == len(self.job.relays)
 
     def has_planned_again(self):
-        self._may_miss |= any(not self.holders(x, self.job) for x in self._last_lax_rows)
+        if any(not self.holders(x, self.job) for x in self._last_lax_rows):
+            self._may_miss.add("rows that go after their lax task")
         self._dropped_by_tasks, self._last_lax_rows = [], []
 
     def planned(self):
@@ -190,7 +198,8 @@ class Law:
             raise Violation("silent loss", "it goes on without a topic that its only relay denies")
         self._is_in_batch, self._planned_ms = True, self._world.now_ms
         has_new_relay = self._saved_job and not {*self.job.relays} <= {*self._saved_job.relays}
-        self._may_miss |= bool(self._gone_before and (self.was_impaired or has_new_relay))
+        if self._gone_before and (self.was_impaired or has_new_relay):
+            self._may_miss.add("an undated deletion")
         if self._saved_job and not self.job.strict:
             self._note_other_cluster()
         self._saved_job = self.job
@@ -217,8 +226,12 @@ class Law:
         for message in messages:
             record = self.records[message]
             record.delivered += 1
-            is_repeat = record.delivered > 1 and not record.is_renumbered
-            if is_repeat and not self._is_forgotten(message, job):
+            if record.delivered > 1 and not self._excuses(
+                {
+                    "another numbering": record.is_renumbered,
+                    "a repeat of a forgotten lane": self._is_forgotten(message, job),
+                }
+            ):
                 raise Violation("repeat", f"{message} is delivered again")
             is_early = message.header.timestamp < self._first_job.starting_ms
             if is_early or message.topic not in self._selected_until:
@@ -299,9 +312,7 @@ class Law:
             raise Violation("needless failure", "it fails for a loss with failOnDataLoss=false")
         if "the checkpoint is of other" in str(error) and self._is_other_source():
             self.seen["failures for other options"] += 1
-        elif self.job.strict and (
-            gone or (is_loss and (self._may_not_know() or self._looks_lost()))
-        ):
+        elif self.job.strict and (gone or (is_loss and self._may_be_loss())):
             self.seen["failures for a loss"] += 1
             for record in gone:
                 record.accepted = True
@@ -343,7 +354,7 @@ class Law:
     def check_failed_continuation(self, error, job):
         """Check that a batch read from the query's offset has a reason to fail."""
         is_gone = any(record.concerns_query for _, record in self.gone())
-        may_have_lost = job.strict and (is_gone or self._may_not_know() or self._looks_lost())
+        may_have_lost = job.strict and (is_gone or self._may_be_loss())
         by_liar = self.is_uncontradicted(error, job) or self._waits_for_liar(error)
         is_outage = self.was_impaired and error.code != "archive.data_loss"
         if not (may_have_lost or by_liar or is_outage or self.is_denial(error, job)):
@@ -493,6 +504,14 @@ class Law:
             for record in self.records.values()
         )
 
+    def _may_be_loss(self):
+        return self._excuses(
+            {
+                "a failure beside a relay that has forgotten": self._may_not_know(),
+                "a header that has gone unseen": self._looks_lost(),
+            }
+        )
+
     def _looks_lost(self):
         """Return whether a header has gone before the query could see that it had no payload."""
         return any(
@@ -520,13 +539,20 @@ class Law:
         return any(relay.setting.lying for relay in self._ever_listed)
 
     def _messages_of(self, rows):
+        """Yield each message as often as the rows have all of its records."""
+        times = Counter(row["content_id"] for row in rows if row["payload"] is not None)
         for row in rows:
-            message = self.by_id.get(row["content_id"])
+            message = self.by_id.get(own_id := row["content_id"])
             if message is None and self._has_liar() and not self.job.names_topics:
                 continue  # a liar is a sender too, and a read of all topics includes its own
-            if message is None or row["payload"] not in {None, message.payload}:
+            if message is None or row["payload"] not in {None, message.records.get(own_id)}:
                 raise Violation("foreign row", f"nobody has sent {row['payload']}")
-            if row["payload"] is not None:
+            if row["payload"] is None:
+                continue
+            if any(times[each] != times[own_id] for each in message.records):
+                raise Violation("split pack", f"only some records of {message} are delivered")
+            if own_id == min(message.records):
+                self.seen["packs"] += len(message.records) > 1
                 yield message
 
     # The checks.
@@ -628,7 +654,12 @@ class Law:
         was_gone = any(x.gone_ms and (x.concerns_query or is_timed) for x in self.records.values())
         if not (unread or was_gone or self._wiped_ms or self._has_liar()):
             self.seen["healthy"] += 1
-            may_miss = self._may_miss or self._has_older_part() or self._may_not_know()
+            causes = {
+                "missed beside a relay that cannot say": self._may_not_know()
+                or self._has_older_part(),
+                **dict.fromkeys(sorted(self._may_miss), True),
+            }
+            may_miss = self._missed and self._excuses(causes)
             alarms = {
                 "lost": status.lost,
                 "missing": status.missing,
@@ -660,8 +691,11 @@ class Law:
             )
             if not is_missed:
                 uncounted.append(message)
-            may_be_quiet = record.is_contradicted or (is_missed and self._has_older_part())
-            if not (record.accepted or may_be_quiet):
+            may_be_quiet = {
+                "a loss that a relay contradicts": record.is_contradicted,
+                "a loss beside an older part": is_missed and self._has_older_part(),
+            }
+            if not (record.accepted or self._excuses(may_be_quiet)):
                 quiet.append(message)
         # A liar can date the start of a deleted range back, but not its end.
         least = len({message.lane for message in uncounted} if self._has_liar() else uncounted)
@@ -675,14 +709,21 @@ class Law:
         """Check that `lost` is no more than the sequences that were not delivered."""
         if self._wiped_ms or self._has_liar():
             return
-        most = 0
+        exact = returned = older = 0
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
-            is_timed = bool(self._first_job.starting_ms)
             read = list(accumulate((x.delivered for x in records), max))
             seen = [x for x, y in zip(records, read, strict=True) if y or x.concerns_query]
-            seen = records if is_timed else seen
             unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
-            most += unread and unread + self._returns(lane) * len(records)
-        if self.lost > most:
-            raise Violation("false alarm", f"lost is {self.lost}, of {most} unread sequences")
+            exact += unread
+            if self._first_job.starting_ms:
+                earlier = sum(not x.delivered or x.gone_ms > 0 for x in records) - unread
+                older += earlier
+                unread += earlier
+            returned += unread and self._returns(lane) * len(records)
+        bounds = {
+            "the count of a lane that has returned": self.lost <= exact + returned,
+            "the count of messages before startingTimestamp": self.lost <= exact + returned + older,
+        }
+        if self.lost > exact and not self._excuses(bounds):
+            raise Violation("false alarm", f"lost is {self.lost}, of {exact} unread sequences")

@@ -11,6 +11,7 @@ from lying_sync_port import LIES, STALLS, Call, LyingSyncPort
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.model.resolution import Resolution
+from luxrelay.bus.records.announcement import GRPC_METADATA
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.api.grpc.topic_interceptor import _CHECKS
@@ -221,7 +222,7 @@ class Relay:
             _keep_base_fields(request)
         if self.setting.gateway and (instead := self._check_token(name, request, metadata)):
             return instead
-        found = getattr(self._server.servicer, name)(request, _Context())
+        found = getattr(self._server.servicer, name)(request, _Context(metadata))
         frames = [*found] if _METHODS[name].server_streaming else [found]
         return [_keep_base_fields(x) for x in _decoded(name, frames)] if is_basic else frames
 
@@ -251,7 +252,7 @@ class Relay:
 
     def ask(self, name, request):
         """Return the true answers, for a lie."""
-        return _decoded(name, self._serve(name, request, {}))
+        return _decoded(name, self._serve(name, request, dict([GRPC_METADATA])))
 
     last_row = LyingSyncPort.last_row
 
@@ -300,6 +301,12 @@ class _Queries(Queries):
 class _Context:
     """What the servicer asks of gRPC."""
 
+    def __init__(self, metadata=()):
+        self._metadata = dict(metadata)
+
+    def invocation_metadata(self):
+        return self._metadata.items()
+
     def abort(self, code, text):
         raise CallFault(code, text)
 
@@ -318,7 +325,7 @@ class _Context:
     def cancel(self, *_):
         return ()
 
-    invocation_metadata = set_trailing_metadata = cancel
+    set_trailing_metadata = cancel
 
 
 def _decoded(name, frames):

@@ -10,6 +10,7 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 from luxrelay.archive import stream_status
 from luxrelay.errors import LuxRelayError
 from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
 
 _ATTEMPTS = 2
 _KINDS_OF_KEYS = {
@@ -93,7 +94,7 @@ class Query:
     def rewrite_as(self, release):
         """Leave only those keys in the checkpoint that a release wrote."""
         kinds = {x for each, new in _KINDS_OF_KEYS.items() if each <= release for x in new.split()}
-        offset = dict(self.committed)
+        offset = dict(unpacked(self.committed))
         if of_topics := [offset.pop(key) for key in [*offset] if key.startswith("horizon:")]:
             offset.setdefault("horizon", min(of_topics))
         self.committed = {

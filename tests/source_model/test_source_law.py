@@ -46,7 +46,7 @@ def test_each_message_is_read_once_or_reported_as_lost(first):
 
     assert ran.returncode == 0, ran.stdout + ran.stderr
     seen = literal_eval(ran.stdout.splitlines()[-1].removeprefix("seen: "))
-    assert seen.keys() >= {"rows", "healthy", "losses", "failures for a loss"}
+    assert seen.keys() >= {"rows", "packs", "resting", "healthy", "losses", "failures for a loss"}
 
 
 def test_the_law_holds_in_the_written_histories():

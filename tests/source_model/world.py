@@ -13,6 +13,8 @@ from luxrelay.bus import (
     sha3_commitment,
     topic_namespace,
 )
+from luxrelay.bus.records.excerpt import sign_pack
+from luxrelay.bus.records.pack import new_pack, record_id
 
 START_MS = 1_800_000_000_000
 _CALLS_MAX = 5_000
@@ -35,6 +37,8 @@ class Lane:
     sender: int
     skew_ms: int = 0
     cluster: int = 0
+    packs: bool = False
+    """Two of its three messages are compressed packs of format 2."""
     size: int = 0
     last_seq: int = 0
     messages: list = field(default_factory=list)
@@ -50,6 +54,12 @@ class Lane:
         """Return its next message."""
         self.last_seq += 1
         payload = f"{self} {self.last_seq} at {now_ms}".encode().ljust(self.size)
+        records = [payload]
+        if self.packs and self.last_seq % 3 and not self.size:
+            records = [payload * (5 + index) for index in range(1 + self.last_seq % 3)]
+            place = {"namespace": self.id, "seq": self.last_seq, "timestamp": now_ms + self.skew_ms}
+            blob = new_pack((records, None), compress=True)
+            payload = sign_pack(blob, _key(self.sender), **place, seed=now_ms.to_bytes(32))
         header = MsgHeader(
             namespace_id=self.id,
             seq=self.last_seq,
@@ -59,7 +69,9 @@ class Lane:
             blob_len=len(payload),
         )
         header = _key(self.sender).sign_header(header)
-        message = Message(self, self.topic, header, header.content_id, payload, now_ms)
+        ids = (record_id(header.content_id, index) for index in range(len(records)))
+        by_id = dict(zip(ids if records[1:] else [header.content_id], records, strict=True))
+        message = Message(self, self.topic, header, header.content_id, payload, now_ms, by_id)
         self.messages.append(message)
         return message
 
@@ -72,6 +84,8 @@ class Message:
     content_id: bytes
     payload: bytes
     sent_ms: int
+    records: dict
+    """The payloads of its rows, by their ids."""
 
     def __repr__(self):
         return f"{self.lane}:{self.header.seq}"

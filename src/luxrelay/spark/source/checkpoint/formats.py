@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
 from luxrelay.spark.source.offsets import NAMESPACES_MAX, Offsets
 
 VERSION: Final = 2
@@ -84,7 +85,7 @@ def lasts_of(offset: Mapping[Any, Any]) -> Offsets:
             hint="upgrade LuxRelay, or restore the checkpoint from before its upgrade",
         )
     offsets: Offsets = {}
-    for key, seq in offset.items():
+    for key, seq in unpacked(offset).items():
         if isinstance(key, str) and isinstance(seq, int) and _KEY.fullmatch(key):
             continue
         name = key.removeprefix("0x").lower() if isinstance(key, str) else ""

@@ -41,6 +41,7 @@ other keys are there only when needed:
     lost                                sequences that expired unread, in total
 
 `status.py` has the keys that only describe the stream, and `start.py` those of a first offset.
+`packed_lanes.py` has a shorter form for many lanes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -50,6 +51,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.formats import VERSION, lasts_of, upgraded
+from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
 from luxrelay.spark.source.checkpoint.status import Status
 from luxrelay.spark.source.offsets import (
     Offsets,
@@ -168,6 +170,7 @@ class Position:
             ArchiveArgumentError: a key or a value is none of an offset.
 
         """
+        offset = unpacked(offset)
         lasts, restarts, missed = lasts_of(offset), {}, None
         offset = upgraded(offset)
         marks: dict[str, dict[str, int]] = {kind: {} for kind in _MARKS}

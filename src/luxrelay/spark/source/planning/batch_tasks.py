@@ -119,7 +119,10 @@ class _BatchPlanner:
         if options.ending is not None or period or options.deliver == "tasks":
             return tasks
         last = tasks.pop() if tasks else RelayPartition(())
-        ended = Position({**begin.lasts, **end}, from_ms=begin.from_ms, forks=options.forks)
+        lasts = {**begin.lasts, **end}
+        # A date tells a lane's numbering from one that another cluster begins later.
+        dates = {lane: date_ms for lane, date_ms in survey.dates.items() if lasts.get(lane)}
+        ended = Position(lasts, dates=dates, from_ms=begin.from_ms, forks=options.forks)
         return [*tasks, replace(last, planned_end=ended)]
 
     def rest(self, start: Position) -> list[RelayPartition]:
@@ -127,6 +130,7 @@ class _BatchPlanner:
         options, view = self._options, self._view
         view.outage.allow(options.outage_ms)
         survey = view.outlast(view.survey)
+        start = view.forks.applied(start, survey)
         ends = end_offsets(survey.reach, start.lasts).items()
         newer = {lane: last for lane, last in ends if last > start.lasts.get(lane, 0)}
         newer = {lane: last for lane, last in newer.items() if survey.reach[lane].held}

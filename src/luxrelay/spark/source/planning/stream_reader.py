@@ -5,6 +5,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -46,7 +47,9 @@ from luxrelay.spark.source.planning.stream_tasks import JudgedBatch, TaskPlanner
 from luxrelay.spark.source.planning.stream_view import StreamView
 from luxrelay.spark.source.relays.forks import NewForks
 from luxrelay.spark.source.relays.pacing import IdlePace
+from luxrelay.spark.source.relays.resting import LanesWoken, RestingLanes
 from luxrelay.spark.source.relays.survey import Survey
+from luxrelay.spark.source.relays.token_topics import relays_with_token
 from luxrelay.spark.source.tasks.columns import offered_columns
 from luxrelay.spark.source.tasks.partitions import (
     read_partition,
@@ -59,6 +62,7 @@ class _Proposed(NamedTuple):
 
     offset: Offsets
     position: Position
+    """Without the resting lanes."""
     batch: JudgedBatch | None = None
     """The batch that ends there, if this run has planned it."""
 
@@ -79,6 +83,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._options = options
         self._columns = offered_columns(options) if columns is None else columns
         self._execution = StreamExecution()
+        self._resting = RestingLanes()
         self._make_planners()
         self._corrections = Corrections(options.relays)
         self._initial: Offsets | None = None
@@ -90,7 +95,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _make_planners(self) -> None:
         options = self._options
-        self._view = view = StreamView(options, stream_reader(options), _now_ms, _monotonic)
+        view = StreamView(options, stream_reader(options), _now_ms, _monotonic, self._resting)
+        self._view = view
         self._ends, self._tasks = EndPlanner(options, view), TaskPlanner(options, view)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -137,7 +143,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             return newest.offset() | SavedStart().entries()
         if start != self._start.offset:
             self._start = _Proposed(dict(start), self._position(start))
-        end, batch = self._next_end(self._start, limit)
+            self._rest_lanes()
+        end, batch = self._with_woken_lanes(limit)
         self._execution = replace(self._execution, has_planned=True)
         saved: Offsets = {}
         if start == self._initial:
@@ -147,8 +154,48 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             saved = SavedStart(begin, tuple(excused)).entries()
         if end is None:
             return start
-        self._end = _Proposed(end.offset() | saved, end, batch)
+        self._end = _Proposed(end.offset() | self._resting.keys() | saved, end, batch)
         return dict(self._end.offset)
+
+    def _rest_lanes(self) -> None:
+        """Take the quiet lanes out of a new start, if it has many."""
+        options, execution, position = self._options, self._execution, self._start.position
+        survey = self._view.surveyor.last
+        # These look at the lanes that have been read, or plan by the heads of an earlier survey.
+        needs_all = options.forks or options.namespaces or options.deliver != "rows"
+        needs_all = (
+            needs_all or options.unique_ids != "false" or self._view.bound or execution.fixed
+        )
+        needs_all = needs_all or self._start.offset == self._initial  # `SavedStart` has all of it
+        if needs_all or self._corrections.of(self._start.offset):
+            return
+        if not self._resting.is_due(position):
+            return
+        if survey and survey.tell_horizons and not (survey.down or position.status.away):
+            # The next planning looks for what has gone from the last batch.
+            entries = execution.running.batch.step.entries if execution.running else ()
+            position = self._resting.rest(
+                options,
+                position,
+                survey.stated,
+                survey.topics,
+                {each.span.namespace for each in entries},
+                # Otherwise it would ask whether the token still allows each hidden topic.
+                shows_all_topics=bool(relays_with_token(options)) and not options.scope,
+            )
+            self._start = self._start._replace(position=position)
+
+    def _with_woken_lanes(
+        self, limit: ReadLimit | None
+    ) -> tuple[Position | None, JudgedBatch | None]:
+        """Return `_next_end`, which begins again each time that resting lanes wake."""
+        self._resting.wake(contest.slot.namespace for contest in self._view.contests)
+        while True:
+            if self._resting.has_woken:
+                position = self._resting.with_woken(self._start.position)
+                self._start = self._end = self._start._replace(position=position)
+            with suppress(LanesWoken):
+                return self._next_end(self._start, limit)
 
     def _plan_latest(self) -> Planning:
         return self._ends.latest(self._execution)
@@ -158,11 +205,19 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         for known in (self._start, self._end):
             if known.offset == offset:
                 return known.position
+        self._wake_all()
         with carried():
             position = Position.parse(offset)
             require_same_rows(self._options, position)
         self._view.warn_once("rows", warning_of_rows(self._options, position))
         return position
+
+    def _wake_all(self) -> None:
+        """Give up the positions that lack resting lanes, before one is used that has them all."""
+        if self._resting or self._resting.has_woken:
+            self._resting.wake()
+            self._resting.with_woken(Position())
+            self._start = self._end = _Proposed({}, Position())
 
     def _next_end(
         self, logged: _Proposed, limit: ReadLimit | None
@@ -315,6 +370,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def partitions(self, start: Offsets, end: Offsets) -> list[InputPartition]:
         """Return the tasks of a micro-batch; the same sequences each time it is planned."""
         self._execution = replace(self._execution, has_batch=True)
+        if (start, end) != (self._start.offset, self._end.offset):
+            self._wake_all()
         logged = self._position(end)
         batch = self._end.batch if end == self._end.offset else None
         # Spark names a checkpoint's newest offset by a batch from that offset to itself.
@@ -325,6 +382,9 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             before = logged if start == LATEST else self._position(start)
         if not self._tasks.has_tasks(before, logged, self._execution.first):
             return []
+        if batch is None and self._resting:  # judging it again takes a survey
+            self._wake_all()
+            return self.partitions(start, end)
         if batch is None:
             again = partial(self._again, before, end, logged, saved or SavedStart())
             batch = self._view.outlast(again)

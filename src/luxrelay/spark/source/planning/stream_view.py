@@ -34,6 +34,7 @@ from luxrelay.spark.source.relays.arrivals import ArrivalFinder
 from luxrelay.spark.source.relays.contests import Contests
 from luxrelay.spark.source.relays.forks import ForkFinder
 from luxrelay.spark.source.relays.owners import OwnerPolicies
+from luxrelay.spark.source.relays.resting import RestingLanes
 from luxrelay.spark.source.relays.standings import expected, standings_by_heads
 from luxrelay.spark.source.relays.survey import Survey, Surveyor
 
@@ -59,10 +60,11 @@ class StreamView:
         reader: ReadKind,
         now_ms: Callable[[], int],
         monotonic: Callable[[], float],
+        lanes: RestingLanes | None = None,
     ) -> None:
         self._reader = reader
         self._options, self.now_ms, self.monotonic = options, now_ms, monotonic
-        self.surveyor, self.contests = Surveyor(options), Contests(options)
+        self.surveyor, self.contests = Surveyor(options, lanes), Contests(options)
         self.owners, self.reporter = OwnerPolicies(options), Reporter(self.surveyor)
         self.bound = ResolvedBound(options) if options.wait_for_resolved else None
         self.forks = ForkFinder(self.surveyor, monotonic)

@@ -133,7 +133,7 @@ class ForkFinder:
                 lane = aliases[alias]
                 main = _longest(survey, lane)
                 if alias not in position.lasts and position.lasts.get(lane):
-                    after = probe.read_upto(own, main, _read_until_ms(position, lane))
+                    after = probe.read_upto(own, main, position, lane)
                 else:
                     after = probe.shared_upto(own, main) if main else 0
                 if self._options.deliver == "tasks":  # `ingest` merges what it reads again
@@ -340,12 +340,18 @@ class _Probe(ExitStack):
             has_older |= 0 < copy.head.earliest_seq < seq
         return has_older
 
-    def read_upto(self, own: _Copy, main: _Copy | None, until_ms: int) -> int:
-        """Return up to where a new alias has messages of the main lane, or ones dated by a time."""
+    def read_upto(self, own: _Copy, main: _Copy | None, position: Position, lane: str) -> int:
+        """Return up to where a new alias has messages of the main lane, or ones that were read."""
+        until_ms = _read_until_ms(position, lane)
         first, shared = own.head.earliest_seq, 0
         if main:
             seqs = range(first, min(own.head.latest_seq, main.head.latest_seq, MAX_I64 - 1) + 1)
             shared = bisect_left(seqs, True, key=lambda seq: self._differs_at(seq, own, main))
+        if main and (date_ms := position.dates.get(lane)):
+            # A message after the lane's date is unread, and no copy unless the main lane stores it.
+            later = self._first_since(own, date_ms + 1)[0]
+            if not 0 < main.head.earliest_seq <= later:
+                shared = min(shared, later - first)
         newer = self._first_since(own, until_ms + 1)[0] if until_ms else first
         unread = max(first + shared, newer)
         return unread - 1 if unread > first else 0

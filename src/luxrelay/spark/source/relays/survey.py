@@ -34,6 +34,7 @@ from luxrelay.spark.source.relays.agreement import (
 from luxrelay.spark.source.relays.asking import Faults, is_refusal, no_relay_answers
 from luxrelay.spark.source.relays.listing import Listing
 from luxrelay.spark.source.relays.proofs import Prover
+from luxrelay.spark.source.relays.resting import LanesWoken, RestingLanes
 from luxrelay.spark.source.relays.verifier import Verifier
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc.changed_heads_calls import HorizonFields
@@ -143,7 +144,8 @@ class Surveyor:
     A name is checked by its hash, so one relay's word selects a topic at all of them.
     """
 
-    def __init__(self, options: SourceOptions) -> None:
+    def __init__(self, options: SourceOptions, resting: RestingLanes | None = None) -> None:
+        self._resting = RestingLanes() if resting is None else resting
         self._reset(options)
 
     def use_forks(self, forks: Mapping[str, int]) -> None:
@@ -167,6 +169,9 @@ class Surveyor:
         """The horizon on which the relays that answered the last survey agree."""
         self._forget_names()
         self._kept: set[str] = set()
+        self._reviewed: object = None
+        self._unused: dict[str, LuxRelayError | None] = {}
+        """The outcomes of the refreshes of a survey that has raised `LanesWoken`."""
         self._lanes: AbstractSet[str] = frozenset()
 
     def _forget_names(self) -> None:
@@ -243,15 +248,19 @@ class Surveyor:
         Raises:
             SyncUnreachableError: no relay answers.
             ArchiveArgumentError: there are patterns, and no relay can know names.
+            LanesWoken: resting lanes have changed; the next survey has the same answers.
 
         """
         # Relays do not say which names they drop, so all are listed again when they have doubled.
         if self._names_max is not None and len(self._names) > self._names_max:
             self._forget_names()
         asked = {relay: self._listings[relay] for relay in relays or self.options.relays}
-        with ThreadPoolExecutor(max(1, min(SURVEY_THREADS, len(asked)))) as pool:
-            faults = list(pool.map(Listing.refresh, asked.values()))
-        self.faults = {x: fault for x, fault in zip(asked, faults, strict=True) if fault}
+        outcomes, self._unused = self._unused, {}
+        if outcomes.keys() != asked.keys():
+            with ThreadPoolExecutor(max(1, min(SURVEY_THREADS, len(asked)))) as pool:
+                outcomes = dict(zip(asked, pool.map(Listing.refresh, asked.values()), strict=True))
+        self.faults = {relay: fault for relay, fault in outcomes.items() if fault}
+        self._review_resting(outcomes)
         self._stated = {x: held for x, held in self._stated.items() if x not in self.faults}
         answering = {relay: each for relay, each in asked.items() if relay not in self.faults}
         if not answering:
@@ -280,10 +289,11 @@ class Surveyor:
         reported, own_ms = [*filter(None, horizons.values())], time.time_ns() // 1_000_000
         all_report = len(reported) == len(answering)
         versions = [(relay, each.version) for relay, each in answering.items()]
-        state = versions, len(self._names), all_report
+        state = versions, len(self._names), all_report, self._resting.version
         if self._last is None or self._last[0] != state:
             until_ms = max(own_ms, min((x.now_ms for x in reported), default=0)) + SKEW_MS
-            survey = self._joined({x: each.heads for x, each in answering.items()}, until_ms)
+            heads = self._resting.awake({x: each.heads for x, each in answering.items()})
+            survey = self._joined(heads, until_ms)
             # A relay that failed to back its heads is asked again, although they have not changed.
             whole = survey.heads.keys() == answering.keys()
             reporting = {x: y.version for x, y in answering.items() if y.reports_displaced}
@@ -293,6 +303,22 @@ class Surveyor:
         self.horizon = agreed_horizon(horizons, self.now_ms)
         self.horizons = {relay: each for relay, each in horizons.items() if each}
         return self._last[1]
+
+    def _review_resting(self, outcomes: dict[str, LuxRelayError | None]) -> None:
+        resting, listings = self._resting, self._listings
+        if self.faults or self.denied or len(outcomes) < len(listings):
+            resting.wake()
+        elif resting:
+            horizons = (each.horizon for each in listings.values() if each.horizon)
+            forgotten = {x.namespace_id: x.parent_id for y in horizons for x in y.last_forgotten}
+            state = [each.version for each in listings.values()], forgotten, resting.version
+            if state != self._reviewed:
+                resting.wake(forgotten)
+                resting.review({x: each.heads for x, each in listings.items()}, forgotten.values())
+                self._reviewed = *state[:-1], resting.version
+        if resting.has_woken:
+            self._unused = outcomes  # or a busy stream would never get to plan
+            raise LanesWoken
 
     def refuse_stalled(self, left_out: Iterable[str], lasts: Mapping[str, int]) -> None:
         """Keep a read that has found nothing from ending as if there were nothing.

@@ -86,16 +86,15 @@ class TaskShortfall:
         is_all = self.is_exact or self.is_continued
         last = self._deleted_upto if is_all else min(self._deleted_upto, self.earliest - 1)
         deleted = union(within(self._unread, 1, last), self.bare)
-        if self.options.deliver == "rows" and not self.is_exact:
-            unerased = minus(self._unread, erased_ranges(self.heads.values()))
-            deleted = union(deleted, minus(self._unread, unerased))
+        if self.options.deliver == "rows":
+            deleted = union(deleted, minus(self._unread, self._unerased))
         deleted = within(deleted, self.lenient_upto + 1, MAX_I64)
         erased = (head.erased for head in self.heads.values() if self.options.pass_erasures)
         return self._spans(minus(deleted, union(*erased)))
 
     def withheld(self) -> list[Span]:
         """Return what the planner has seen, and the relays neither serve nor call deleted."""
-        unread = within(minus(self._unread, self.bare), self._deleted_upto + 1, MAX_I64)
+        unread = within(minus(self._unerased, self.bare), self._deleted_upto + 1, MAX_I64)
         return self._spans(unread) if self.is_exact else []
 
     @property
@@ -116,6 +115,11 @@ class TaskShortfall:
     @property
     def _unread(self) -> _Ranges:
         return minus(self.lacking, self.earlier)
+
+    @property
+    def _unerased(self) -> _Ranges:
+        """Above a hole, only the erased ranges of the heads tell that a message is deleted."""
+        return minus(self._unread, erased_ranges(self.heads.values()))
 
     @property
     def _deleted_upto(self) -> int:
