@@ -12,7 +12,6 @@ from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.client import Client, PublisherConfig, connect
 from luxrelay.client.connection import Contexts, RelayContext
 from luxrelay.errors import ArchiveArgumentError, ClientRefusedError, PublishError
-from luxrelay.spark.sink.credentials import connection as sink_connection
 from luxrelay.spark.sink.options import SinkOptions
 
 from .conftest import GENEROUS, PARENT, TOPIC, RunningGateway
@@ -59,7 +58,7 @@ def of_command(*words):
 
 
 def of_sink(**options):
-    return sink_connection(SinkOptions.parse({"keyFile": "unused"} | options))
+    return SinkOptions.connection(SinkOptions.parse({"keyFile": "unused"} | options))
 
 
 SOURCES = {

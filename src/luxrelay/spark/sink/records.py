@@ -94,7 +94,9 @@ def encoded_cells(
         return pa.repeat(nothing, rows)
     ids = pa.nulls(rows, BYTES) if ids is None else ids.cast(BYTES)
     keys = pa.nulls(rows, BYTES) if keys is None else keys.cast(BYTES)
-    is_deleted = np.zeros(rows, bool) if deleted is None else np.asarray(deleted.fill_null(False))
+    is_deleted = (
+        np.zeros(rows, bool) if deleted is None else np.asarray(deleted.fill_null(False), bool)
+    )
     attributes, counts = (nothing, np.zeros(rows, np.int64)) if maps is None else _joined(maps)
 
     kinds = pc.if_else(is_deleted, _bytes(DELETION_KIND.encode()), _bytes(RECORD_KIND.encode()))
@@ -106,9 +108,12 @@ def encoded_cells(
     id_bytes = lengths(ids)
     key_bytes = lengths(keys)
     is_valid = (id_bytes != 0) & (id_bytes <= ID_BYTES_MAX)
-    is_valid &= (key_bytes != 0) & (key_bytes <= KEY_BYTES_MAX) & (~is_deleted | (key_bytes > 0))
+    is_valid &= (
+        (key_bytes != 0) & (key_bytes <= KEY_BYTES_MAX) & np.where(is_deleted, key_bytes > 0, True)
+    )
     is_valid &= (counts <= _ATTRIBUTES_MAX) & (lengths(cells) <= _CELL_BYTES_MAX)
-    is_valid &= np.asarray(pc.count_substring(cells, b"\0").fill_null(0)) == 1 + 2 * counts
+    zeros = np.asarray(pc.count_substring(cells, b"\0").fill_null(0), np.int64)
+    is_valid &= np.equal(zeros, 1 + 2 * counts)
     is_needed = (id_bytes > 0) | (key_bytes > 0) | (counts > 0)
     return pc.if_else(is_valid, pc.if_else(is_needed, cells, nothing), _bytes(None))
 

@@ -25,7 +25,7 @@ from luxrelay.client import PublisherConfig
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.spark.jvm_errors import carried
 from luxrelay.spark.sink.columns import Columns
-from luxrelay.spark.sink.credentials import connection, payer, read_key
+from luxrelay.spark.sink.credentials import payer, read_key
 from luxrelay.spark.sink.keys import task_key
 from luxrelay.spark.sink.options import SinkOptions, refusal
 from luxrelay.spark.sink.publishing import CHUNK_BYTES, Sender, publish
@@ -72,7 +72,7 @@ class _Writer:
         )
         return Sender(
             key=self._key(task, writer_id),
-            relay=connection(options),
+            relay=options.connection(),
             config=config,
             fee=payer(options),
             replicas=options.replicas,

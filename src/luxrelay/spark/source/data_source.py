@@ -12,9 +12,12 @@ relays' statements count.
 Source: LP-6421 §2.2; decisions P23, P25, P26, P42, H16, H18, J8.
 """
 
+# PySpark pickles this class, and an annotation names a type that is not imported.
+from __future__ import annotations
+
 import json
 from collections.abc import MutableMapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from pyspark.sql.datasource import (
     DataSource,
@@ -32,6 +35,9 @@ from luxrelay.spark.source.planning.batch_reader import RelayBatchReader
 from luxrelay.spark.source.task_source import TASKS_DDL
 from luxrelay.spark.source.tasks.columns import chosen_columns, offered_schema
 
+if TYPE_CHECKING:
+    from luxrelay.spark.source.latest import LatestReader
+
 _KEPT: Final = "luxrelay.options"
 """Key of a table's options in the metadata of its first column."""
 _OF_SINK: Final = frozenset({"keyfile", "gateway", "topic"})
@@ -46,7 +52,8 @@ class LuxRelaySource(DataSource):
         self._of_table = table_options(options)
         self._given = self._of_table or {key.lower(): value for key, value in options.items()}
         # Without relays the options may be a table's, which come with its schema, or a write's.
-        if "relays" in self._given and not _OF_SINK & self._given.keys():
+        self._reads_tables = self._given.get("rows") == "latest"
+        if "relays" in self._given and not self._reads_tables and not _OF_SINK & self._given.keys():
             SourceOptions.parse(self._given)
 
     @property
@@ -64,6 +71,8 @@ class LuxRelaySource(DataSource):
         Spark gives a table's options to the source when the table is created, and only its schema
         when it is read. So the schema of a table carries them.
         """
+        if self._reads_tables:
+            return self._table_reader(None).schema()
         if self._checked.deliver == "tasks":
             return TASKS_DDL
         columns = offered_schema(self._checked)
@@ -73,6 +82,8 @@ class LuxRelaySource(DataSource):
 
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return a batch reader of everything that the relays have now."""
+        if self._reads_tables:
+            return self._table_reader(schema)
         options = self._options_for(schema)
         # It takes no filters: Spark 4.2 and 4.3 use one scan's plan for all scans of a DataFrame,
         # so a union or a later query would get the rows of another filter.
@@ -80,6 +91,9 @@ class LuxRelaySource(DataSource):
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """Return a streaming reader."""
+        if self._reads_tables:
+            what, hint = "rows=latest is a batch read", "stream the changes with includeKey=true"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
         # Every task unpickles this class, and needs none of the planning.
         from luxrelay.spark.source.planning.stream_reader import RelayStreamReader  # noqa: PLC0415
 
@@ -100,6 +114,16 @@ class LuxRelaySource(DataSource):
         del overwrite  # the output mode complete: every result is published again
         with carried():
             return RelayStreamWriter(self._given, schema)
+
+    def _table_reader(self, schema: StructType | None) -> LatestReader:
+        from luxrelay.spark.source.latest import LatestReader  # noqa: PLC0415  # loads the client
+
+        if self._of_table:
+            what = "a table of Spark cannot have rows=latest"
+            hint = "write CREATE OR REPLACE TEMPORARY VIEW, with the same USING and OPTIONS"
+            raise carry(ArchiveArgumentError(what, where="source luxrelay", hint=hint))
+        with carried():
+            return LatestReader(self._given, schema)
 
     def _options_for(self, schema: StructType | None) -> SourceOptions:
         """Return the options of a read: those of its table, unless it names relays itself."""

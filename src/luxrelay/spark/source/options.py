@@ -273,6 +273,11 @@ class SourceOptions:
         return parsed
 
 
+def selection_of(given: Mapping[str, str]) -> SourceOptions:
+    """Return the checked options of a read that has no ``relays``; raises as their `parse`."""
+    return SourceOptions.parse({**given, "relays": "none:1"})
+
+
 def raw_options(relays: Iterable[str], access: Mapping[str, str] | None) -> SourceOptions:
     """Return the options for all that some relays serve, given those for TLS and tokens."""
     return SourceOptions.parse({"relays": ",".join(relays), "rows": "raw", **(access or {})})

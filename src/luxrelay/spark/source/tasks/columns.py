@@ -44,7 +44,7 @@ def offered_columns(options: SourceOptions) -> pa.Schema:
 
 def offered_schema(options: SourceOptions) -> StructType:
     """Return `offered_columns` for Spark."""
-    columns = _for_spark(offered_columns(options))
+    columns = for_spark(offered_columns(options))
     if options.include_attributes:
         columns["payload"].metadata = {UNWRAPPED: True}
     return columns
@@ -58,9 +58,14 @@ def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Sche
 
     """
     offered = offered_columns(options)
-    if not schema or options.deliver == "tasks":
+    return offered if options.deliver == "tasks" else among(offered, schema)
+
+
+def among(offered: pa.Schema, schema: StructType | None) -> pa.Schema:
+    """Return those of some columns that a schema names, if any; raises as `chosen_columns`."""
+    if not schema:
         return offered
-    types = {each.name: each.dataType.simpleString() for each in _for_spark(offered)}
+    types = {each.name: each.dataType.simpleString() for each in for_spark(offered)}
     chosen: dict[str, pa.Field] = {}
     for column in schema:
         name = column.name.lower()
@@ -72,7 +77,8 @@ def chosen_columns(options: SourceOptions, schema: StructType | None) -> pa.Sche
     return pa.schema(chosen.values())
 
 
-def _for_spark(columns: pa.Schema) -> StructType:
+def for_spark(columns: pa.Schema) -> StructType:
+    """Return Spark's form of some columns."""
     from pyspark.sql.pandas.types import from_arrow_schema  # noqa: PLC0415  # it may be absent
 
     return from_arrow_schema(columns)
