@@ -4,6 +4,7 @@ import pytest
 
 from luxrelay.bus.records.announcement import SUBPROTOCOL_OFFER
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.node.core.groups.jobs import open_jobs
 from luxrelay.node.core.groups.peers import exchange
 from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer
 from luxrelay.node.core.groups.waiting import id_room, id_table
@@ -12,7 +13,7 @@ from luxrelay.node.health.groups import group_problems
 
 from .conftest import TOPIC, now_ms
 from .end_users import BrowserSocket
-from .test_consumer_groups import delivered
+from .test_consumer_groups import delivered, payloads_of
 from .test_group_lanes import copy, sender, works  # noqa: F401  a fixture
 from .test_new_packs import send
 from .test_waiting_jobs import MINUTE_MS, job, make, names, relay, restart
@@ -116,6 +117,22 @@ def test_the_ids_of_a_run_outlast_a_restart_and_reach_a_peer(make):
         socket = member(each)
         finish(each, socket, jobs := delivered(socket, 1))
         assert (jobs[0]["index"], each.status().duplicates) == (40, 40)
+
+
+def test_a_job_does_not_wait_for_its_repeat_that_is_on_disk_behind_its_key(relay, monkeypatch):
+    # A copy may end while its row is written, and would then be counted again.
+    monkeypatch.setattr(open_jobs, "FINISHED_MAX", 4096)
+    relay.send(signer := sender(), job("running", key="k"))
+    socket = relay.socket(1, ordered="key")
+    running = delivered(socket, 1)
+    for name in 2 * FORTY:
+        relay.send(signer, job(name, key="k", id=name))
+    relay.checked()
+    assert relay.group._state.lanes[signer.namespace_id].on_disk.rows > 40
+    socket.send(type="report", ack=[running[0]["contentId"]])
+    assert names(payloads_of(relay.take(socket, 40))) == FORTY
+    relay.eventually(lambda: relay.status().lag == 0)
+    assert relay.status().duplicates == 40
 
 
 def test_a_delayed_copy_in_a_pack_does_not_outwait_its_id(relay):

@@ -460,7 +460,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def row_of(self, job: GroupJob, due: float) -> WaitingRow:
         """Return the durable form of a job that waits until a time."""
         due_ms = job.not_before_ms if job.is_early else round(self.epoch_ms + 1000 * due)
-        state = job.attempts, job.suspect, job.reason, job.error, job.job_id, job.is_copy
+        # One that waits for its key is not the first of its id yet, so no copy must wait for it.
+        job_id = job.job_id if job.is_first or job.is_copy or job.attempts else None
+        state = job.attempts, job.suspect, job.reason, job.error, job_id, job.is_copy
         since_ms = 0 if job.is_copy else job.since_ms
         pack = self.packs.saved(job)
         return WaitingRow((job.order[1], job.seq), job.content_id, due_ms, since_ms, *state, pack)
