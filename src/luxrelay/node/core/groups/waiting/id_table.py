@@ -25,9 +25,11 @@ if TYPE_CHECKING:
 BATCH_MAX: Final = 65_536
 """Ids that wait for the index, and that leave it together."""
 ID_BYTES: Final = 80
-RUN_BYTES: Final = 160
+RUN_BYTES: Final = 96
 """What an id and a run count as: their rows, with the room that pages leave free."""
 _TRANSACTION_MAX: Final = 2048
+_CONTENT: Final = "substr(?, 1, 16)"
+"""Half of a content id names a message, which saves a fifth of the room of a plain job."""
 _SCHEMA: Final = (
     # Only rows of 0.8.0 have a content id.
     (
@@ -40,7 +42,7 @@ _SCHEMA: Final = (
         "CREATE TABLE id_runs"
         " (run INTEGER PRIMARY KEY AUTOINCREMENT, content_id, sent_ms, saved_ms, keys)"
     ),
-    "INSERT INTO id_runs SELECT NULL, content_id, sent_ms, sent_ms, id_key FROM ids",
+    "INSERT INTO id_runs SELECT NULL, substr(content_id, 1, 16), sent_ms, sent_ms, id_key FROM ids",
     "CREATE INDEX id_runs_by_content ON id_runs (content_id)",
     "CREATE INDEX id_runs_by_age ON id_runs (sent_ms, saved_ms)",
     (
@@ -121,7 +123,7 @@ class IdTable:
         for content_id, sent_ms, keys in finished:
             runs.setdefault((content_id, sent_ms), []).extend(keys)
         rows = [(*message, now_ms, b"".join(keys)) for message, keys in runs.items()]
-        database.executemany("INSERT INTO id_runs VALUES (NULL, ?, ?, ?, ?)", rows)
+        database.executemany(f"INSERT INTO id_runs VALUES (NULL, {_CONTENT}, ?, ?, ?)", rows)  # noqa: S608
         self._account(database, sum(_bytes_of(row[-1]) for row in rows))
         if rows and database.execute(_ANY_WAITS).fetchall():
             database.executemany(_WAKE_COPIES, ((x,) for keys in runs.values() for x in keys))
@@ -145,7 +147,8 @@ class IdTable:
 
     def of_message(self, content_id: ContentId) -> list[FinishedIds]:
         """Return the ids for which a message, or its records, have run."""
-        rows = self._select("SELECT sent_ms, keys FROM id_runs WHERE content_id = ?", content_id)
+        query = f"SELECT sent_ms, keys FROM id_runs WHERE content_id = {_CONTENT}"  # noqa: S608
+        rows = self._select(query, content_id)
         return [FinishedIds(content_id, sent_ms, split_keys(keys)) for sent_ms, keys in rows]
 
     def oldest_ms(self) -> int | None:
