@@ -6,6 +6,7 @@ import pytest
 
 from luxrelay import Client, Group
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientRefusedError
@@ -156,6 +157,25 @@ def test_beyond_the_limit_on_parked_keys_a_failed_job_holds_its_key(shop, eventu
         one(jobs).reject()
         assert "parked keys" in eventually(lambda: shop.relay.status().blocked)[0].detail
         assert has_nothing_else(shop, jobs)
+
+
+def test_a_refused_job_holds_no_key_even_without_a_letter(shop):
+    publish(shop, "a0", "a1")
+    with worker(shop, max_attempts=0) as jobs:
+        one(jobs).reject(f"{REFUSED_JOB}no writer")
+        assert finish(jobs, 1) == ["a1"]
+
+
+def test_a_key_waits_for_the_member_that_runs_its_job(shop):
+    publish(shop, "a0", "a1")
+    with worker(shop) as jobs:
+        job = one(jobs)
+        timed_out = shop.relay.socket()
+        timed_out.send(type="report", ack=[job.header.content_id.hex()], id=1, sync=True)
+        timed_out.until("saved")
+        assert has_nothing_else(shop, jobs)
+        job.ack()
+        assert finish(jobs, 1) == ["a1"]
 
 
 def test_a_delayed_job_does_not_hold_its_key(shop):

@@ -210,6 +210,7 @@ class GroupMachine:
         for content_id in (*report.reject, *report.nak):
             if job := member.jobs.get(content_id):
                 job.error = report.errors.get(content_id, "")
+                self._detach_refused(job)
                 delay_ms = report.nak.get(content_id)
                 self.dispatcher.nak(job, (delay_ms or 0) / 1000, now, final=delay_ms is None)
         for content_id, delay_ms in report.release.items():
@@ -266,14 +267,20 @@ class GroupMachine:
         has_jobs = has_free_jobs or any(x.jobs for x in dispatcher.members)
         return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
 
-    def parks_key(self, job: GroupJob) -> bool:
-        """Return whether a job's dead letter would; that of an outsider's job holds nobody up."""
-        return not job.error.startswith(REFUSED_JOB) and self.jobs.key_order.key_of(job) is not None
+    def _detach_refused(self, job: GroupJob) -> None:
+        """Keep an outsider's job from holding a key, also while its letter cannot be stored."""
+        if job.error.startswith(REFUSED_JOB):
+            self.jobs.key_order.detach(job)
+
+    def dead_with_keys(self) -> list[GroupJob]:
+        """Return the jobs whose dead letters will park a key."""
+        for job in self.dispatcher.dead:
+            self._detach_refused(job)  # it has its key again if it was read again
+        return list(filter(self.jobs.key_order.key_of, self.dispatcher.dead))
 
     def park(self, job: GroupJob, letter_id: ContentId, now_ms: int) -> None:
         """Park the key of a job whose dead letter is stored; `dead_lettered` must follow."""
-        found = self.jobs.key_order.key_of(job)
-        if found and job in self.dispatcher.dead and self.parks_key(job):
+        if job in self.dispatcher.dead and (found := self.jobs.key_order.key_of(job)):
             letters = topic_namespace(self.dispatcher.settings.dead_letters)
             self.parks.park(*found, letters, letter_id, now_ms)
 

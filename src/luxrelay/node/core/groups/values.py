@@ -368,7 +368,7 @@ class MessageKeys(NamedTuple):
 
     place: bytes
     """Where it stands among the messages of each of them; begins with a timestamp."""
-    keys: Mapping[int, bytes]
+    keys: dict[int, bytes]
     """The hash of each record's key, by index; a plain message has index 0."""
     is_late: bool = False
     """It repeats an old job, whose place is not known."""

@@ -192,6 +192,15 @@ class KeyOrder:
         for key in map(message.found.keys.__getitem__, indexes_of(bits)):
             self._key(key).is_running = False
 
+    def detach(self, job: GroupJob) -> None:
+        """Let the key of a job that has begun go on, as if that job had none."""
+        message = self._messages.get(job.pack.job if job.pack else job)
+        index = job.record or 0
+        if message is not None and message.begun >> index & 1:
+            self._end(message, 1 << index)
+            del message.found.keys[index]
+            self.size_bytes -= RECORD_KEY_BYTES
+
     def held_in(self, job: GroupJob) -> int:
         """Return the bits of a message's held jobs; any thread may call it."""
         message = self._messages.get(job)

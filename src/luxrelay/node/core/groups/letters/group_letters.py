@@ -44,7 +44,7 @@ class GroupLetters:
     async def publish(self, record: GroupRecord) -> None:
         """Store the dead letters of the jobs that are given up, or have them tried again later."""
         self._state.jobs.packs.divide_dead(trio.current_time())
-        if not (jobs := self._with_room_to_park(list(self._state.dispatcher.dead))):
+        if not (jobs := self._with_room_to_park()):
             return
         outcomes = [Outcome("no member has shown a valid token that may publish there")] * len(jobs)
         # A peer may have stopped vouching for a token that a member elsewhere still uses.
@@ -61,13 +61,12 @@ class GroupLetters:
             words = "a dead letter is not stored yet, and stays in its group"
             self._warnings.warn(words, why=fault)
 
-    def _with_room_to_park(self, jobs: list[GroupJob]) -> list[GroupJob]:
+    def _with_room_to_park(self) -> list[GroupJob]:
         """Block the jobs whose keys cannot be parked, so that they hold them; return the others."""
-        surplus = set(list(filter(self._state.parks_key, jobs))[self._state.parks.room :])
         fault = f"the group has {PARKS_MAX:,} parked keys; retry or skip their dead letters"
-        for job in filter(surplus.__contains__, jobs):
+        for job in self._state.dead_with_keys()[self._state.parks.room :]:
             self._state.dead_lettered(job, trio.current_time(), fault=fault)
-        return [job for job in jobs if job not in surplus]
+        return list(self._state.dispatcher.dead)
 
     async def check_evictions(self) -> None:
         """Make room in the dead-letter topic, and count what it has lost since the last call."""
