@@ -1394,7 +1394,7 @@ Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
 
 @_typing.final
 class GroupPark(_message.Message):
-    """A key whose jobs wait behind a dead letter. Of two for one key, the greater counts, field by field."""
+    """A key whose jobs wait behind a dead letter. Of two for one letter, a released one counts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

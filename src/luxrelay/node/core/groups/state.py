@@ -44,6 +44,7 @@ from luxrelay.node.core.groups.values import (
     Forgotten,
     GroupLimits,
     GroupSettings,
+    Park,
     SavedLane,
     Slot,
 )
@@ -282,7 +283,8 @@ class GroupMachine:
         """Park the key of a job whose dead letter is stored; `dead_lettered` must follow."""
         if job in self.dispatcher.dead and (found := self.jobs.key_order.key_of(job)):
             letters = topic_namespace(self.dispatcher.settings.dead_letters)
-            self.parks.park(*found, letters, letter_id, now_ms)
+            key, place = found
+            self.parks.merge([Park(key, now_ms, letter_id, 0, letters, place)])
 
     def mark_repeats(self, until_ms: int) -> bool:
         """Raise `repeats_ms`; return whether that was news."""

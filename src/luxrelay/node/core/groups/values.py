@@ -384,7 +384,7 @@ class KeyEntry(NamedTuple):
 
 
 class Park(NamedTuple):
-    """A key whose jobs wait behind a dead letter. Of two for one key, the greater is the later."""
+    """A key whose jobs wait behind a dead letter."""
 
     key: bytes
     parked_ms: int

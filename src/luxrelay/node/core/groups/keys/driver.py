@@ -84,7 +84,8 @@ class KeyDriver:
             return False
         self.is_delivering = delivers
         if delivers:
-            state.jobs.key_order.take_over(self._parts.clock_ms())
+            read = (lane.progress.checkpoint.newest_ms for lane in state.lanes.values())
+            state.jobs.key_order.take_over(max(read, default=0))
             state.mark_repeats(self._peers.lost_until_ms(self._key))
         return True
 

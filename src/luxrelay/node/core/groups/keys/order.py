@@ -222,9 +222,9 @@ class KeyOrder:
 
     # Turns.
 
-    def take_over(self, now_ms: int) -> None:
-        """Begin to coordinate; other relays may have run any key meanwhile."""
-        self._begun = BegunKeys(now_ms)
+    def take_over(self, newest_ms: int) -> None:
+        """Begin to coordinate; any key may have run a job that is dated up to a time."""
+        self._begun = BegunKeys(newest_ms)
 
     def mark_repeats(self, until_ms: int) -> None:
         """Learn that a lost coordinator may have run the jobs that were sent up to a time."""
@@ -300,7 +300,7 @@ class KeyOrder:
         first = state.first()
         if state.is_running:
             return None
-        if key in self._parks.active or key in self._opening:
+        if key in self._parks or key in self._opening:
             pass
         elif state.on_disk is not None and (first is None or state.on_disk < first[0]):
             if not state.is_coming:

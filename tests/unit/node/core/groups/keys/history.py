@@ -7,7 +7,8 @@ it was acknowledged before the other was sent.
 
 1. Under one coordinator, no two jobs of a key run at once.
 2. A job begins only when all that precede it have succeeded, were skipped, or were refused.
-3. A job that begins after a newer one of its key is late or no first attempt, and no other is late.
+3. A job that begins after a newer one of its key is late or no first attempt. Until a failover, no
+   other is late.
 4. A job that has succeeded before is no first attempt.
 5. Every job ends, except behind a dead letter that nobody has dealt with.
 6. Of jobs that wait, only so many are in memory.
@@ -31,6 +32,7 @@ from luxrelay.bus.records.order import record_order
 from luxrelay.bus.records.pack import pack
 from luxrelay.node.core.access.auth import Caller, Scope
 from luxrelay.node.core.groups.lanes import lane_reader
+from luxrelay.node.core.groups.waiting import driver
 from luxrelay.node.core.groups.waiting import jobs as waiting
 
 from .relays import Relay, now_ms, until, without_threads
@@ -85,6 +87,7 @@ class History:
         self.config = {"group_unacknowledged_max": WINDOW}
         self.per_sender = rng.random() < 0.2
         self.keys = ["hot"] * rng.choice([1, 6]) + [f"k{n}" for n in range(rng.choice([2, 8]))]
+        self.failures = [0] * rng.choice([8, 40]) + [1, 2]
         self.jobs = {}
         self.of_key = {}
         self.running = {}
@@ -105,7 +108,9 @@ class History:
             stack.enter_context(without_threads(self.rng))
             stack.enter_context(patch.object(waiting, "IN_MEMORY_MAX", IN_MEMORY_MAX))
             stack.enter_context(patch.object(waiting, "HOLES_MAX", 2))
-            stack.enter_context(patch.object(lane_reader, "READ_MAX", self.rng.choice([3, 256])))
+            read_max = self.rng.choice([2, 256])
+            for module in (lane_reader, driver):
+                stack.enter_context(patch.object(module, "READ_MAX", read_max))
             scheduler = trio._core._run
             stack.enter_context(patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", True))
             stack.enter_context(patch.object(scheduler, "_r", random.Random(self.topic)))
@@ -128,6 +133,8 @@ class History:
                 events.start_soon(self.send_as_outsider, Sender(self))
                 events.start_soon(self.kill_coordinators, start_s)
             await self.wait_for_end(self.is_ended_or_parked)
+            if rng.random() < 0.3:
+                await self.kill_coordinator()
             self.nursery.start_soon(self.operate, Sender(self))
             await self.wait_for_end(lambda job: job.has_ended)
             self.nursery.cancel_scope.cancel()
@@ -174,7 +181,7 @@ class History:
         for index, key in enumerate(keys):
             scoped = (sender.lane.hex()[:8], key) if key and self.per_sender else key
             order = (header.timestamp + delay_ms).to_bytes(8) + record_order(header, index)[8:]
-            fails = rng.choice([0] * 30 + [1, 1, 2])
+            fails = rng.choice(self.failures)
             job = Job(scoped, sender, next(self.ticks), order, fails, is_refused)
             job.is_apart = bool(age_ms or delay_ms)
             self.jobs[id_of_job(header.content_id, index if len(keys) > 1 else None)] = job
@@ -201,29 +208,32 @@ class History:
         rng = self.rng
         if rng.random() < 0.1:
             relay.take(header, None, self.parent)
-        await trio.sleep(rng.choice([0.01, 0.5]) * rng.random())
+        await trio.sleep(rng.choice([0.01, 1, 1]) * rng.random())
         relay.take(header, blob, self.parent)
 
     # Faults, and the operator.
 
     async def kill_coordinators(self, start_s):
         await trio.sleep(start_s + 0.5)
-        for _ in range(self.rng.choice([0, 1, 1, 2])):
+        for _ in range(self.rng.choice([0, 1, 1, 2, 2])):
             await trio.sleep(1.5 * self.rng.random())
-            await until(self.is_known_to_serve, 0.3)
-            await trio.sleep(0.05)
-            lost, self.coordinator = self.coordinator, None
-            self.story.append(f"{trio.current_time():.3f} killed {lost.peer_id}")
-            self.failovers += 1
-            self.running = {}
-            await lost.kill()
-            successor = self.rng.choice(self.relays)
-            if successor is not lost:
-                self.coordinator = successor
-            await trio.sleep(self.rng.random())
-            await self.nursery.start(lost.run, self.config)
-            await trio.sleep(1.5)  # for its refill
+            await self.kill_coordinator()
+
+    async def kill_coordinator(self):
+        await until(self.is_known_to_serve, 0.3)
+        await trio.sleep(0.05)
+        lost, self.coordinator = self.coordinator, None
+        self.story.append(f"{trio.current_time():.3f} killed {lost.peer_id}")
+        self.failovers += 1
+        self.running = {}
+        await lost.kill()
+        successor = self.rng.choice(self.relays)
+        if successor is not lost:
             self.coordinator = successor
+        await trio.sleep(self.rng.random())
+        await self.nursery.start(lost.run, self.config)
+        await trio.sleep(1.5)  # for its refill
+        self.coordinator = successor
 
     def is_known_to_serve(self):
         """Return whether the peers have heard of its members, as an election would see to."""
@@ -237,7 +247,6 @@ class History:
     def note_letter(self, header, blob):
         letter = letter_of_line(blob)
         job = self.jobs[id_of_job(letter.header.content_id, letter.index)]
-        job.has_ended |= job.is_refused
         self.letters[header.content_id] = job
 
     async def operate(self, sender):
@@ -283,8 +292,7 @@ class History:
         is_overtaken = job.order < self.newest.get(job.key, b"")
         self.newest[job.key] = max(job.order, self.newest.get(job.key, b""))
         assert delivery.late or not (is_overtaken and is_first), f"law 3: {job} is not late"
-        may_seem_late = job.is_apart or self.failovers
-        assert is_overtaken or may_seem_late or not delivery.late, f"law 3: {job} is late"
+        assert is_overtaken or self.failovers or not delivery.late, f"law 3: {job} is late"
         assert not (job.has_succeeded and is_first), f"law 4: {job}"
         return job
 
@@ -345,6 +353,7 @@ class Worker:
         running.discard(job)
         name = delivery.content_id
         if job.is_refused:
+            job.has_ended = True
             report = MemberReport(reject=[name], errors={name: REFUSED_JOB + "no writer"})
         elif job.fails:
             job.fails -= 1
