@@ -372,6 +372,8 @@ class MessageKeys(NamedTuple):
     """The hash of each record's key, by index; a plain message has index 0."""
     is_late: bool = False
     """It repeats an old job, whose place is not known."""
+    has_run: bool = False
+    """It has the place of a job that has failed, and that may have been late."""
 
 
 class KeyEntry(NamedTuple):

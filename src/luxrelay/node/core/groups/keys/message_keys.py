@@ -39,7 +39,7 @@ def keys_of(
     envelope = MessageEnvelope() if found is None else found[0]
     # Anybody can name an original, but only readers of the dead letters know the id of one.
     if park := next(filter(None, map(park_of, envelope.letters)), None):
-        return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key})
+        return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key}, has_run=True)
     scope = header.sender_address if per_sender else b""
     hashed = cache(partial(key_hash, sender=scope))
     if rows := rows_by_index(header, message.blob, message.excerpt):

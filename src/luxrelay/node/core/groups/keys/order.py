@@ -156,7 +156,7 @@ class KeyOrder:
                     held.append(entry)
         self.size_bytes += RECORD_KEY_BYTES * len(found.keys)
         job.late |= found.is_late
-        job.may_repeat |= sent_ms(job.message) <= self._repeats_ms
+        job.may_repeat |= found.has_run or sent_ms(job.message) <= self._repeats_ms
         if job.pack is None:
             self.idle[job] = None
         else:
@@ -322,7 +322,7 @@ class KeyOrder:
             for index in indexes:
                 self._key(message.found.keys[index]).is_running = False
             return
-        place, keys, _ = message.found
+        place, keys, *_ = message.found
         bits = allowed = late = 0
         finished = []
         for index in indexes:

@@ -29,7 +29,7 @@ from luxrelay.node.core.groups.values import GroupKey
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.net.guarded import Faults
-from luxrelay.node.net.peer_streams import InboundStreams, Obstacle, OutboundStream, refuse
+from luxrelay.node.net.peer_streams import BROKEN, InboundStreams, Obstacle, OutboundStream, refuse
 from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
 
 TIPS: Final = "/lux/relay/tips/1.0.0"
@@ -42,6 +42,8 @@ _REFUSED: Final = b"\0"
 _TIP: Final = Struct(f">{NAMESPACE_BYTES}sQ")
 _QUESTION_BYTES_MAX: Final = NAMESPACE_BYTES + 64
 _CALL_S: Final = 30.0
+_LOOK_S: Final = 0.1
+"""How soon a question notices that its peer is gone."""
 
 type Tips = dict[NamespaceId, int]
 
@@ -86,9 +88,7 @@ class PeerTips:
         self._peers = peers = parts.group_peers
         self._links = {PeerId(each): _TipsPeer() for each in (peers.listed if peers else ())}
         self._outbound = {
-            peer: OutboundStream(
-                peers.host, peer, [TIPS], partial(self._talk, link), ended=partial(_give_up, link)
-            )
+            peer: OutboundStream(peers.host, peer, [TIPS], partial(self._talk, link))
             for peer, link in self._links.items()
             if peers is not None
         }
@@ -115,21 +115,27 @@ class PeerTips:
     async def ask(self, group: GroupKey, deadline: float) -> Tips:
         """Return the last sequence of each lane that has grown at a peer, as known by then."""
         question = topic_namespace(group[0]) + group[1].encode()
-        awaited = []
-        for peer, link in self._links.items():
-            is_up = self._peers is not None and self._peers.host.is_connected(peer)
-            if is_up and self._outbound[peer].obstacle is None:
-                answer = link.unasked.setdefault(question, _Answer())
-                link.due.set()
-                awaited += [] if link.is_slow else [(link, answer)]
+        awaited: dict[PeerId, _Answer] = {}
+        for peer in filter(self._may_answer, self._links):
+            link = self._links[peer]
+            answer = link.unasked.setdefault(question, _Answer())
+            link.due.set()
+            if not link.is_slow:
+                awaited[peer] = answer
         with trio.move_on_at(deadline):
-            for _, answer in awaited:
-                await answer.done.wait()
+            for peer, answer in awaited.items():
+                while not answer.done.is_set() and self._may_answer(peer):
+                    with trio.move_on_after(_LOOK_S):
+                        await answer.done.wait()
         tips: Tips = {}
-        for link, answer in awaited:
-            link.is_slow |= not answer.done.is_set()
+        for peer, answer in awaited.items():
+            self._links[peer].is_slow = not answer.done.is_set() and self._may_answer(peer)
             tips |= {name: max(seq, tips.get(name, 0)) for name, seq in answer.tips.items()}
         return tips
+
+    def _may_answer(self, peer: PeerId) -> bool:
+        is_up = self._peers is not None and self._peers.host.is_connected(peer)
+        return is_up and self._outbound[peer].obstacle is None
 
     async def _talk(self, link: _TipsPeer, stream: RelayStream) -> Obstacle | None:
         while True:
@@ -145,10 +151,13 @@ class PeerTips:
                     return Obstacle.REFUSED
                 if len(data) % _TIP.size != len(_OK):
                     raise FrameError("the frame is malformed", where="tips of lanes")
-                answer.tips = dict(_TIP.iter_unpack(data[len(_OK) :]))
-                link.is_slow = False
-            finally:
-                answer.done.set()
+            except BROKEN:
+                # Only a question shows that the peer has restarted, so the next stream repeats it.
+                link.unasked.setdefault(question, answer)
+                raise
+            answer.tips = dict(_TIP.iter_unpack(data[len(_OK) :]))
+            answer.done.set()
+            link.is_slow = False
 
     async def _serve(self, stream: RelayStream) -> None:
         if (outbound := self._outbound.get(stream.peer)) is None:
@@ -192,8 +201,3 @@ class PeerTips:
 
 def _topic_of(question: bytes) -> NamespaceId:
     return NamespaceId(question[:NAMESPACE_BYTES])
-
-
-def _give_up(link: _TipsPeer, _: Obstacle | None) -> None:
-    while link.unasked:
-        link.unasked.popitem()[1].done.set()
