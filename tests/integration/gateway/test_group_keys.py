@@ -166,6 +166,19 @@ def test_a_refused_job_holds_no_key_even_without_a_letter(shop):
         assert finish(jobs, 1) == ["a1"]
 
 
+def test_a_refused_retry_parks_its_key_again(shop, eventually):
+    publish(shop, "a0", "a1")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        assert shop.retry("--all") == 1
+        park(shop, jobs, eventually, f"{REFUSED_JOB}no writer")
+        assert has_nothing_else(shop, jobs)
+        with pytest.raises(ClientRefusedError, match="cannot change"):
+            worker(shop, ids_per_sender=True)
+        assert shop.retry("--all") == 1
+        assert finish(jobs, 2) == ["a0", "a1"]
+
+
 def test_a_key_waits_for_the_member_that_runs_its_job(shop):
     publish(shop, "a0", "a1")
     with worker(shop) as jobs:

@@ -1404,6 +1404,7 @@ class GroupPark(_message.Message):
     RELEASED_MS_FIELD_NUMBER: _builtins.int
     LETTERS_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
+    IS_SKIPPED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """16 bytes: BLAKE2b of the key, keyed with the sender's address if `ids_per_sender`"""
     parked_ms: _builtins.int
@@ -1415,6 +1416,8 @@ class GroupPark(_message.Message):
     """20 bytes: its topic"""
     place: _builtins.bytes
     """68 bytes: timestamp, lane, sequence and content id of the job's message"""
+    is_skipped: _builtins.bool
+    """it was released without a retry"""
     def __init__(
         self,
         *,
@@ -1424,10 +1427,11 @@ class GroupPark(_message.Message):
         released_ms: _builtins.int = ...,
         letters: _builtins.bytes = ...,
         place: _builtins.bytes = ...,
+        is_skipped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "letter_id", b"letter_id", "letters", b"letters", "parked_ms", b"parked_ms", "place", b"place", "released_ms", b"released_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_skipped", b"is_skipped", "key", b"key", "letter_id", b"letter_id", "letters", b"letters", "parked_ms", b"parked_ms", "place", b"place", "released_ms", b"released_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

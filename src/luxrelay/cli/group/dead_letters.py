@@ -205,7 +205,7 @@ def _chosen(
         newest = {each.letter.group: each for each in own}
         chosen += [each for each in own if not record.has(each)] or newest.values()
     jobs: dict[str, list[PublishedLetter]] = {}
-    kept = _without_refused(arguments, chosen)
+    kept = _without_refused(arguments, chosen, record)
     for each in kept:
         jobs.setdefault(each.id, []).append(each)
     by_age = sorted(jobs.values(), key=lambda each: _place(each[0]))
@@ -213,14 +213,16 @@ def _chosen(
 
 
 def _without_refused(
-    arguments: argparse.Namespace, letters: Sequence[PublishedLetter]
+    arguments: argparse.Namespace, letters: Sequence[PublishedLetter], record: RetryRecord
 ) -> Sequence[PublishedLetter]:
     """Leave out the jobs that would count only because the retry has another signer."""
     if owners := chosen_owners(arguments, [arguments.topic]):
         counting = admitted(chosen_relays(arguments), owners, [x.signed_header for x in letters])
         kept = [x for x in letters if x.letter.proven and x.signed_header.content_id in counting]
     elif not arguments.ids:
-        refused = {each.id for each in letters if each.letter.error.startswith(REFUSED_JOB)}
+        # One that parks a key is an earlier retry, which was signed with the wrong key.
+        others = (each for each in letters if not record.parks(each))
+        refused = {each.id for each in others if each.letter.error.startswith(REFUSED_JOB)}
         kept = [each for each in letters if each.id not in refused]
     else:
         return letters

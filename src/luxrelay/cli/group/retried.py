@@ -102,15 +102,18 @@ class RetryRecord:
         marks = _mark(header.content_id.hex()), _mark(found.id)
         return any(each is not None and fs.exists(each) for each in marks)
 
-    def record(self, source: str, letter_ids: Sequence[bytes]) -> None:
+    def record(self, source: str, letter_ids: Sequence[bytes], *, skipped: bool = False) -> None:
         """Have the relays record letters and release their keys; with none, check the token."""
         for some in list(batched(letter_ids, REPORTED_MAX, strict=False)) or [()]:
+            body: dict[str, object] = {"topic": source, "contentIds": [x.hex() for x in some]}
+            if skipped and self.parking:  # it matters only to keys, and 0.8.0 would refuse it
+                body["skipped"] = True
             call = Call(
                 method="POST",
                 target=_PATH,
                 read=lambda _: None,
                 headers={"Content-Type": JSON_TYPE},
-                body=json.dumps({"topic": source, "contentIds": [x.hex() for x in some]}).encode(),
+                body=json.dumps(body).encode(),
                 taken=frozenset({204}),
             )
             with self._relays.client() as client:

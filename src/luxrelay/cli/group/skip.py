@@ -21,7 +21,7 @@ def skip(arguments: argparse.Namespace) -> int:
         chosen = [each for each in dead if each.letter.key == key]
         parked = [each for each in gone if each.key_hash == key_hash(key)]
         if not (chosen or parked):
-            hint = "see `luxrelay group dead-letters`"
+            hint = "give an id from `group dead-letters`, which also names letters that are gone"
             raise InputError("no dead letter has this key", where=key[:64], hint=hint)
     for given in arguments.ids:
         prefix = given.lower().removeprefix("0x")
@@ -34,7 +34,9 @@ def skip(arguments: argparse.Namespace) -> int:
     skipped = {(each.source, each.header.content_id): each.id for each in chosen}
     skipped |= {(each.source, each.letter_id): each.letter_id.hex() for each in parked}
     for source in {source for source, _ in skipped}:
-        record.record(source, [letter_id for own, letter_id in skipped if own == source])
+        record.record(
+            source, [letter_id for own, letter_id in skipped if own == source], skipped=True
+        )
     if arguments.json:
         print_json({"topic": arguments.topic, "skipped": list(skipped.values())})
     else:

@@ -108,7 +108,8 @@ class GroupRoutes:
                 scope=Scope.PUBLISH,
                 by_topic=True,
                 summary="Record that dead letters were put back or skipped",
-                sentence="Name their topic and their own content ids, after publishing their jobs. "
+                sentence="Name their topic and their own content ids, after publishing their jobs "
+                "or with skipped. "
                 "This releases their keys. Peers follow. An end user's token is refused.",
                 bodies={JSON_TYPE: ref("NewRetries")},
                 answers={204: HttpAnswer("It is saved.")} | problem_answers(415),
@@ -182,7 +183,9 @@ class GroupRoutes:
 
     async def _note_retried(self, request: HttpRequest) -> Response:
         body = NewRetries.parse(request.body)
-        await self._relay.groups.note_retried(request.caller, body.topic, body.content_ids)
+        await self._relay.groups.note_retried(
+            request.caller, body.topic, body.content_ids, is_skipped=body.skipped
+        )
         return Response(status=204)
 
     async def _reset(self, request: HttpRequest) -> Response:

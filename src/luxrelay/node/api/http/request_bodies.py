@@ -225,6 +225,7 @@ class NewRetries(RequestBody):
 
     topic: str = json_field(TOPIC)
     content_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), REPORTED_MAX))
+    skipped: bool = json_field(BOOLEAN, False)
 
 
 class NewChanges(RequestBody):

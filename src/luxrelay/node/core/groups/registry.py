@@ -317,6 +317,7 @@ class Groups:
             access.require_owner(caller, runner.record)
             if trio.current_time() < runner.failure[1]:
                 raise cannot_read(runner.failure[0])
+            runner.keys.require_same_hashes(request)
             if runner.members >= most and not runner.has_member(request.member):
                 raise busy_refusal("group_members_max", f"the group has {most} members")
         caller = self._with_topics(caller, access.topics_named(request, record))
@@ -514,11 +515,13 @@ class Groups:
         runners = self.runners.values()
         return [(x, park) for x in runners for park in x.keys.parked() if park.letters == name]
 
-    async def note_retried(self, caller: Caller, topic: str, letters: Sequence[ContentId]) -> None:
+    async def note_retried(
+        self, caller: Caller, topic: str, letters: Sequence[ContentId], *, is_skipped: bool = False
+    ) -> None:
         """Remember some and release their keys, durably; raises `GatewayError` to refuse it."""
         access.require_retrier(partial(self._with_topics, caller), topic)
         for runner in list(self.runners.values()):
-            if runner.keys.release(topic_namespace(topic), letters):
+            if runner.keys.release(topic_namespace(topic), letters, is_skipped=is_skipped):
                 await runner.saver.save()
         find = partial(runs_of, self._parts.store, topic_namespace(topic), letters)
         await self._replication.add_retried(await self._work.run(find))
@@ -642,7 +645,8 @@ async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
     if theirs.owner != ours.owner:  # one token must not finish the messages of another's group
         return False
     older = min(ours, theirs, key=lambda x: (x.created_ms, x.latest))
-    newest = max(ours, theirs, key=lambda x: (x.configured_ms, -x.created_ms))
+    # A relay that got the settings while it ran 0.8.0 has dropped the order by key.
+    newest = max(ours, theirs, key=lambda x: (x.configured_ms, -x.created_ms, x.settings.by_key))
     record = replace(older, settings=newest.settings, configured_ms=newest.configured_ms)
     # A group that started at the end, in ignorance of the older one, has skipped its backlog.
     if ours.latest and ours.created_ms > older.created_ms:

@@ -171,7 +171,13 @@ class GroupRunner:
         )
         self.failures = PeerFailures(parts, work, self._state, self._waiting, self._compared)
         self.keys = KeyDriver(
-            parts, self._state, saved, peers, changed=self._keys_changed, step=self.step
+            parts,
+            self._state,
+            saved,
+            peers,
+            changed=self._keys_changed,
+            step=self.step,
+            warn=self.warnings.warn,
         )
         self.overview = GroupOverview(
             parts,

@@ -397,6 +397,8 @@ class Park(NamedTuple):
     """The letter's topic."""
     place: bytes
     """The `message_order` of the job that has failed."""
+    is_skipped: bool = False
+    """It was released without a retry."""
 
     @property
     def job_ms(self) -> int:

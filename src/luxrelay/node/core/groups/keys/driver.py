@@ -8,13 +8,15 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 import trio
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.model.groups import JoinRequest
 from luxrelay.bus.records.dead_letter import DeadLetter
-from luxrelay.errors import ClientRemoteError, StoreError
+from luxrelay.errors import ClientRemoteError, GatewayError, StoreError
 from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.ports import Peers
@@ -25,6 +27,7 @@ from luxrelay.node.core.parts import RelayParts
 
 WAIT_S_MIN: Final = 1.0
 """The peers get as long as a missing message does, but no less than this."""
+OVERDUE_MAX: Final = 16_384
 SHOWN_MAX: Final = 8
 """Parked keys that a group's status names."""
 
@@ -39,6 +42,7 @@ class KeyDriver:
         peers: The other relays.
         changed: Has the group saved, sent to the peers and stepped.
         step: Only the last.
+        warn: Logs a warning.
 
     """
 
@@ -51,6 +55,7 @@ class KeyDriver:
         *,
         changed: Callable[[], None],
         step: Callable[[], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._parts = parts
         self._state = state
@@ -59,6 +64,9 @@ class KeyDriver:
         self._is_alone = not peers.connected()[1]
         self._changed = changed
         self._step = step
+        self._warn = warn
+        self._overdue: dict[NamespaceId, int] = {}
+        """What the peers have named and has not come in time; these lanes are not waited for."""
         self._due = trio.Event()
         self._saved: tuple[ParkedKeys | None, int] = None, 0
         self.is_delivering = False
@@ -109,9 +117,14 @@ class KeyDriver:
             asked_at = trio.current_time()
             deadline = asked_at + max(self._parts.config.gap_wait_ms / 1000, WAIT_S_MIN)
             tips = await self._peers.tips(self._key, deadline)
+            self._overdue = self._lacking(self._overdue)
+            tips = {name: seq for name, seq in tips.items() if name not in self._overdue}
             with trio.move_on_at(deadline):
                 while tips := self._lacking(tips):
                     await self._next_step()
+            if tips:
+                self._overdue |= dict(islice(tips.items(), OVERDUE_MAX - len(self._overdue)))
+                self._warn("a group goes on without messages that a peer has; they may come late")
             keys.peers_asked_at = asked_at
             self._step()
             await trio.lowlevel.checkpoint()
@@ -124,14 +137,31 @@ class KeyDriver:
         lanes = self._state.lanes
         return {x: seq for x, seq in tips.items() if x not in lanes or lanes[x].progress.last < seq}
 
+    def require_same_hashes(self, request: JoinRequest) -> None:
+        """Refuse a join after which the keys that are parked or on disk would be other keys."""
+        settings = self._state.dispatcher.settings
+        stays_by_key = settings.by_key and (request.by_key or request.ordered is None)
+        if not stays_by_key or request.ids_per_sender in {None, settings.ids_per_sender}:
+            return
+        if self.parked() or any(lane.on_disk.rows for lane in self._state.lanes.values()):
+            raise GatewayError(
+                "it cannot change while jobs wait behind their keys",
+                where="join.idsPerSender",
+                hint="retry or skip the group's dead letters, and let it finish its backlog first",
+                code="gateway.conflict",
+            )
+
     def hear(self, parks: Sequence[Park], repeats_ms: int) -> None:
         """Take what a peer has."""
         if self.parks.merge(parks) | self._state.mark_repeats(repeats_ms):
             self._changed()
 
-    def release(self, letters: NamespaceId, ids: Collection[ContentId]) -> bool:
+    def release(
+        self, letters: NamespaceId, ids: Collection[ContentId], *, is_skipped: bool
+    ) -> bool:
         """Release the keys behind some dead letters; return whether there were any."""
-        if is_news := self.parks.release(letters, ids, self._parts.clock_ms()):
+        now_ms = self._parts.clock_ms()
+        if is_news := self.parks.release(letters, ids, now_ms, is_skipped=is_skipped):
             self._changed()
         return is_news
 

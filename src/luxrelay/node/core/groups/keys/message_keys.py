@@ -8,6 +8,7 @@ from functools import cache, partial
 from typing import Final
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.groups import key_hash
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
 from luxrelay.bus.records.fields import decode_fields, id_and_key
@@ -38,7 +39,10 @@ def keys_of(
     found = read_envelope((message.blob or b"")[: header.blob_len])
     envelope = MessageEnvelope() if found is None else found[0]
     # Anybody can name an original, but only readers of the dead letters know the id of one.
-    if park := next(filter(None, map(park_of, envelope.letters)), None):
+    for park in filter(None, map(park_of, envelope.letters)):
+        # The real retry shows that id to all, and is stored before the release.
+        if park.released_ms and header.timestamp > park.released_ms + LIVE_TOLERANCE_MS:
+            continue
         return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key}, has_run=True)
     scope = header.sender_address if per_sender else b""
     hashed = cache(partial(key_hash, sender=scope))

@@ -26,13 +26,13 @@ from operator import itemgetter
 from typing import Final, Protocol
 
 from luxrelay.bus import ContentId
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.groups import id_of_job
 from luxrelay.bus.records.index_sets import bits_of, indexes_of
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, sent_ms
 from luxrelay.node.core.groups.keys.begun import BegunKeys
 from luxrelay.node.core.groups.keys.early_acks import EarlyAcks
 from luxrelay.node.core.groups.keys.message_keys import ORDER_BYTES, entries_of
+from luxrelay.node.core.groups.keys.opening import OpeningKeys
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.values import KeyEntry, MessageKeys
 
@@ -124,10 +124,7 @@ class KeyOrder:
         self._begun = BegunKeys()
         self._frontier = NOTHING
         self._repeats_ms = 0
-        self._opening: set[bytes] = set()
-        """The released keys whose retry may not have been read yet."""
-        self._opening_at = 0.0
-        self._opening_place = NOTHING
+        self._opening = OpeningKeys()
         self.early = EarlyAcks()
         self.idle: dict[GroupJob, None] = {}
         self.asked: dict[bytes, None] = {}
@@ -193,10 +190,10 @@ class KeyOrder:
             self._key(key).is_running = False
 
     def detach(self, job: GroupJob) -> None:
-        """Let the key of a job that has begun go on, as if that job had none."""
+        """Let the key of a job that has begun go on without it, unless it is that key's retry."""
         message = self._messages.get(job.pack.job if job.pack else job)
         index = job.record or 0
-        if message is not None and message.begun >> index & 1:
+        if message is not None and message.begun >> index & 1 and not message.found.has_run:
             self._end(message, 1 << index)
             del message.found.keys[index]
             self.size_bytes -= RECORD_KEY_BYTES
@@ -235,7 +232,7 @@ class KeyOrder:
     @property
     def awaits_peers(self) -> bool:
         """Whether a job waits for a question to the peers."""
-        if self._opening and self._opening_at > self.peers_asked_at:
+        if self._opening.awaits_peers(self.peers_asked_at):
             return True
         return any(each.arrived > self.peers_asked_at for each in self._blocked)
 
@@ -257,7 +254,8 @@ class KeyOrder:
         if not (self.note_ended() or self._blocked or self._opening):
             return
         self._frontier = frontier()
-        self._open_released()
+        for key in self._opening.take_open(self._frontier, self.peers_asked_at):
+            self._key(key)
         for message in list(filter(self._is_clear, self._blocked)):
             del self._blocked[message]
             self._changed |= message.blocked
@@ -273,17 +271,9 @@ class KeyOrder:
     def _note_released(self, now: float) -> None:
         if released := self._parks.newly_released:
             self._parks.newly_released = {}
-            self._opening.update(released)
-            # The retry was stored before the release, but its sender's clock may be ahead.
-            place = (max(released.values()) + LIVE_TOLERANCE_MS).to_bytes(8)
-            self._opening_at = now
-            self._opening_place = max(place, self._opening_place)
-
-    def _open_released(self) -> None:
-        if self._opening_at <= self.peers_asked_at and self._opening_place < self._frontier:
-            for key in self._opening:
+            self._opening.add({key: ms for key, ms in released.items() if ms}, now)
+            for key in released:
                 self._key(key)
-            self._opening = set()
 
     def _is_clear(self, message: _Message) -> bool:
         """Return whether no older message can still come, and this one stays in memory."""

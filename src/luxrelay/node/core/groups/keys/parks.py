@@ -7,6 +7,7 @@ that was away does not bring it back, and so that the retry of its letter finds 
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from heapq import heappop, heappush
 from itertools import takewhile
 from typing import Final
 
@@ -23,13 +24,14 @@ class ParkedKeys:
     def __init__(self) -> None:
         self._all: dict[str, tuple[int, Park]] = {}
         """By the letter's id in hex, with the version of the last change; the earliest first."""
-        self._released: dict[str, None] = {}
+        self._released: list[tuple[int, str]] = []
+        """A heap by the time of the release, so that all relays forget the same ones."""
         self._active: dict[str, Park] = {}
         self._keys = Counter[bytes]()
         """Both sides of a split may park a key."""
         self.version = 0
         self.newly_released: dict[bytes, int] = {}
-        """When each key was released; `KeyOrder` empties it."""
+        """When each key was released, or 0 if no retry is to come; `KeyOrder` empties it."""
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._keys
@@ -48,10 +50,13 @@ class ParkedKeys:
         found = self._all.get(letter_id)
         return None if found is None else found[1]
 
-    def release(self, letters: NamespaceId, ids: Collection[ContentId], now_ms: int) -> bool:
+    def release(
+        self, letters: NamespaceId, ids: Collection[ContentId], now_ms: int, *, is_skipped: bool
+    ) -> bool:
         """Release the keys behind some letters of a topic; return whether there were any."""
         parks = filter(None, (self._active.get(each.hex()) for each in ids))
-        return self.merge(x._replace(released_ms=now_ms) for x in parks if x.letters == letters)
+        own = (each for each in parks if each.letters == letters)
+        return self.merge(x._replace(released_ms=now_ms, is_skipped=is_skipped) for x in own)
 
     def merge(self, parks: Iterable[Park]) -> bool:
         """Take new parks and releases; return whether there were any."""
@@ -59,6 +64,8 @@ class ParkedKeys:
         for park in parks:
             known = self.of_letter(name := park.letter_id.hex())
             if known is not None and (known.released_ms or not park.released_ms):
+                continue
+            if known is None and self._is_forgotten(name, park):
                 continue
             self.version += 1
             self._all.pop(name, None)
@@ -70,16 +77,20 @@ class ParkedKeys:
                 self._keys[park.key] += 1
         return self.version > before
 
+    def _is_forgotten(self, name: str, park: Park) -> bool:
+        is_full = len(self._released) >= PARKS_MAX
+        return is_full and park.released_ms > 0 and (park.released_ms, name) < self._released[0]
+
     def _end(self, name: str, park: Park) -> None:
         if (active := self._active.pop(name, None)) is not None:
             self._keys[active.key] -= 1
             if not self._keys[active.key]:
                 del self._keys[active.key]
-        self.newly_released[park.key] = max(park.released_ms, self.newly_released.get(park.key, 0))
-        self._released[name] = None
+        retry_ms = 0 if park.is_skipped else park.released_ms
+        self.newly_released[park.key] = max(retry_ms, self.newly_released.get(park.key, 0))
+        heappush(self._released, (park.released_ms, name))
         if len(self._released) > PARKS_MAX:
-            oldest = next(iter(self._released))
-            del self._released[oldest], self._all[oldest]
+            del self._all[heappop(self._released)[1]]
 
     def since(self, version: int) -> list[Park]:
         """Return those that have changed after a version, the earliest first."""

@@ -287,7 +287,9 @@ def _to_park(sent: pb.GroupPark) -> Park:
         raise _malformed()
     letter_id = ContentId(sent.letter_id)
     letters = NamespaceId(sent.letters)
-    return Park(sent.key, sent.parked_ms, letter_id, sent.released_ms, letters, sent.place)
+    return Park(
+        sent.key, sent.parked_ms, letter_id, sent.released_ms, letters, sent.place, sent.is_skipped
+    )
 
 
 def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) -> JobFailure:

@@ -42,6 +42,7 @@ _REFUSED: Final = b"\0"
 _TIP: Final = Struct(f">{NAMESPACE_BYTES}sQ")
 _QUESTION_BYTES_MAX: Final = NAMESPACE_BYTES + 64
 _CALL_S: Final = 30.0
+_PROMPT_S: Final = 1.0
 _LOOK_S: Final = 0.1
 """How soon a question notices that its peer is gone."""
 
@@ -59,7 +60,7 @@ class _TipsPeer:
     unasked: dict[bytes, _Answer] = field(default_factory=dict)
     due: trio.Event = field(default_factory=trio.Event)
     is_slow: bool = False
-    """It has missed a deadline, and is not waited for until it answers."""
+    """It has missed a deadline, and is not waited for until it answers within `_PROMPT_S`."""
 
 
 class _Growth:
@@ -143,6 +144,7 @@ class PeerTips:
                 link.due = trio.Event()
                 await link.due.wait()
             answer = link.unasked.pop(question := next(iter(link.unasked)))
+            asked_at = trio.current_time()
             try:
                 with trio.fail_after(_CALL_S):
                     await stream.send_all(encode_frame(question))
@@ -157,7 +159,7 @@ class PeerTips:
                 raise
             answer.tips = dict(_TIP.iter_unpack(data[len(_OK) :]))
             answer.done.set()
-            link.is_slow = False
+            link.is_slow &= trio.current_time() - asked_at > _PROMPT_S
 
     async def _serve(self, stream: RelayStream) -> None:
         if (outbound := self._outbound.get(stream.peer)) is None:

@@ -202,10 +202,16 @@ def read_group(path: Path) -> SavedGroup:
 
 
 def _park(row: Sequence[Any]) -> Park:
-    key, at_ms, letter, released_ms, topic, place = row
+    key, at_ms, letter, released_ms, topic, place, is_skipped = row
     letter_id = ContentId(from_hex(letter))
     return Park(
-        from_hex(key), int(at_ms), letter_id, int(released_ms), _name(topic), from_hex(place)
+        from_hex(key),
+        int(at_ms),
+        letter_id,
+        int(released_ms),
+        _name(topic),
+        from_hex(place),
+        bool(is_skipped),
     )
 
 

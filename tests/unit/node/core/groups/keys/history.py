@@ -260,11 +260,13 @@ class History:
                     job.has_ended = True
                 elif letter_id in parking and letter_id not in self.retries:
                     self.retries.add(letter_id)
-                    if self.rng.random() < 0.3:
+                    if is_skipped := self.rng.random() < 0.3:
                         job.has_ended = True
                     else:
                         await self.retry(sender, letter_id, job)
-                    await relay.groups.note_retried(CALLER, source, [letter_id])
+                    await relay.groups.note_retried(
+                        CALLER, source, [letter_id], is_skipped=is_skipped
+                    )
 
     async def retry(self, sender, letter_id, job):
         key = job.key[1] if self.per_sender else job.key
