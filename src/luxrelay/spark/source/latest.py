@@ -20,7 +20,7 @@ from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.bus.records.order import record_order
 from luxrelay.client import Client, TopicMessage
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
-from luxrelay.spark.gateway import GatewayOptions
+from luxrelay.spark.gateway import GatewayOptions, OptionTable
 from luxrelay.spark.jvm_errors import carried
 from luxrelay.spark.rows.fields import FIELD_COLUMNS
 from luxrelay.spark.rows.records import ORDER
@@ -63,6 +63,12 @@ def _addresses(value: str) -> tuple[bytes, ...]:
         raise ValueError("addresses of 40 hex digits, with commas between them") from None
 
 
+_TABLE: Final[OptionTable] = (
+    ("senders", "senders", _addresses),
+    *((name, name, str) for name in ("rows", *_OF_SOURCE)),
+)
+
+
 class LatestReader(DataSourceReader):
     """Has a task for each topic.
 
@@ -72,8 +78,7 @@ class LatestReader(DataSourceReader):
     """
 
     def __init__(self, options: Mapping[str, str], schema: StructType | None) -> None:
-        table = [("senders", "senders", _addresses), *((x, x, str) for x in ("rows", *_OF_SOURCE))]
-        values = _Options.values_of(options, table, _MISTAKES)
+        values = _Options.values_of(options, _TABLE, _MISTAKES)
         del values["rows"]
         self._selection = selection_of({x: values.pop(x) for x in _OF_SOURCE if x in values})
         if not self._selection.topics:

@@ -161,13 +161,15 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Take the quiet lanes out of a new start, if it has many."""
         options, execution, position = self._options, self._execution, self._start.position
         survey = self._view.surveyor.last
-        # These look at the lanes that have been read, or plan by the heads of an earlier survey.
-        needs_all = options.forks or options.namespaces or options.deliver != "rows"
         needs_all = (
-            needs_all or options.unique_ids != "false" or self._view.bound or execution.fixed
+            # These look at the lanes that have been read.
+            options.forks or options.namespaces or options.wait_for_resolved,
+            options.deliver != "rows" or options.unique_ids != "false",
+            # These plan by an earlier survey, or from a position of their own.
+            execution.fixed or self._corrections.of(self._start.offset),
+            self._start.offset == self._initial,  # `SavedStart` repeats it
         )
-        needs_all = needs_all or self._start.offset == self._initial  # `SavedStart` has all of it
-        if needs_all or self._corrections.of(self._start.offset):
+        if any(needs_all):
             return
         if not self._resting.is_due(position):
             return

@@ -158,9 +158,11 @@ class RestingLanes:
 
 def _with_more(position: Position) -> set[str]:
     """Return the lanes of which a position has more than the last sequence and the date."""
-    spans = (*position.owed, *position.before, *position.late, *position.read, *position.cut)
+    lanes = [span.namespace for span in (*position.owed, *position.before)]
+    lanes += (content.namespace for content in (*position.late, *position.read))
+    lanes += (lane for lane, _ in position.cut)
     marks = position.restarts, position.gone, position.began, position.unused, position.passed
-    return {each[0].hex() for each in spans}.union(position.left, *marks)
+    return {lane.hex() for lane in lanes}.union(position.left, *marks)
 
 
 def _is_at(head: PeerHead, first: PeerHead, last: int | None, date_ms: int) -> bool:
