@@ -41,17 +41,15 @@ def _keyed_blobs() -> list[bytes]:
     return blobs + [each.replace(b"Luxrelay", b"luxrelay") for each in others]
 
 
-def client_messages(given: list[bytes]) -> list:
-    """Return their records as a client gives them."""
-    return [x for blob in given for x in MessageSource(None, blob, "", "").messages()]
-
-
 def record_rows(given: list[bytes]) -> list[tuple]:
     """Return the index, payload, attributes, id, key and deletion of their records."""
-    return [
-        (x.index, x.payload, dict(x.attributes) or None, x.id, x.key, x.deleted)
-        for x in client_messages(given)
-    ]
+    rows = []
+    for blob in given:
+        is_retry = (unwrap(blob)[0] or MessageEnvelope()).retry
+        for x in MessageSource(None, blob, "", "").messages():
+            keyed = (None, False) if is_retry else (x.key, x.deleted)
+            rows.append((x.index, x.payload, dict(x.attributes) or None, x.id, *keyed))
+    return rows
 
 
 def columns(blob: bytes) -> tuple[bytes, dict[str, str] | None, str | None, float | None]:

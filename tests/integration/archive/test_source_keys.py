@@ -83,10 +83,7 @@ def test_the_source_and_the_archive_have_keys_in_the_order_of_tables(feed, tmp_p
         (None, "b", False, record_order(pack, 0)),
         (None, None, False, None),
         (None, "a", True, record_order(pack, 2)),
-        *(
-            (None, key, gone, None)
-            for key, gone in zip(["a", "b", None, "a"], [0, 0, 0, 1], strict=True)
-        ),
+        *[(None, None, False, None)] * 4,  # a copy of a retry must not become the newest value
     ]
 
     read = read_arrow(feed.relay.address, FEED, includeKey=True, includeAttributes=True)
@@ -97,6 +94,7 @@ def test_the_source_and_the_archive_have_keys_in_the_order_of_tables(feed, tmp_p
         assert [tuple(row.values()) for row in table.to_pylist()] == expected
     without = read_arrow(feed.relay.address, FEED, includeAttributes=True)
     assert without["attributes"][3].as_py() == [("luxrelay.key", "a"), ("luxrelay.deleted", "")]
+    assert without["attributes"][4:].to_pylist() == [None] * 4
     assert not {*names[1:]} & {*without.column_names}
 
 
@@ -141,6 +139,18 @@ def test_a_stream_knows_the_ids_of_earlier_batches_and_runs(feed, restarts):
     assert step(400, "-1", "e1") == "-1 e1"
     assert step(10, "b2", "c2", "d2", sender=2) == "d2"  # older than all that is in memory
     assert step(401, "e2", "f1", sender=1) == "f1"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_repeat_that_was_left_out_hides_no_later_record(feed, restarts):
+    stream = PlannedStream(feed.options)
+    reader = None if restarts else stream.reader()
+    found = []
+    for minute in (0, 36, 72):
+        feed.send(minute, f"a{minute}")
+        found += stream.run(reader=reader)
+
+    assert texts(found) == "a0 a72"
 
 
 def test_a_repeated_batch_and_a_continued_read_leave_out_the_same_records(feed):

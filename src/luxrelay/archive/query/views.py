@@ -6,7 +6,8 @@ from luxrelay.archive.query import envelope_sql
 from luxrelay.bus.records.envelope import MARKER
 from luxrelay.bus.records.pack import INDEX_BYTES
 
-_KEY_COLUMNS: Final = """{envelope}.key AS key, coalesce({envelope}.deleted, false) AS deleted,
+_KEY_COLUMNS: Final = """CASE WHEN NOT {is_retry} THEN {envelope}.key END AS key,
+    coalesce({envelope}.deleted AND NOT {is_retry}, false) AS deleted,
     CASE WHEN {envelope}.key IS NOT NULL AND NOT {is_retry} THEN {order} END AS key_order"""
 """As the Spark source has them."""
 _FLAGS_AT: Final = len(MARKER) + 1

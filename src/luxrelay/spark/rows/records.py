@@ -21,7 +21,7 @@ INDEX: Final = pa.field("index", pa.int32())
 PACK_ID: Final = pa.field("pack_id", pa.binary())
 """The content id of a record's signed message; that of a plain message is its own."""
 ORDER: Final = pa.field("key_order", pa.binary())
-"""`record_order`. Null without a key, and for a retry: that is an old value with a new date."""
+"""`record_order`. Null without a key."""
 BATCH_BYTES: Final = 8 * 1024 * 1024
 """A batch of records ends with the pack that reaches this size."""
 _ROW_BYTES: Final = 192
@@ -175,8 +175,8 @@ def _joined(
     if any(name in names for name in (*FIELD_COLUMNS.names, ORDER.name)):
         own |= _fields(pieces, has_key_attributes="attributes" in names and "key" not in names)
     if ORDER.name in names:
-        counts = pc.and_not(own["key"].is_valid(), own[RETRY.name])
-        own[ORDER.name] = pc.if_else(counts, _orders(messages, rows, own[INDEX.name]), None)
+        orders = _orders(messages, rows, own[INDEX.name])
+        own[ORDER.name] = pc.if_else(own["key"].is_valid(), orders, None)
     repeated = (name for name in messages.schema.names if name in names and name not in own)
     return pa.record_batch(own | {name: messages[name].take(rows) for name in repeated})
 
@@ -188,7 +188,14 @@ def _fields(pieces: list[_Piece], *, has_key_attributes: bool) -> dict[str, pa.A
     delays_s = np.repeat([each.shared.delay_ms / 1000 for each in pieces], counts)
     columns["delay_s"] = pc.coalesce(columns["delay_s"], pa.array(delays_s, mask=delays_s == 0))
     is_retry = np.repeat([each.shared.retry for each in pieces], counts)
-    columns[RETRY.name] = pc.or_(columns[RETRY.name], is_retry)
+    is_retry |= np.asarray(columns.pop(RETRY.name))
+    # A retry is an old value with a new date. With its key, a MERGE or a copy to another topic
+    # would make it the newest.
+    if is_retry.any():
+        own = field_columns(cells, has_key_attributes=False)["attributes"]
+        columns["attributes"] = pc.if_else(is_retry, own, columns["attributes"])
+        columns["key"] = pc.if_else(is_retry, None, columns["key"])
+        columns["deleted"] = pc.and_not(columns["deleted"], is_retry)
     return columns
 
 

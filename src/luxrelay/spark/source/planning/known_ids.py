@@ -62,8 +62,19 @@ class KnownIds:
         lasts_ms = times_ms[np.append(apart, -1)] + self._window_ms
         return minus(zip(firsts_ms.tolist(), lasts_ms.tolist(), strict=True), self._periods)
 
-    def add(self, delivered: Ids) -> None:
-        """Remember some records."""
+    def add_earlier(self, earlier: Ids, first_ms: int, last_ms: int) -> None:
+        """Remember the records of a period that were delivered for certain.
+
+        ``earlier`` also has those of the window before it. Whether a record that follows a copy was
+        delivered depends on all copies before that, and in doubt a repeat passes.
+        """
+        earlier = earlier.at(np.lexsort((earlier.times_ms, earlier.digests)))
+        is_kept = (earlier.times_ms >= first_ms) & (earlier.times_ms <= last_ms)
+        is_new_id = earlier.digests[1:] != earlier.digests[:-1]
+        is_kept[1:] &= is_new_id | (np.diff(earlier.times_ms) >= self._window_ms)
+        self._add(earlier.at(is_kept))
+
+    def _add(self, delivered: Ids) -> None:
         runs = [delivered]
         while self._runs and self._runs[-1].size <= 2 * sum(each.size for each in runs):
             runs.insert(0, self._runs.pop())
@@ -71,7 +82,7 @@ class KnownIds:
         self._runs.append(merged.at(np.argsort(merged.digests, kind="stable")))
 
     def cover(self, first_ms: int, last_ms: int) -> None:
-        """Learn that every earlier record of a period has been added."""
+        """Learn that `add_earlier` has had all of a period."""
         self._periods = union(self._periods, [(first_ms, last_ms)])
 
     def repeats(self, new: Ids) -> NDArray[np.bool_]:
@@ -89,7 +100,7 @@ class KnownIds:
                 and ordered.times_ms[place] - ordered.times_ms[kept] < self._window_ms
             )
             kept = kept if is_repeat[place] else place
-        self.add(ordered.at(~is_repeat))
+        self._add(ordered.at(~is_repeat))
         self._forget(int(new.times_ms.min()) - self._window_ms - _SLACK_MS)
         found = np.empty(new.size, np.bool_)
         found[order] = is_repeat

@@ -98,24 +98,29 @@ class RepeatFinder:
         # What is gone by now has been read or accounted for, so it fails nothing.
         options = replace(self._options, fail_on_data_loss=False, partitions=1, task_bytes=0)
         view = self._view
+        since_ms = max(0, first_ms - options.id_window_ms)
         lanes = {
             lane
             for lane, last in start.lasts.items()
-            if start.dates.get(lane, MAX_I64) >= first_ms
+            if start.dates.get(lane, MAX_I64) >= since_ms
             if lane in survey.reach and survey.reach[lane].earliest <= last
         }
-        begins = self._before(survey, lanes, first_ms)
+        begins = self._before(survey, lanes, since_ms)
         after_ms = last_ms + SKEW_MS  # a sender's clock may go back
         longer = {lane for lane in begins if start.dates.get(lane, MAX_I64) >= after_ms}
         cut = self._before(survey, longer, after_ms)
         ends = {lane: min(start.lasts[lane], cut.get(lane, MAX_I64)) for lane in begins}
         spans = beside(spans_between(begins, ends), start.owed)
         tasks = partitions_of(options, survey, view.forks, spans, lanes, windows={})
-        for task in with_policies(tasks, view.owners, first_ms):
+        parts: list[Ids] = []
+        count = 0
+        for task in with_policies(tasks, view.owners, since_ms):
             for rows in _with_ids(options, task):
-                self._require_room(len(rows))
-                earlier = self._ids_of(rows)
-                self._known.add(earlier.at(earlier.times_ms <= last_ms))
+                count += len(rows)
+                self._require_room(count)
+                parts.append(self._ids_of(rows))
+        if parts:
+            self._known.add_earlier(Ids.joined(parts), first_ms, last_ms)
         # If the position has nothing later, all later records are yet to come here.
         self._known.cover(first_ms, last_ms if _has_later(start, last_ms) else MAX_I64)
 
