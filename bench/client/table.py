@@ -22,6 +22,8 @@ from typing import NamedTuple
 
 import nats
 import psutil
+from nats.aio.msg import Msg
+from nats.js.api import DeliverPolicy
 
 from bench.support import peers_kafka
 from bench.support.peers_nats import nats_server
@@ -115,11 +117,24 @@ def of_nats(folder: Path, count: int) -> dict[str, Cost]:
         await stream.publish_async_completed()
 
     async def load() -> None:
-        watcher, values = await bucket.watchall(), {}
-        while (entry := await watcher.updates(120)) is not None:
-            values[entry.key] = entry.value
-        assert len(values) == count
-        await watcher.stop()
+        # As `watchall` does, whose queue drops messages beyond half a million keys.
+        values, done = {}, asyncio.Event()
+
+        async def take(message: Msg) -> None:
+            values[message.subject.removeprefix("$KV.b.")] = message.data
+            if len(values) == count:
+                done.set()
+
+        watch = await connection.jetstream().subscribe(
+            "$KV.b.>",
+            cb=take,
+            ordered_consumer=True,
+            deliver_policy=DeliverPolicy.LAST_PER_SUBJECT,
+            pending_msgs_limit=2 * count,
+            pending_bytes_limit=2**31,
+        )
+        await asyncio.wait_for(done.wait(), 600)
+        await watch.unsubscribe()
 
     async def get() -> None:
         for key in some_keys(count):
