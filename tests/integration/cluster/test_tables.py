@@ -164,7 +164,8 @@ def test_a_wiped_or_restored_relay_has_the_table_when_it_is_ready(tmp_path, even
         with Client(relays.relay(1), replicas=1) as client:
             client.publish(SHIPMENTS, "new", key="changed")
             client.delete(SHIPMENTS, key="deleted")
-        await_expiry(relays, 1)
+            # While a peer is away, what has expired is only hidden.
+            eventually(lambda: not client.history(SHIPMENTS).messages, WAIT_S)
         expected = {"changed": "new", "stays": "old"}
 
         relays.start(2)

@@ -27,6 +27,7 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import Row
 from luxrelay.bus.records.pack import INDEX_BYTES, record_index, rows_of
 from luxrelay.bus.records.retry import Original
+from luxrelay.cli.erase.table_keys import key_orders
 from luxrelay.cli.process.output import table
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.folder import STORE_FOLDER, topic_names
@@ -133,6 +134,7 @@ def preview_of(
                 search.preview.first += [(name, *about, size) for size in sizes[:room]]
         preview = search.finished()
         preview.lookalikes = search.lookalikes(store)
+        preview.orders += key_orders(store, preview.orders)
     return preview
 
 

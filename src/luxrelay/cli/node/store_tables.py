@@ -35,7 +35,7 @@ def table_lines(
                 "topic": table.state.name,
                 "keyHash": to_hex(name),
                 "erasedUpTo": to_hex(marks.floor),
-                "repeats": list(map(to_hex, marks.repeats)),
+                "repeats": [list(map(to_hex, each)) for each in marks.repeats],
             }
         for entry in all_entries(table):
             yield {
@@ -93,7 +93,9 @@ class ImportedTables:
 
 def _marks(line: dict[str, Any]) -> tuple[bytes, KeyMarks]:
     floor = from_hex(line["erasedUpTo"]) and from_hex(line["erasedUpTo"], ORDER_BYTES)
-    repeats = tuple(from_hex(each, ORDER_BYTES) for each in line["repeats"])
+    repeats = tuple(
+        (from_hex(x, ORDER_BYTES), from_hex(y, ORDER_BYTES)) for x, y in line["repeats"]
+    )
     return from_hex(line["keyHash"], KEY_HASH_BYTES), KeyMarks(floor, repeats)
 
 

@@ -122,7 +122,8 @@ class TableService:
     def _answer(self, name: str, page: FeedPage) -> TableAnswer:
         topic = topic_namespace(name)
         impairment = self._fitness.of_topic(topic).impaired.get(Service.HISTORY)
-        incomplete = "" if impairment is None else impairment.reason
+        lacking = next(iter(self._tables.lacking.get(name, {}).copy().values()), "")
+        incomplete = lacking if impairment is None else impairment.reason
         return TableAnswer(topic, page, incomplete, self._membership.own_firm)
 
     @contextmanager
@@ -158,19 +159,26 @@ class TableService:
             if (topic := topic_namespace(name)) not in tables and tables.has_room_for(topic):
                 await abandoned_on_cancel(partial(self._open, name))
         for table in tables:
-            if not self.settings.is_kept(table.state.name):
-                if cuts:
-                    await abandoned_on_cancel(partial(self._step, tables.note_off, table))
-                continue
-            if table.state.off_ms:
-                await abandoned_on_cancel(partial(self._open, table.state.name))
-            is_idle = table.state.folded == table.last
-            if not (is_idle and tables.is_settled(table, self._clock_ms())):
-                while not await abandoned_on_cancel(partial(self._step, tables.advance, table)):
-                    pass
-            while cuts and table.may_cut:
-                await abandoned_on_cancel(partial(self._step, tables.cut, table))
+            if cuts and table.is_empty:
+                await abandoned_on_cancel(partial(self._drop_if_unused, table))
+            if not table.is_dropped:
+                await self._keep_current(table, cuts=cuts)
         self._store.table_intake.count_again()
+
+    async def _keep_current(self, table: TopicTable, *, cuts: bool) -> None:
+        tables = self._tables
+        if not self.settings.is_kept(table.state.name):
+            if cuts:
+                await abandoned_on_cancel(partial(self._step, tables.note_off, table))
+            return
+        if table.state.off_ms:
+            await abandoned_on_cancel(partial(self._open, table.state.name))
+        is_idle = table.state.folded == table.last
+        if not (is_idle and tables.is_settled(table, self._clock_ms())):
+            while not await abandoned_on_cancel(partial(self._step, tables.advance, table)):
+                pass
+        while cuts and table.may_cut:
+            await abandoned_on_cancel(partial(self._step, tables.cut, table))
 
     def _next_names(self) -> list[str]:
         """Return some of the topics that have the setting, which may just have been turned on."""
@@ -178,6 +186,10 @@ class TableService:
         names = self._names.matching(patterns, self._looked_to, _NAMES_LOOKED)
         self._looked_to = names[-1] if len(names) == _NAMES_LOOKED else ""
         return list(filter(self.settings.is_kept, names))
+
+    def _drop_if_unused(self, table: TopicTable) -> None:
+        with self._tables.gate.passage():
+            self._tables.drop_if_unused(table)
 
     def _open(self, name: str) -> None:
         with self._tables.gate.passage():

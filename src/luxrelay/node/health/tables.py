@@ -23,7 +23,10 @@ def table_problems(store: RelayStore, clock_ms: Callable[[], int]) -> Iterator[P
         )
         yield Problem(_CHECK, text, "correct the sender's clock, or this relay's", failing=False)
     rooms = {each.state.name: store.table_intake.room(each.topic) for each in kept}
-    if filling := [name for name, room in rooms.items() if room.exceeds(WARN_BYTES_PERCENT)]:
+    filling = [
+        x for x, y in rooms.items() if 100 * y.size_bytes >= WARN_BYTES_PERCENT * y.limit_bytes
+    ]
+    if filling:
         room = rooms[filling[0]]
         text = (
             f"the table of {_named(filling)} has {room.size_bytes:,} of {room.limit_bytes:,} "

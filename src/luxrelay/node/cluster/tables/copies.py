@@ -1,7 +1,8 @@
 """`TableCopies`: what a relay gives its peers of its tables, and what it takes of theirs.
 
 Every entry is verified. A partner's must also pass today's policy, since its dates prove nothing.
-Marks have no signature, so they pass only within a cluster: each firm erases for itself.
+That a key is erased has no signature. It is said only within a cluster, since each firm erases for
+itself, and counts only as far as a signed order bears it out.
 """
 
 from collections.abc import Callable, Sequence
@@ -104,21 +105,31 @@ class TableCopies:
         is_allowed = peer in self._membership.cluster or self._membership.shares_with(firm, name)
         return is_allowed and self._settings.is_kept(name)
 
-    def epoch_of(self, name: str) -> bytes:
+    def epoch_of(self, name: str) -> object:
         """Return a value that changes when peers must be asked again; it does not block."""
         table = self._tables.find(topic_namespace(name))
-        return b"" if table is None else table.epoch
+        return table and (table.epoch, table.peer_restarts, self._tables.orders)
+
+    def note_fault(self, peer: bytes, name: str, why: str) -> None:
+        """Have readers told why a table lacks a peer's records, or no longer; it does not block."""
+        lacking = self._tables.lacking
+        if why:
+            lacking.setdefault(name, {})[peer] = f"it cannot store a peer's records: {why}"
+        elif lacking.get(name, {}).pop(peer, None) and not lacking[name]:
+            del lacking[name]
 
     def lacking(self, peer: bytes, name: str, listing: wire.Listing) -> list[int]:
-        """Take a page's marks, and return the numbers of the entries that have to be fetched."""
-        if not (listing.entries or listing.marks):
+        """Take a page's erased keys, and return the numbers of the entries to fetch."""
+        if not (listing.entries or listing.erased):
             return []
         tables, now_ms = self._tables, self._clock_ms()
         with tables.gate.passage():
             table = tables.open(topic_namespace(name), name)
             has_log = tables.advance(table, now_ms)
-            if listing.marks and peer in self._membership.cluster:
-                tables.mark(table, listing.marks, now_ms)
+            if peer in self._membership.cluster:
+                # It may have withdrawn a repeat, whose original another peer has listed before.
+                table.peer_restarts += listing.restart
+                tables.take_floors(table, listing.erased, now_ms)
             lacking = [x for x in listing.entries if not feed.keeps(table, x.content_id, x.records)]
             # What the log has whole was folded, and newer records have replaced it since.
             numbers = [

@@ -1,9 +1,9 @@
 """`TableStreams`: follows the feeds of the peers' tables, and serves this relay's.
 
 New messages come by the link, and enter a table from the log. The feeds bring what the log cannot:
-records that have expired there, and marks. A relay lists a peer's entries, and fetches only those
-that it has neither in its table nor in its log. It keeps no cursor on disk, so each start compares
-everything.
+records that have expired there, and erased keys. A relay lists a peer's entries, and fetches only
+those that it has neither in its table nor in its log. It keeps no cursor on disk, so each start
+compares everything.
 """
 
 import json
@@ -46,7 +46,7 @@ class _Followed:
     """One table of a peer."""
 
     cursor: str = ""
-    epoch: bytes = b""
+    epoch: object = None
     """Of this relay's table, when the cursor was empty."""
     is_due: bool = True
 
@@ -111,7 +111,8 @@ class TableStreams:
                 wanted = self._listed() if self._patterns() else set()
                 for peer in scopes.keys() - wanted:
                     scopes.pop(peer).cancel()
-                    del self._peers[peer]
+                    for name in self._peers.pop(peer).tables:
+                        self._copies.note_fault(peer, name, "")
                 for peer in wanted - scopes.keys():
                     scopes[peer] = trio.CancelScope()
                     self._peers[peer] = _Peer()
@@ -199,11 +200,15 @@ class TableStreams:
         for name, followed in list(state.tables.items()):
             if not self._copies.wants(stream.peer, name):
                 del state.tables[name]
+                self._copies.note_fault(stream.peer, name, "")
                 continue
             try:
                 await self._compare(stream, name, followed)
             except StoreError as error:  # the other tables may have room
                 fault = f"{name}: {error.what}"
+                self._copies.note_fault(stream.peer, name, error.what)
+            else:
+                self._copies.note_fault(stream.peer, name, "")
         state.fault = fault
 
     async def _compare(self, stream: RelayStream, name: str, followed: _Followed) -> None:
@@ -218,6 +223,8 @@ class TableStreams:
                 entries, looked = wire.entries_of(answer)
                 await self._work.wait_and_run(partial(copies.take, peer, name, entries))
                 numbers = numbers[looked:]
+                # One listing may stand for a gigabyte.
+                self._has_progressed |= bool(entries) and peer in self._membership.cluster
             followed.cursor, followed.is_due = listing.cursor, listing.more
             self._has_progressed |= listing.more and peer in self._membership.cluster
 

@@ -5,8 +5,8 @@ request                    answer
 =========================  ====================================================================
 ``since``: a revision      ``tables``: the names of those that have changed after it;
                            ``revision``; ``more``
-``topic``, ``cursor``      ``entries``: number, content id and records of each; ``marks``;
-                           ``cursor``; ``more``
+``topic``, ``cursor``      ``entries``: number, content id and records of each; ``erased``;
+                           ``cursor``; ``restart``; ``more``
 ``topic``, ``numbers``     ``entries``: header, content, whether that is an excerpt, and
                            records; ``looked``: how many of the numbers that answers
 =========================  ====================================================================
@@ -23,7 +23,6 @@ from luxrelay.bus.tables.keyed import KEY_HASH_BYTES, ORDER_BYTES
 from luxrelay.bus.tables.page import parse_bitmap
 from luxrelay.errors import HeaderError
 from luxrelay.node.store.tables.feed import FeedEntry, FeedPage
-from luxrelay.node.store.tables.rows import KeyMarks
 from luxrelay.node.store.tables.topic_table import TableEntry
 
 TABLES: Final = "/lux/relay/tables/1.0.0"
@@ -47,8 +46,10 @@ class Listing(NamedTuple):
     """A page of a peer's feed."""
 
     entries: Sequence[ListedEntry]
-    marks: Sequence[tuple[bytes, KeyMarks]]
+    erased: Sequence[tuple[bytes, bytes]]
+    """The hashes of keys, and up to which order."""
     cursor: str
+    restart: bool
     more: bool
 
 
@@ -59,10 +60,8 @@ def listing_json(page: FeedPage) -> dict[str, Any]:
             [x.number, MsgHeader.decode(x.header).content_id.hex(), f"{x.records:x}"]
             for x in page.entries
         ],
-        "marks": [
-            [name.hex(), marks.floor.hex(), [each.hex() for each in marks.repeats]]
-            for name, marks in page.marks
-        ],
+        "erased": [[name.hex(), marks.floor.hex()] for name, marks in page.marks if marks.floor],
+        "restart": page.restart,
         "cursor": page.cursor.hex(),
         "more": page.more,
     }
@@ -74,15 +73,9 @@ def listing_of(answer: Any) -> Listing:
         ListedEntry(int(number), ContentId(from_hex(name, HASH_BYTES)), parse_bitmap(records))
         for number, name, records in answer["entries"]
     ]
-    marks = [
-        (from_hex(name, KEY_HASH_BYTES), KeyMarks(_order(floor), tuple(map(_order, repeats))))
-        for name, floor, repeats in answer["marks"]
-    ]
-    return Listing(entries, marks, str(answer["cursor"]), answer["more"] is True)
-
-
-def _order(text: str) -> bytes:
-    return from_hex(text, ORDER_BYTES) if text else b""
+    erased = [(from_hex(x, KEY_HASH_BYTES), from_hex(y, ORDER_BYTES)) for x, y in answer["erased"]]
+    flags = answer["restart"] is True, answer["more"] is True
+    return Listing(entries, erased, str(answer["cursor"]), *flags)
 
 
 def entries_json(entries: Sequence[FeedEntry], looked: int) -> dict[str, Any]:

@@ -62,8 +62,14 @@ class OpenEntry:
         """Those of its content that have a key, whether they are kept or not."""
         return keyed_records(self._content)
 
+    @cached_property
+    def by_index(self) -> Mapping[int, KeyedRecord]:
+        """Its `records`."""
+        return {each[0]: each for each in self.records}
+
+    @cached_property
     def payloads(self) -> Mapping[int, bytes]:
-        """Return those of its records, by index."""
+        """Those of its records, by index."""
         content = self._content
         if isinstance(content, Excerpt):
             return {index: row[0] for index, row in content.rows.items()}

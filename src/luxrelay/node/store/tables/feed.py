@@ -62,7 +62,7 @@ def read_feed(
             reached = number
             if value.startswith(rows.MARK):
                 name = value[len(rows.MARK) :]
-                page.marks.append((name, _key_row(table, name).marks))
+                page.marks.append((name, key_row(table, name).marks))
                 continue
             row = EntryRow.decode(value)
             if records := row.kept if all_senders else row.newest:
@@ -77,7 +77,7 @@ def read_key(table: TopicTable, key: str, *, all_senders: bool) -> FeedPage:
     """Return the entries of one key, the newest first."""
     name, page = key_hash(table.topic, key), FeedPage()
     with table.lock:
-        found = _key_row(table, name)
+        found = key_row(table, name)
         for number, index in found.slots if all_senders else found.slots[:1]:
             row, content = table.entry(number), table.content(number)
             page.entries.append(FeedEntry(number, row.header, row.is_excerpt, 1 << index, content))
@@ -109,6 +109,7 @@ def keeps(table: TopicTable, content_id: ContentId, records: int) -> bool:
     return value is not None and not records & ~EntryRow.decode(value).kept
 
 
-def _key_row(table: TopicTable, name: bytes) -> KeyRow:
+def key_row(table: TopicTable, name: bytes) -> KeyRow:
+    """Return what a table keeps of the key with a hash."""
     value = table.get(rows.KEYS, name)
     return KeyRow([]) if value is None else KeyRow.decode(value)

@@ -3,6 +3,8 @@
 *A table never evicts*, since nothing would bring a key back. A full one refuses new keys. Its keys
 can still change while it is less than a quarter above its limit, and can always be deleted. What
 another relay has acknowledged is taken up to twice the limit, as relays fill at different times.
+*A table also refuses new keys once it is as large as the room that all tables have left*, so a few
+large ones leave room for the others.
 *The log and the table are two writes.* An intent row before them makes the next opening read the
 log again if the second is missing.
 """
@@ -23,25 +25,30 @@ from luxrelay.node.store.tables.rows import KeyRow
 from luxrelay.node.store.tables.tables import TOO_MANY, WAITING_BYTES_MAX, TopicTables, entries_of
 from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
 
-STORE_PERCENT: Final = 25
+STORE_PERCENT: Final = 50
 """Of ``max_storage_bytes``, and on top of it: the room of all tables."""
-_CHANGES_PERCENT: Final = 125
-_REPLICATED_PERCENT: Final = 200
+_CHANGES_SHARE: Final = 1.25
+_REPLICATED_SHARE: Final = 2.0
 _CUTS_WHEN_FULL: Final = 4
 
 type _Put = Callable[[Sequence[IncomingMessage]], list[PutOutcome]]
 
 
 class TableRoom(NamedTuple):
-    """The tighter of a table's two limits."""
+    """How full the tables of one account are."""
 
     size_bytes: int
     limit_bytes: int
+    """From this size on it refuses new keys. It falls as other tables grow."""
     setting: str
+    """What raises that."""
+    used: float
+    """The share of its quota, or of the room of all tables; whichever is greater."""
 
-    def exceeds(self, percent: int = 100) -> bool:
-        """Return whether a share of the limit is used up."""
-        return 100 * self.size_bytes >= percent * self.limit_bytes
+    @property
+    def is_full(self) -> bool:
+        """Whether it refuses new keys."""
+        return self.size_bytes >= self.limit_bytes
 
 
 class TableIntake:
@@ -62,6 +69,8 @@ class TableIntake:
             self.note_missed(messages, outcomes)
             return outcomes
         with tables.appending:
+            if any(each.is_dropped for each in kept.values()):
+                kept, homeless = self._tables_of(messages)
             refused = self._refused(kept, messages, now_ms)
             refused.update(at for at, each in enumerate(messages) if each.parent in homeless)
             taken = [each for at, each in enumerate(messages) if at not in refused]
@@ -82,14 +91,14 @@ class TableIntake:
 
     def add_displaced(self, messages: Sequence[IncomingMessage]) -> None:
         """Copy messages that were kept although they have lost their slots."""
-        for topic, table in self._tables_of(messages)[0].items():
-            with self._tables.appending:
+        with self._tables.appending:
+            for topic, table in self._tables_of(messages)[0].items():
                 self._append(table, entries_of([x for x in messages if x.parent == topic]))
 
     def add(self, table: TopicTable, entries: Sequence[TableEntry], now_ms: int) -> None:
         """Take verified entries of another relay; raises `StoreError` if there is no room."""
         with self._tables.appending:
-            if (room := self._exact_room(table, 0, now_ms)).exceeds(_REPLICATED_PERCENT):
+            if (room := self._exact_room(table, 0, now_ms)).used >= _REPLICATED_SHARE:
                 raise StoreError(_why(room), where=table.state.name, code="store.full")
             self._append(table, entries)
         self._tables.fold(table, now_ms, WAITING_BYTES_MAX)
@@ -127,7 +136,7 @@ class TableIntake:
     def _append(self, table: TopicTable, entries: Sequence[TableEntry]) -> None:
         batch = self._tables.database.batch()
         batch.delete(layout.TABLES, table.key(rows.INTENT))
-        added_bytes = table.append(entries, batch)
+        added_bytes = table.append(self._tables.without_erased(table, entries), batch)
         if self._sizes is not None:
             self._sizes.update(
                 {None: added_bytes, self._tables.account_of(table.topic): added_bytes}
@@ -151,11 +160,11 @@ class TableIntake:
             self.count_again()
         tables, sizes = self._tables, self._sizes or Counter()
         all_bytes = tables.config.max_storage_bytes * STORE_PERCENT // 100
-        return max(
-            TableRoom(sizes[tables.account_of(topic)], tables.quota_of(topic), "its quota_bytes"),
-            TableRoom(sizes[None], all_bytes, "store.max_storage_bytes"),
-            key=lambda each: each.size_bytes / max(1, each.limit_bytes),
-        )
+        own, quota = sizes[tables.account_of(topic)], tables.quota_of(topic)
+        share = (all_bytes - sizes[None] + own) // 2
+        setting = "its quota_bytes" if quota < share else "store.max_storage_bytes"
+        used = max(own / max(1, quota), sizes[None] / max(1, all_bytes))
+        return TableRoom(own, min(quota, share), setting, used)
 
     def why_full(self, topic: NamespaceId) -> str:
         """Explain why a table refuses new keys; empty if it does not. Reads no disk."""
@@ -163,7 +172,7 @@ class TableIntake:
             return ""
         if not self._tables.has_room_for(topic):
             return TOO_MANY
-        return _why(room) if (room := self.room(topic)).exceeds() else ""
+        return _why(room) if (room := self.room(topic)).is_full else ""
 
     def _exact_room(self, table: TopicTable, more_bytes: int, now_ms: int) -> TableRoom:
         """Return the room, exactly if so many more bytes may fill it."""
@@ -193,10 +202,10 @@ class TableIntake:
             for (at, message), size_bytes in zip(own.items(), sizes, strict=True):
                 lane = message.header.namespace_id
                 # A later message of the lane would leave a hole.
-                if lane in stopped or (room.exceeds() and not _fits(table, message, room)):
+                if lane in stopped or (room.is_full and not _fits(table, message, room)):
                     refused.add(at)
                     stopped.add(lane)
-                elif not first_room.exceeds():
+                elif not first_room.is_full:
                     room = room._replace(size_bytes=room.size_bytes + size_bytes)
         return refused
 
@@ -215,14 +224,14 @@ def _most_bytes(message: IncomingMessage) -> int:
 
 def _fits(table: TopicTable, message: IncomingMessage, room: TableRoom) -> bool:
     """Return whether a full table takes a message."""
-    if message.replicated and not room.exceeds(_REPLICATED_PERCENT):
+    if message.replicated and room.used < _REPLICATED_SHARE:
         return True
     content = Excerpt.decode(message.header, message.excerpt) if message.excerpt else message.blob
     records = keyed_records(content or b"")
     found = table.get_many(rows.KEYS, [key_hash(table.topic, each[1]) for each in records])
     if not all(each and KeyRow.decode(each).slots for each in found):
         return False
-    return not room.exceeds(_CHANGES_PERCENT) or all(each[3] for each in records)
+    return room.used < _CHANGES_SHARE or all(each[3] for each in records)
 
 
 def _why(room: TableRoom) -> str:

@@ -7,7 +7,7 @@ rule depends only on the set of records, so all relays agree, whichever of the t
 Time is cut into windows. A row has the *uses* of an id in one: the first, and the last few.
 """
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final
@@ -49,12 +49,20 @@ class RepeatFinder:
         """Note those of some records that have an id."""
         timestamp = entry.header.timestamp
         uses = self._new[timestamp - timestamp % self._window_ms]
-        sender, payloads = sha256(entry.sender).digest()[:8], entry.payloads()
-        for index, key, record_id, deleted in records:
-            if record_id:
-                payload = crc32(payloads[index], deleted).to_bytes(4)
-                use = entry.order_of(index) + sender + payload
-                uses.setdefault((key, record_id), []).append(use)
+        for name, use in _uses_of(entry, records):
+            uses.setdefault(name, []).append(use)
+
+    def may_have_forgotten(self, entry: OpenEntry) -> bool:
+        """Return whether the rows around an entry's time may be gone."""
+        return entry.header.timestamp < self._oldest_ms + self._window_ms
+
+    def among(self, records: Iterable[tuple[OpenEntry, int]]) -> list[tuple[bytes, bytes]]:
+        """Return the orders of repeat and original among some records, without any row."""
+        uses: defaultdict[tuple[str, str], set[bytes]] = defaultdict(set)
+        for entry, index in records:
+            for name, use in _uses_of(entry, [entry.by_index[index]]):
+                uses[name].add(use)
+        return [pair for each in uses.values() for pair in self._repeats(sorted(each))]
 
     def find(self, state: TableState, batch: RowBatch) -> list[tuple[str, bytes, bytes]]:
         """Add the rows; return key and order of each repeat, and the order that it repeats."""
@@ -87,13 +95,16 @@ class RepeatFinder:
         return found
 
     def _repeats(self, uses: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the order of each repeat among ascending uses, and of the use that it repeats."""
-        latest: dict[bytes, bytes] = {}
+        """Yield the order of each repeat among ascending uses, and of its original."""
+        recent: defaultdict[bytes, deque[bytes]] = defaultdict(deque)
         for use in uses:
-            earlier = max(latest.get(use[_SENDER], b""), latest.get(use[_PAYLOAD], b""))
-            if earlier and order_ms(use) - order_ms(earlier) <= self._window_ms:
-                yield use[:ORDER_BYTES], earlier[:ORDER_BYTES]
-            latest[use[_SENDER]] = latest[use[_PAYLOAD]] = use
+            alike = recent[use[_SENDER]], recent[use[_PAYLOAD]]
+            for each in alike:
+                while each and order_ms(use) - order_ms(each[0]) > self._window_ms:
+                    each.popleft()
+                each.append(use)
+            if (first := min(each[0] for each in alike)) != use:
+                yield use[:ORDER_BYTES], first[:ORDER_BYTES]
 
     def _stored(self, start_ms: int, names: list[bytes]) -> list[bytes | None]:
         if start_ms < 0 or _label(start_ms) not in self._table.state.id_rows:
@@ -113,6 +124,17 @@ class RepeatFinder:
             prefix = self._table.key(rows.IDS, bytes.fromhex(label))
             batch.delete_range(layout.TABLES, prefix, layout.after(prefix))
             del state.id_rows[label]
+
+
+def _uses_of(
+    entry: OpenEntry, records: Iterable[KeyedRecord]
+) -> Iterator[tuple[tuple[str, str], bytes]]:
+    """Yield key and id, and the use, of those of an entry's records that have an id."""
+    sender = sha256(entry.sender).digest()[:8]
+    for index, key, record_id, deleted in records:
+        if record_id:
+            payload = crc32(entry.payloads[index], deleted).to_bytes(4)
+            yield (key, record_id), entry.order_of(index) + sender + payload
 
 
 def _uses_in(row: bytes | None) -> list[bytes]:

@@ -25,7 +25,7 @@ Does no I/O.
 
 import json
 from dataclasses import asdict, dataclass, field
-from itertools import batched
+from itertools import batched, chain
 from struct import Struct
 from struct import error as struct_error
 from typing import Final, NamedTuple
@@ -143,12 +143,12 @@ class EntryRow:
 
 
 class KeyMarks(NamedTuple):
-    """What is known of a key without a signature, and so passes only within a cluster."""
+    """What a relay knows of a key beside its records. It has no signature."""
 
     floor: bytes = b""
     """Its records up to this order are erased."""
-    repeats: tuple[bytes, ...] = ()
-    """The orders of records that repeat an id, and would otherwise be the newest."""
+    repeats: tuple[tuple[bytes, bytes], ...] = ()
+    """The order of each record that would be the newest but repeats an id, and of its original."""
 
 
 NO_MARKS: Final = KeyMarks()
@@ -158,7 +158,8 @@ class KeyRow(NamedTuple):
     """What a table keeps of a key."""
 
     slots: list[tuple[int, int]]
-    """Entry and index of the newest record of each sender, the newest first."""
+    """Entry and index of the newest record of each sender, the newest first, and of the originals
+    that its marks name."""
     marks: KeyMarks = NO_MARKS
     mark_number: int = 0
     """Where the feed has its marks."""
@@ -169,7 +170,7 @@ class KeyRow(NamedTuple):
         if not self.mark_number:
             return len(self.slots).to_bytes() + slots
         floor = self.marks.floor or bytes(ORDER_BYTES)
-        marks = number_bytes(self.mark_number), floor, *self.marks.repeats
+        marks = number_bytes(self.mark_number), floor, *chain(*self.marks.repeats)
         return b"".join((len(self.slots).to_bytes(), slots, *marks))
 
     @classmethod
@@ -183,8 +184,9 @@ class KeyRow(NamedTuple):
         if end == len(value):
             return cls(slots)
         number = int.from_bytes(value[end : end + NUMBER_BYTES])
-        floor, *repeats = split_orders(value[end + NUMBER_BYTES :])
-        return cls(slots, KeyMarks(floor if any(floor) else b"", tuple(repeats)), number)
+        floor, *orders = split_orders(value[end + NUMBER_BYTES :])
+        repeats = tuple(zip(orders[::2], orders[1::2], strict=False))
+        return cls(slots, KeyMarks(floor if any(floor) else b"", repeats), number)
 
 
 def slot_bytes(number: int, index: int) -> bytes:

@@ -25,8 +25,9 @@ from typing import Final
 from luxrelay.base.observers import Observers
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
-from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.erasure.orders import Erasures, OrderScope
 from luxrelay.bus.records.envelope import MARKER
+from luxrelay.bus.tables.keyed import last_order, order_ms
 from luxrelay.errors import StoreError
 from luxrelay.node.store import layout
 from luxrelay.node.store.config import RelayStoreConfig
@@ -61,6 +62,8 @@ class TableRules:
     admits: Callable[[NamespaceId, MsgHeader], bool] = lambda _topic, _header: True
     policies: Callable[[NamespaceId], str] = lambda _: ""
     """Returns a text that changes whenever `admits` may."""
+    deleted_ms: Callable[[NamespaceId], int] = lambda _: 0
+    """Returns when a topic was last deleted, or 0."""
     id_window_ms: int = 3_600_000
     clock_ms: Callable[[], int] = lambda: 0
     """For an erasure, whose caller has no clock."""
@@ -104,6 +107,8 @@ class TopicTables:
         self._creating = threading.Lock()
         self._revisions = count(1)
         self._tables: dict[NamespaceId, TopicTable] = {}
+        self.lacking: dict[str, dict[bytes, str]] = {}
+        """By a topic's name and a peer, why the table could not take that peer's records."""
         self.in_use = False
         """Whether there is a table, or one is expected. Until then a put pays nothing for them."""
         self.load()
@@ -188,7 +193,7 @@ class TopicTables:
         """Note that a topic has lost the setting, and any message that its table misses."""
         with table.lock:
             state = table.state
-            if state.off_ms and state.keys and now_ms - state.off_ms > OFF_MS_MAX:
+            if state.off_ms and state.size_bytes and now_ms - state.off_ms > OFF_MS_MAX:
                 table.clear(state.off_ms)
             elif not state.off_ms or (missed and not state.missed):
                 state = replace(state, off_ms=state.off_ms or now_ms, missed=missed.hex())
@@ -202,6 +207,13 @@ class TopicTables:
                     table.clear(table.state.off_ms)
                 self.note_change(table)
             self.database.sync()
+
+    def drop_if_unused(self, table: TopicTable) -> None:
+        """Forget an empty table that no message of the log would fill, which frees its place."""
+        with self.appending, self._creating, table.lock:
+            if table.is_empty and (table.state.off_ms or not self.has_log(table.topic)):
+                table.drop()
+                self._tables.pop(table.topic, None)
 
     def _resume(self, table: TopicTable) -> None:
         """Go on from the log if that has all that was missed; else rows may be stale."""
@@ -236,6 +248,7 @@ class TopicTables:
             id_window_ms=self.rules.id_window_ms,
             ttl_ms=self.config.ttl_ms_of(table.topic, table.state.name),
             quota_bytes=self.quota_of(table.topic),
+            deleted_ms=self.rules.deleted_ms(table.topic),
         )
         with table.lock:
             before = table.last, table.epoch
@@ -250,11 +263,11 @@ class TopicTables:
         last = table.last
         while table.state.folded < last and table.waiting_bytes > waiting_bytes_max:
             with self._step(table, now_ms) as upkeep:
-                upkeep.fold()
+                upkeep.fold(self.logged)
 
     def advance(self, table: TopicTable, now_ms: int) -> bool:
         """Fold what waits, with a step of any longer work; return whether the table is current."""
-        policies = self.rules.policies(table.topic)
+        policies = self._terms_text(table.topic)
         if not self.is_settled(table, now_ms):
             with self._step(table, now_ms) as upkeep:
                 if table.state.judged_by != policies:
@@ -268,8 +281,13 @@ class TopicTables:
 
     def is_settled(self, table: TopicTable, now_ms: int) -> bool:
         """Return whether a table needs nothing but folding; reads no disk."""
-        is_judged = table.state.judged_by == self.rules.policies(table.topic)
+        is_judged = table.state.judged_by == self._terms_text(table.topic)
         return is_judged and table.state.reread is None and table.due_ms > now_ms
+
+    def _terms_text(self, topic: NamespaceId) -> str:
+        """Return a text that changes whenever the entries have to be judged again."""
+        deleted_ms = self.rules.deleted_ms(topic)
+        return self.rules.policies(topic) + f" after {deleted_ms}" * bool(deleted_ms)
 
     def cut(self, table: TopicTable, now_ms: int) -> bool:
         """Take a step to free room; return whether another may follow."""
@@ -277,8 +295,36 @@ class TopicTables:
             table.may_cut = upkeep.cut()
         return table.may_cut
 
-    def mark(self, table: TopicTable, marks: Sequence[tuple[bytes, KeyMarks]], now_ms: int) -> None:
-        """Merge the marks of a peer of the cluster."""
+    def take_floors(
+        self, table: TopicTable, floors: Sequence[tuple[bytes, bytes]], now_ms: int
+    ) -> None:
+        """Take a peer's word that keys are erased, as far as signed orders bear it out.
+
+        An order for a sender does not say which keys it has covered. There the word only lets a key
+        without any record be reported as erased.
+        """
+        erasures, marks = self._parts()[1], []
+        of_keys = erasures.keys.get(table.topic, {})
+        of_topic = erasures.until_ms[OrderScope.TOPIC].get(table.topic, -1)
+        of_senders = max(erasures.until_ms[OrderScope.SENDER].values(), default=-1)
+        stored = table.get_many(rows.KEYS, [name for name, _ in floors])
+        for (name, floor), row in zip(floors, stored, strict=True):
+            until_ms = max(of_keys.get(name, -1), of_topic)
+            if row is None and order_ms(floor) <= of_senders:
+                marks.append((name, KeyMarks(floor)))
+            elif until_ms >= 0:
+                marks.append((name, KeyMarks(min(floor, last_order(until_ms)))))
+        if marks:
+            self._mark(table, marks, now_ms)
+
+    @property
+    def orders(self) -> int:
+        """Grows with each erasure order."""
+        return self._parts()[1].count
+
+    def _mark(
+        self, table: TopicTable, marks: Sequence[tuple[bytes, KeyMarks]], now_ms: int
+    ) -> None:
         with self._step(table, now_ms) as upkeep:
             upkeep.mark(marks)
 
@@ -322,13 +368,32 @@ class TopicTables:
         """Merge verified entries of a backup; the relay judges them when it starts."""
         with self.gate.passage():
             table = self.open(topic_namespace(name), name)
-            self.mark(table, marks, now_ms)
+            self._mark(table, marks, now_ms)
             with self.appending, table.lock:
                 table.append(entries, self.database.batch())
                 table.save(replace(table.state, judged_by="a backup"), self.database.batch())
             self.fold(table, now_ms)
 
     # Erasure.
+
+    def without_erased(
+        self, table: TopicTable, entries: Sequence[TableEntry]
+    ) -> Sequence[TableEntry]:
+        """Return what orders leave of new entries; call it while `appending`.
+
+        The fold would drop the rest too, but its bytes would be in the store's files again.
+        """
+        erasures, topic = self._parts()[1], table.topic
+        keys_until_ms = erasures.dated_until_ms if topic in erasures.keys else -1
+        if not erasures.count or not any(
+            x.timestamp <= keys_until_ms
+            or erasures.covers(x, topic)
+            or erasures.records_of(x.content_id)
+            for x in (each.header for each in entries)
+        ):
+            return entries
+        with self._step(table, self.rules.clock_ms()) as upkeep:
+            return upkeep.without_erased(entries)
 
     def erase(self, new: Erasures) -> int:
         """Apply orders that are enforced already; return how many entries they cover."""

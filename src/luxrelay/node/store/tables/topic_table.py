@@ -10,7 +10,7 @@ from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.bus.records.stored_records import stated_records
-from luxrelay.errors import ProofError
+from luxrelay.errors import ProofError, StoreError
 from luxrelay.node.store import layout
 from luxrelay.node.store.locks import FairLock
 from luxrelay.node.store.rocks import Database, RowBatch
@@ -31,6 +31,12 @@ class TableEntry(NamedTuple):
     is_excerpt: bool = False
     records: int = ALL_RECORDS
     """Has a bit for each record that counts."""
+
+    def waiting_row(self) -> EntryRow:
+        """Return its row before it is folded."""
+        blob, excerpt = (b"", self.content) if self.is_excerpt else (self.content, b"")
+        offered = self.records & ((1 << stated_records(self.header, blob, excerpt)) - 1)
+        return EntryRow(self.header.encode(), self.is_excerpt, len(self.content), offered)
 
     def is_intact(self, topic: NamespaceId) -> bool:
         """Return whether header and content belong together, and to a topic.
@@ -71,6 +77,9 @@ class TopicTable:
         self.judged_to = 0
         """The last entry that was judged by new policies, until all are."""
         self.judging_by = ""
+        self.peer_restarts = 0
+        """How often a peer of the cluster has begun its feed again."""
+        self.is_dropped = False
         self.may_cut = True
         """It may have sparse entries."""
         self._numbering = threading.Lock()
@@ -126,16 +135,12 @@ class TopicTable:
         with self._numbering:
             added_bytes = 0
             for number, entry in enumerate(entries, self.last + 1):
-                blob, excerpt = (b"", entry.content) if entry.is_excerpt else (entry.content, b"")
-                count = stated_records(entry.header, blob, excerpt)
-                offered = entry.records & ((1 << count) - 1)
-                header = entry.header.encode()
-                row = EntryRow(header, entry.is_excerpt, len(entry.content), offered)
+                row = entry.waiting_row()
                 added_bytes += most_bytes(row)
                 end = number_bytes(number)
                 batch.put(layout.TABLES, self.key(rows.FEED, end), row.encode())
                 batch.put(layout.TABLES, self.key(rows.CONTENTS, end), entry.content)
-            self.database.write(batch)
+            self._write(batch)
             self.last += len(entries)
             self.waiting_bytes += added_bytes
         return added_bytes
@@ -149,19 +154,40 @@ class TopicTable:
     def save(self, state: TableState, batch: RowBatch, folded_bytes: int = 0) -> None:
         """Write a batch with a new state; ``folded_bytes`` no longer wait. Not yet durable."""
         batch.put(layout.TABLES, self.key(rows.STATE), state.encode())
-        self.database.write(batch)
+        self._write(batch)
         self.state = state
         with self._numbering:
             self.waiting_bytes -= folded_bytes
 
     def clear(self, off_ms: int = 0) -> None:
         """Delete all its rows but a new state; nobody appends to a table without the setting."""
-        batch = self.database.batch()
-        for kind in rows.KINDS:
-            batch.delete_range(layout.TABLES, self.key(kind), layout.after(self.key(kind)))
+        batch = self._without_rows()
         self.save(TableState(self.state.name, self.last, off_ms=off_ms), batch, self.waiting_bytes)
         self.due_ms = rows.NEVER_MS
         self.withdraw()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no key and no entry; it needs no lock."""
+        return not self.state.size_bytes and self.state.folded == self.last
+
+    def drop(self) -> None:
+        """Delete all its rows. Whoever still refers to it can write none."""
+        self.database.write(self._without_rows())
+        self.is_dropped = True
+
+    def _without_rows(self) -> RowBatch:
+        batch = self.database.batch()
+        for kind in rows.KINDS:
+            batch.delete_range(layout.TABLES, self.key(kind), layout.after(self.key(kind)))
+        return batch
+
+    def _write(self, batch: RowBatch) -> None:
+        if self.is_dropped:
+            raise StoreError(
+                "the empty table has just gone", where=self.state.name, hint="try again"
+            )
+        self.database.write(batch)
 
     def withdraw(self) -> None:
         """Have readers and peers begin again, and this relay ask its peers again."""

@@ -1,11 +1,14 @@
 """`TableUpkeep`: the bounded steps that bring one table up to date."""
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.tables.keyed import last_order
 from luxrelay.node.store import layout
 from luxrelay.node.store.rocks import RowBatch
@@ -55,13 +58,20 @@ class TableUpkeep:
                     return found, number
         return found, number if len(scanned) == STEP_ENTRIES else last
 
-    def fold(self) -> None:
-        """Merge the oldest waiting entries."""
+    def fold(self, logged: Callable[[Sequence[ContentId]], list[TableEntry]]) -> None:
+        """Merge the oldest waiting entries; ``logged`` returns messages of the log."""
         write = self._write()
         waiting, write.state.folded = self._entries_after(write.state.folded, self._table.last)
         for number, row in waiting:
             write.fold(number, row)
         write.commit()
+        wanted: defaultdict[ContentId, int] = defaultdict(int)
+        for order in sorted(write.originals):
+            name = ContentId(order[-HASH_BYTES - INDEX_BYTES : -INDEX_BYTES])
+            wanted[name] |= 1 << int.from_bytes(order[-INDEX_BYTES:])
+        for name, records in wanted.items():
+            originals = [each._replace(records=records) for each in logged([name])]
+            self._table.append(originals, self._table.database.batch())
 
     def mark(self, marks: Sequence[tuple[bytes, KeyMarks]]) -> None:
         """Merge the marks of some keys, by their hashes."""
@@ -128,6 +138,13 @@ class TableUpkeep:
         if count := sum([write.erase(number, row, new) for number, row in entries]):
             write.commit()
         return count, reached
+
+    def without_erased(self, entries: Sequence[TableEntry]) -> list[TableEntry]:
+        """Return what orders leave of new entries, and raise the floors for the rest."""
+        write = self._write()
+        left = [each for each in map(write.without_erased, entries) if each is not None]
+        write.commit()
+        return left
 
     def erase_keys(self, keys: Sequence[tuple[bytes, int]]) -> None:
         """Raise the floors of some keys, given by hash, to the times of their orders."""

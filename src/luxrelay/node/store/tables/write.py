@@ -8,6 +8,8 @@ senders. With the newest record alone, anybody who may publish could hide a valu
 names its senders. A deletion is a record like any other, so a relay that returns with an older one
 changes nothing.
 *An erased record raises its key's floor*, so it uncovers no older one.
+*A repeat is proven by its original*, which the key keeps while the repeat would be the newest. So a
+peer that has only the repeat learns that from a signed record, and believes nobody.
 *An entry is parked* while it is dated ahead or the policy refuses it, and replaces nothing then.
 *A kept record is withdrawn* if it turns out to be refused or a repeat. What it has replaced is gone
 from the table, so the log is read again, and the peers are asked again.
@@ -37,7 +39,7 @@ from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.entry import OpenEntry
 from luxrelay.node.store.tables.repeats import RepeatFinder
 from luxrelay.node.store.tables.rows import NO_MARKS, EntryRow, KeyMarks, KeyRow, number_bytes
-from luxrelay.node.store.tables.topic_table import TopicTable, most_bytes
+from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable, most_bytes
 
 REPEATS_MAX: Final = 4
 """The newest repeats that a key's marks name."""
@@ -58,6 +60,8 @@ class WriteTerms:
     id_window_ms: int
     ttl_ms: int
     quota_bytes: int
+    deleted_ms: int = 0
+    """Records up to this time belong to a topic of the same name that was deleted."""
 
 
 class TableWrite:
@@ -72,13 +76,17 @@ class TableWrite:
         self._offered: dict[bytes, list[_Record]] = {}
         self._floors: dict[bytes, bytes] = {}
         self._repeats: dict[bytes, dict[bytes, bytes]] = {}
-        """These three are by a key's hash. A repeat has the order that it repeats, if known."""
+        """These three are by a key's hash. A repeat has the order of its original."""
         self._runs: defaultdict[bytes, dict[str, _Record]] = defaultdict(dict)
         """By sender, the last record of each key among those that came in order and have no id.
         Only that one can count, so a busy key is hashed and looked up once."""
         self._run_ends: dict[bytes, bytes] = {}
         oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
         self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms)
+        self._old_ids: set[OpenEntry] = set()
+        """The entries with ids that the rows of ids may not cover."""
+        self.originals: set[bytes] = set()
+        """After `commit`: the orders of the originals that the table lacks."""
         self._folded_bytes = 0
         self._parked: set[bytes] = set()
         self._withdrawn_from: list[bytes] = []
@@ -96,6 +104,8 @@ class TableWrite:
         row.cut_at = row.present // 2
         records = among(entry.records, row.kept & ~self._erased(entry, terms.erasures))
         row.kept = 0
+        if header.timestamp <= terms.deleted_ms:
+            return
         if not terms.admits(header):
             entry.parked_until_ms = rows.NEVER_MS
         elif header.timestamp > terms.now_ms + AHEAD_MS:
@@ -105,14 +115,29 @@ class TableWrite:
             return
         row.kept = bitmap_of(each[0] for each in records)
 
+    def without_erased(self, new: TableEntry) -> TableEntry | None:
+        """Return what orders leave of an entry that is not yet in the feed."""
+        entry = OpenEntry(0, new.waiting_row(), lambda _: new.content, is_charged=False)
+        if not (erased := self._erased(entry, self._terms.erasures)):
+            return new
+        kept = bitmap_of(each[0] for each in among(entry.records, entry.row.kept & ~erased))
+        if not kept:
+            return None
+        entry.row.kept = kept
+        excerpt = entry.cut()
+        return TableEntry(new.header, excerpt, is_excerpt=True, records=kept) if excerpt else new
+
     def judge(self, number: int, row: EntryRow) -> None:
-        """Park a folded entry if the policy refuses it now."""
+        """Park a folded entry if the policy refuses it now; drop one of a deleted topic."""
         entry = OpenEntry(number, row, self._table.content, is_charged=True)
-        if not self._terms.admits(entry.header):
+        is_deleted = entry.header.timestamp <= self._terms.deleted_ms
+        if is_deleted or not self._terms.admits(entry.header):
             self._entries[number] = entry
             entry.parked_until_ms = rows.NEVER_MS
             for _, key, _, _ in among(entry.records, row.kept):
                 self._offered.setdefault(key_hash(self._table.topic, key), [])
+            if is_deleted:
+                row.kept = row.newest = 0
 
     def erase(self, number: int, row: EntryRow, new: Erasures) -> bool:
         """Apply new orders to a folded entry; return whether they cover any of its records."""
@@ -131,8 +156,8 @@ class TableWrite:
     def mark(self, name: bytes, marks: KeyMarks) -> None:
         """Merge the marks of the key with a hash."""
         self._raise_floor(name, marks.floor)
-        for order in marks.repeats:
-            self._repeats.setdefault(name, {}).setdefault(order, b"")
+        if marks.repeats:
+            self._repeats.setdefault(name, {}).update(marks.repeats)
 
     def _offer(self, entry: OpenEntry, records: list[KeyedRecord]) -> None:
         order, sender = entry.order, entry.sender
@@ -143,6 +168,8 @@ class TableWrite:
             return
         if has_ids:
             self._ids.add(entry, records)
+            if self._ids.may_have_forgotten(entry):
+                self._old_ids.add(entry)
         self._add((key, (order, index, entry)) for index, key, _, _ in records)
 
     def _add(self, records: Iterable[tuple[str, _Record]]) -> None:
@@ -238,24 +265,36 @@ class TableWrite:
         floor = max(before.marks.floor, self._floors.get(name, b""))
         repeats = self._repeats.get(name, {})
         if before.marks.repeats:
-            repeats = dict.fromkeys(before.marks.repeats, b"") | repeats
+            repeats = dict(before.marks.repeats) | repeats
         candidates = held + offered
+        if self._old_ids and any(entry in self._old_ids for _, _, entry in offered):
+            repeats = dict(self._ids.among((x[2], x[1]) for x in candidates)) | repeats
         if floor or repeats:
             orders = (entry.order_of(index) for _, index, entry in held)
             self._withdrawn_from += (repeats[x] for x in orders if x in repeats and x > floor)
             candidates = [x for x in candidates if _counts(x, floor, repeats)]
         kept = _newest_of_each_sender(candidates)
+        marks = NO_MARKS
+        if floor or repeats:
+            newest = _order(kept[0]) if kept else floor
+            above = sorted(each for each in repeats.items() if each[0] > newest)
+            marks = KeyMarks(floor, tuple(above[-REPEATS_MAX:]))
+            kept += self._originals(marks, before.marks, kept, candidates)
         for _, index, entry in kept:
             entry.row.kept |= 1 << index
         if kept:
             kept[0][2].row.newest |= 1 << kept[0][1]
         slots = [(entry.number, index) for _, index, entry in kept]
-        if not (floor or repeats):
-            return KeyRow(slots)
-        newest = kept[0][2].order_of(kept[0][1]) if kept else floor
-        above = sorted(each for each in repeats if each > newest)
-        marks = KeyMarks(floor, tuple(above[-REPEATS_MAX:]))
         return KeyRow(slots, marks, self._mark_number(name, before, marks))
+
+    def _originals(
+        self, marks: KeyMarks, before: KeyMarks, kept: list[_Record], candidates: list[_Record]
+    ) -> list[_Record]:
+        """Return the further records that prove a key's repeats, and note the missing ones."""
+        at_hand = {_order(each): each for each in reversed(candidates)}
+        needed = {x for _, x in marks.repeats if x > marks.floor} - set(map(_order, kept))
+        self.originals |= needed - at_hand.keys() - {x for _, x in before.repeats}
+        return [at_hand[each] for each in sorted(needed & at_hand.keys())]
 
     def _mark_number(self, name: bytes, before: KeyRow, marks: KeyMarks) -> int:
         """Move a key's marks to the end of the feed if they have changed."""
@@ -321,8 +360,12 @@ class TableWrite:
         return (entry.parked_until_ms or 0).to_bytes(8) + digest
 
 
+def _order(record: _Record) -> bytes:
+    return record[2].order_of(record[1])
+
+
 def _counts(record: _Record, floor: bytes, repeats: Mapping[bytes, bytes]) -> bool:
-    order = record[2].order_of(record[1])
+    order = _order(record)
     return order > floor and order not in repeats
 
 

@@ -17,6 +17,7 @@ from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import record_id
 from luxrelay.bus.records.record import records_of
 from luxrelay.bus.tables.keyed import key_hash
+from luxrelay.cli.erase.table_keys import key_orders
 from luxrelay.client import LaneSigner
 from luxrelay.node.cluster.tables import wire
 from luxrelay.node.cluster.tables.copies import TableCopies
@@ -104,8 +105,11 @@ class Relay:
 
         more = True
         while more:
-            epoch = self.table().epoch
+            self.table()
+            epoch = self.copies.epoch_of(NAME)
             listing = wire.listing_of(ask(cursor=self.cursors.get((peer, epoch), "")))
+            if self.world.rng.random() < 0.2:
+                listing = listing._replace(erased=[*listing.erased, self.world.lie()])
             if numbers := self.copies.lacking(b"peer", NAME, listing):
                 self.copies.take(b"peer", NAME, wire.entries_of(ask(numbers=numbers))[0])
             self.cursors[peer, epoch], more = listing.cursor, listing.more
@@ -149,6 +153,10 @@ class World:
         self.young = 0
         """The records from here on are in every log's time to live."""
         self.relays = [Relay(self, folder / str(n)) for n in range(3)]
+
+    def lie(self):
+        """Return a peer's claim that a key is erased for ever."""
+        return key_hash(TOPIC, self.rng.choice(KEYS)), b"\xff" * 70
 
     def fields(self):
         rng, recent = self.rng, [x for x in self.written[self.young :][-12:] if x.id]
@@ -251,17 +259,18 @@ class World:
         key = self.rng.choice(KEYS)
         newest = self.newest().get(key)
         if newest is None or self.rng.random() < 0.5:
-            order = Order.of_key(TOPIC, key_hash(TOPIC, key), self.now)
+            orders = [Order.of_key(TOPIC, key_hash(TOPIC, key), self.now)]
             floor = (self.now + 1,)
         else:
             slot = newest.order[3]
-            order = Order(OrderScope.MESSAGE, newest.name, self.now, slot=slot)
-            floor = newest.order
+            orders = [Order(OrderScope.MESSAGE, newest.name, self.now, slot=slot)]
+            orders += key_orders(self.relays[0].store, orders)  # as the command does
+            floor = (newest.order[0] + 1,)
         self.floors[key] = max(floor, self.floors.get(key, ()))
-        self.orders.append(order)
+        self.orders += orders
         self.now += 1
         for relay in self.relays:
-            relay.obey([order])
+            relay.obey(orders)
 
     def is_repeat(self, record):
         return record.id and any(

@@ -10,7 +10,7 @@ import pytest
 from packed import signed_pack
 from relay_pages import PARENT, now_ms
 
-from luxrelay.bus import MsgHeader, SigningKey
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus.erasure.orders import Order
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import encode_fields
@@ -25,6 +25,7 @@ from luxrelay.node.store.maintenance.repair import salvage
 from luxrelay.node.store.tables.feed import read_feed
 from luxrelay.node.store.tables.intake import TableIntake
 from luxrelay.node.store.tables.tables import OFF_MS_MAX, TableRules
+from luxrelay.node.store.tables.topic_table import TableEntry
 
 NAME = "/chat/1/room"
 TTL_MS = 60_000
@@ -116,6 +117,36 @@ def test_a_full_table_refuses_new_keys_until_some_are_deleted(stack, tmp_path):
     assert not shop.put(dict.fromkeys(["S0", "S1"]))
     assert not shop.put({"new": b"1"})
     assert shop.values().keys() == {"new", "of a peer", *(f"S{n}" for n in range(2, 10))}
+
+
+def test_a_full_table_leaves_room_for_others(stack, tmp_path):
+    shop = Shop(stack, tmp_path, replace(CONFIG, max_storage_bytes=1_000_000))
+    number = 0
+    while not shop.put({f"S{number}": noise(number)}):
+        number += 1
+        shop.expire()
+    other = topic_namespace("/chat/1/other")
+    assert number > 10
+    assert shop.store.table_intake.room(other).limit_bytes > 100_000
+
+
+def test_a_deleted_topic_loses_its_records_and_an_empty_table_its_place(shop):
+    shop.put({"old": b"1"})
+    deleted_ms, tables = shop.now + 5, shop.store.tables
+    shop.now += 10
+    shop.put({"new": b"2"})
+    assert shop.values().keys() == {"old", "new"}
+    tables.follow(replace(tables.rules, deleted_ms=lambda _: deleted_ms))
+    assert shop.values() == {"new": b"2"}
+
+    deleted_ms = shop.now + 5
+    tables.drop_if_unused(shop.table())
+    assert len(tables) == 1  # the log would open it again
+    shop.expire()
+    tables.drop_if_unused(shop.table())
+    assert len(tables) == 0
+    shop.put({"again": b"3"})
+    assert shop.values() == {"again": b"3"}
 
 
 def test_a_sparse_pack_is_cut(shop):
@@ -215,6 +246,20 @@ def test_exports_and_repairs_keep_values_deletions_and_erasures(shop, stack, tmp
     restored.put(dict.fromkeys(["deleted", "erased"], b"old"), ahead_ms=-10 * TTL_MS - 1)
     assert restored.values() == {"stays": b"1"}
     assert (restored.table().state.keys, restored.store.verify()) == (3, [])
+
+
+def test_what_a_peer_brings_after_its_erasure_reaches_no_file(shop):
+    secret = Random(1).randbytes(48)
+    rows = (secret, encode_fields(key="erased")), (b"1", encode_fields(key="stays"))
+    signed = signed_pack(shop.signer, *rows, time_ms=shop.now, version=2)
+    shop.store.eraser.enforce([Order.of_key(PARENT, key_hash(PARENT, "erased"), shop.now)])
+
+    entry = TableEntry(MsgHeader.decode(signed.header), signed.blob)
+    shop.store.table_intake.add(shop.table(), [entry], shop.now)
+
+    assert (shop.values(), shop.table().state.keys) == ({"stays": b"1"}, 2)
+    shop.put({"durable": b"1"})
+    assert not [x for x in shop.folder.rglob("*") if x.is_file() and secret in x.read_bytes()]
 
 
 @pytest.mark.slow
