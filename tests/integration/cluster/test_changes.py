@@ -1,10 +1,12 @@
 """One command changes the topics or the tokens of every relay of a cluster."""
 
 import json
+import random
 import shlex
 import shutil
 import time
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -96,6 +98,8 @@ def test_topics_and_tokens_work_everywhere_and_a_wiped_relay_has_them_before_it_
     assert two.setting(2, "/logs/web") == (3_600_000, "pattern /logs/**")
     assert "30d" in two.run(2, "topics", REFUNDS, key="")
     assert "created, quota 20MiB, retention 30d" in two.run(2, "topic", "describe", REFUNDS, key="")
+    two.run(2, "topic", "create", REFUNDS, "--retention", "30d", "--quota", "20MiB")
+    assert len(two.described(2, REFUNDS)["changes"]) == 1
     assert "other settings" in two.run(1, "topic", "create", REFUNDS, code=1)
 
     two.destroy(2)
@@ -170,18 +174,51 @@ def test_a_returning_relay_only_hides_what_has_expired_and_a_backup_undoes_nothi
     assert two.setting(1, REFUNDS)[0] == DAY_MS
 
 
-def test_a_table_is_turned_on_and_goes_with_its_topic(two):
+def test_a_table_goes_with_its_topic_also_at_a_relay_that_is_restored(two, eventually):
+    data, kept = two.folder / "relay-2/data", "/state/a"
     two.run(1, "topic", "create", REFUNDS, "--keep-latest")
+    two.run(1, "topic", "create", "/state/*", "--keep-latest")
     with Client(two.relay(2), replicas=2) as client:
-        client.publish(REFUNDS, "paid", key="r1")
-        assert client.get(REFUNDS, "r1").text == "paid"
+        for topic in REFUNDS, kept:
+            client.publish(topic, "paid", key="r1")
+            assert client.get(topic, "r1").text == "paid"
     assert "table of 1 keys" in two.run(2, "topic", "set", REFUNDS, "--no-keep-latest", code=1)
-    two.run(2, "topic", "delete", REFUNDS, "--yes", key="erase.key")
+    two.stop(2)
+    backup = shutil.copytree(data, two.folder / "backup")
+    two.run(1, "topic", "delete", REFUNDS, "--yes", "--wait-s", 0, key="erase.key", code=1)
+    assert "about to be deleted" in two.run(1, "topic", "create", REFUNDS, code=1)
+    two.start(2)
+    two.run(2, "topic", "delete", kept, "--yes", key="erase.key")
     two.run(1, "topic", "create", REFUNDS, "--keep-latest")
-    for number in 1, 2:
+    with Client(two.relay(1), replicas=2) as client:
+        for topic in REFUNDS, kept:
+            client.publish(topic, "new", key="r2")
+    two.destroy(2)
+    backup.rename(data)
+    two.start(2)
+    for number, topic in product((2, 1), (REFUNDS, kept)):
         with Client(two.relay(number)) as client:
-            assert client.get(REFUNDS, "r1") is None
-            client.publish(REFUNDS, "again")
+            eventually(lambda: client.get(topic, "r2"), WAIT_S)  # noqa: B023
+            assert client.get(topic, "r1") is None
+        assert two.readable(number, topic) == [b"new"]
+
+
+def test_a_relay_that_is_cut_off_takes_no_topic_for_empty_and_deletes_only_for_room(
+    two, eventually
+):
+    two.run(1, "topic", "create", "/small", "--retention", "3s", "--quota", "40KiB")
+    two.run(1, "topic", "create", REFUNDS, "--retention", "3s")
+    two.stop(2)
+    words = "topic", "set", ROOM, "--retention", "1h", "--wait-s", 0
+    assert "the others may have more messages" in two.run(1, *words, code=1)
+    assert "only once all relays" in two.run(1, *words, "--yes", key="erase.key", code=1)
+    assert two.setting(1, ROOM)[0] == 7 * DAY_MS
+
+    two.publish(1, [REFUNDS])
+    two.publish(1, ["/small"], random.Random(1).randbytes(32_000))
+    eventually(lambda: two.holds(1) < 2, WAIT_S)
+    assert two.listed(1).get("/small", 0) == 0
+    assert two.holds(1) == 1
 
 
 def test_only_a_listed_key_changes_anything(two):
@@ -206,7 +243,7 @@ def test_only_a_listed_key_changes_anything(two):
         (change(key, queue_groups=["a"], when_full="evict"), "cannot be a queue"),
         (change(key, ttl_ms=DAY_MS), "no erase key has signed it"),
         (change(key, when_full="evict"), "no erase key has signed it"),
-        (change(key, carried=False), "no erase key has signed it"),
+        (change(key, carried=False, deleted_ms=5), "no erase key has signed it"),
     ):
         with pytest.raises(ClientRefusedError, match=why):
             two.post(1, refused)
@@ -317,3 +354,28 @@ def test_a_relay_of_the_last_release_is_named_and_holds_up_what_deletes(tmp_path
         two.stop(2)
         two.start(2)
         eventually(lambda: not two.readable(1, ROOM) and not two.readable(2, ROOM), WAIT_S)
+
+
+@pytest.mark.long
+def test_a_new_disk_gets_the_same_topics_after_the_key_is_replaced(two, eventually):
+    for name in REFUNDS, "/gone":
+        two.run(1, "topic", "create", name, "--retention", "30d", key="erase.key")
+    two.run(1, "topic", "set", REFUNDS, "--retention", "9d")
+    two.run(1, "topic", "set", REFUNDS, "--retention", "2d", key="erase.key")
+    two.run(1, "topic", "delete", "/gone")
+    token = two.run(1, "token", "new", "--scope", "read", "alice").strip()
+    create_key_file(two.folder / "new.key", key := SigningKey.generate())
+    two.edit("operator_keys = .*", f'operator_keys = ["{key.public_field.hex()}"]')
+    checked = run_command("node", "check", "--config", two.folder / "relay-1/relay.toml")
+    assert "1 tokens that it has signed end with a restart" in checked.stderr
+    for number in 1, 2:
+        two.stop(number)
+        two.start(number)
+    assert not two.admits(1, token)
+    assert "cluster adopt" in two.warnings(1)
+    two.run(1, "cluster", "adopt", "--yes", key="new.key")
+    assert "cluster adopt" not in two.warnings(1)
+    two.destroy(2)
+    two.start(2)
+    eventually(lambda: two.setting(2, REFUNDS) == (2 * DAY_MS, "cluster"))
+    assert not two.described(2, "/gone")["carriedBy"]

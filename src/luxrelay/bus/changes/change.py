@@ -30,6 +30,9 @@ REQUEST_CHANGES_MAX: Final = 64
 AUTHOR_CHARS_MAX: Final = 128
 CARRIED: Final = "carried"
 """The setting that every change of a topic or a pattern has; false deletes it."""
+DELETED: Final = "deleted_ms"
+"""When it was last deleted, by a relay's clock. Later changes repeat the value that is in force, so
+that a relay which has missed the deletion still drops what is older."""
 POLICY: Final = "policy"
 """The setting with the first documents of a topic's signed policy, in hex."""
 RECORD: Final = "record"
@@ -44,7 +47,7 @@ TOPIC_SETTINGS: Final = (
     "compress",
 )
 """The keys of a ``[[namespace]]`` table that a change may set, or unset with null."""
-_TIME_MAX_MS: Final = 2**47
+TIME_MAX_MS: Final = 2**47
 _TAG: Final = b"luxrelay/change/1"
 
 
@@ -129,7 +132,7 @@ class Change:
                 "network": str(network),
                 "key": str(key),
                 "signature": str(signature),
-            } if is_name(name) and _is_author(author) and 0 <= time_ms < _TIME_MAX_MS:
+            } if is_name(name) and _is_author(author) and 0 <= time_ms < TIME_MAX_MS:
                 change = cls(
                     subject=ChangeSubject(SubjectKind(kind), name),
                     values=values,

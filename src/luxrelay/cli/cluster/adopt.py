@@ -97,8 +97,7 @@ def _of_topic(session: ClusterSession, topic: Mapping[str, Any]) -> Change:
         values[CARRIED] = True
     if topic["followedPolicy"]:
         values[POLICY] = topic["followedPolicy"]
-    subject = ChangeSubject(SubjectKind(topic["kind"]), topic["name"])
-    return session.change(subject, values, topic["latest"])
+    return session.change_of(topic, values)
 
 
 def _topic_line(change: Change) -> str:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus.changes.change import CARRIED, POLICY, ChangeSubject, SubjectKind
+from luxrelay.bus.changes.change import CARRIED, POLICY
 from luxrelay.bus.policies.policy_file import TEXT_BYTES_MAX, parse_policy_file
 from luxrelay.cli.options.arguments import SubParsers, add_command, add_namespace, chosen_namespace
 from luxrelay.cli.options.gateway import add_gateway, chosen_relays
@@ -103,10 +103,10 @@ def _give_first(
     topic = arguments.topic or client.call(directory.name_of(name))
     if not topic or topic_namespace(topic) != name:
         raise UsageError(f"expected the topic whose id is {name.hex()}", where="--topic", hint="")
-    session, subject = ClusterSession(client, arguments), ChangeSubject(SubjectKind.TOPIC, topic)
+    session = ClusterSession(client, arguments)
     values = {CARRIED: True, POLICY: [each.hex() for each in encoded]}
     with well_formed(arguments.gateway):
-        return session.make([session.change(subject, values, session.describe(topic)[0]["latest"])])
+        return session.make([session.change_of(session.describe(topic)[0], values)])
 
 
 def _show(arguments: argparse.Namespace) -> int:

@@ -17,10 +17,13 @@ from luxrelay.base.os import fs
 from luxrelay.bus import SigningKey
 from luxrelay.bus.changes.change import (
     AUTHOR_CHARS_MAX,
+    CARRIED,
+    DELETED,
     OPERATOR_KEY_FILE,
     REQUEST_CHANGES_MAX,
     Change,
     ChangeSubject,
+    SubjectKind,
 )
 from luxrelay.cli.options.arguments import local_path, whole_number
 from luxrelay.cli.options.gateway import chosen_relays
@@ -161,6 +164,17 @@ class ClusterSession:
             network=self._cluster["network"],
         )
 
+    def change_of(self, topic: Mapping[str, Any], values: Mapping[str, Any]) -> Change:
+        """Return an unsigned change of a described topic or pattern."""
+        if not self._cluster:
+            self.describe("")
+        deleted_ms = int(topic["deletedMs"])
+        if not values[CARRIED] and DELETED not in values:
+            deleted_ms = max(deleted_ms + 1, int(self._cluster["timeMs"]))
+        subject = ChangeSubject(SubjectKind(topic["kind"]), topic["name"])
+        values = {**({DELETED: deleted_ms} if deleted_ms else {}), **values}
+        return self.change(subject, values, topic["latest"])
+
     def key(self) -> SigningKey:
         """Return the key that signs; raises `UsageError` if the relay does not list it."""
         if self._key is None:
@@ -182,7 +196,15 @@ class ClusterSession:
         if reductions := [x for part in _parts(changes) for x in self._preview(part)]:
             self._confirm(reductions, key)
         signed = [each.signed(key) for each in changes]
-        parts = _parts(signed)
+        return self._follow([{"changes": [x.line for x in part]} for part in _parts(signed)])
+
+    def await_earlier(self, ids: Sequence[str]) -> Outcome:
+        """Wait as `make` does, for changes that a relay has already."""
+        self.key()
+        parts = batched(ids, REQUEST_CHANGES_MAX, strict=False)
+        return self._follow([{"changes": [], "ids": each} for each in parts])
+
+    def _follow(self, parts: Sequence[object]) -> Outcome:
         outcomes = [self._submit(part) for part in parts]
         deadline, began = Deadline(self._arguments.wait_s), time.monotonic()
         while not _is_final(outcome := _least(outcomes), time.monotonic() - began):
@@ -196,12 +218,12 @@ class ClusterSession:
         body = {"changes": [each.line for each in changes], "preview": True}
         return self._call("/v1/cluster/changes", lambda x: list(x["reductions"]), body)
 
-    def _submit(self, changes: Sequence[Change]) -> Outcome:
+    def _submit(self, body: object) -> Outcome:
         def read(answer: Any) -> Outcome:
             rows = ([str(x[name]) for name in Standing._fields] for x in answer["relays"])
             return Outcome([Standing(*row) for row in rows])
 
-        return self._call("/v1/cluster/changes", read, {"changes": [x.line for x in changes]})
+        return self._call("/v1/cluster/changes", read, body)
 
     def _confirm(self, reductions: Sequence[Mapping[str, Any]], key: SigningKey) -> None:
         for each in reductions[:_SHOWN_MAX]:
@@ -211,6 +233,9 @@ class ClusterSession:
         if rest := reductions[_SHOWN_MAX:]:
             at_once = sum(each["atOnce"] for each in rest)
             print(f"and about {at_once:,} of {len(rest):,} more topics", file=sys.stderr)
+        if any(each["mayBeMore"] for each in reductions):
+            words = "this relay is refilling or cut off, so the others may have more messages"
+            print(f"luxrelay: {words}", file=sys.stderr)
         if key.public_field.hex() not in self._cluster["eraseKeys"]:
             raise UsageError(
                 "the change would delete messages, so it needs the erase key",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from luxrelay.base.settings.units import QUANTITIES
-from luxrelay.bus.changes.change import CARRIED, TOPIC_SETTINGS, ChangeSubject
+from luxrelay.bus.changes.change import CARRIED, TOPIC_SETTINGS
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, is_name
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_gateway
@@ -147,7 +147,9 @@ def _create(arguments: argparse.Namespace) -> int:
     values = {CARRIED: True, **dict.fromkeys(TOPIC_SETTINGS), **_given(arguments)}
     with cluster_session(arguments) as session:
         (topic,) = session.describe(arguments.name)
-        # The same command again is how an operator learns that every relay has it by now.
+        if _is_being_deleted(topic):
+            hint = "wait until every relay has the deletion, or withdraw it with `topic set`"
+            raise UsageError("it is about to be deleted", where=arguments.name, hint=hint)
         if topic["set"].get(CARRIED) and any(topic["set"].get(k) != v for k, v in values.items()):
             hint = f"change it with `luxrelay topic set {shlex.quote(arguments.name)}`"
             raise UsageError("it exists, with other settings", where=arguments.name, hint=hint)
@@ -179,6 +181,14 @@ def _delete(arguments: argparse.Namespace) -> int:
     return code
 
 
+def _waiting(topic: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return [each for each in topic["changes"] if each["waits"] and each["id"] in topic["latest"]]
+
+
+def _is_being_deleted(topic: Mapping[str, Any]) -> bool:
+    return not topic["set"].get(CARRIED) and any(not x["values"][CARRIED] for x in _waiting(topic))
+
+
 def _existing(session: ClusterSession, name: str) -> dict[str, Any]:
     (topic,) = session.describe(name)
     if not topic["carriedBy"]:
@@ -194,8 +204,14 @@ def _make(
     values: Mapping[str, Any],
     verb: str,
 ) -> int:
-    subject = ChangeSubject.of_topics(arguments.name)
-    outcome = session.make([session.change(subject, values, topic["latest"])])
+    # The same command again is how an operator learns that every relay has it by now.
+    is_open = topic["conflicts"] or topic["hasUnlistedKey"] or _waiting(topic)
+    if values[CARRIED] and not is_open and all(topic["set"].get(k) == v for k, v in values.items()):
+        outcome = session.await_earlier(topic["latest"])
+    else:
+        outcome = session.make([session.change_of(topic, values)])
+    if values[CARRIED] and _is_being_deleted(topic):
+        print("luxrelay: the deletion that was waiting is withdrawn", file=sys.stderr)
     if arguments.json:
         print_json({"name": arguments.name, **outcome.to_json()})
     else:

@@ -6,13 +6,13 @@ on: `luxrelay cluster adopt` signs them again.
 """
 
 import threading
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from operator import xor
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from luxrelay.base.observers import Observers
-from luxrelay.bus.changes.change import RECORD, Change, SubjectKind
+from luxrelay.bus.changes.change import RECORD, Change, SubjectKind, by_subject
 from luxrelay.errors import NodeError
 from luxrelay.node.changes import topics
 from luxrelay.node.changes.file import (
@@ -24,6 +24,10 @@ from luxrelay.node.changes.file import (
 )
 from luxrelay.node.config.node import NodeConfig
 from luxrelay.node.core.access.tokens import Token, token_of
+from luxrelay.node.core.fitness.assessment import Problem
+
+_WARN_FILL: Final = 0.7
+_NEW_KEY: Final = "replace the key that has signed them, which frees their room"
 
 
 class BookState(NamedTuple):
@@ -36,6 +40,13 @@ class BookState(NamedTuple):
     digest: str
     """The same at two relays with the same ``listed``, in any order."""
     tokens: Mapping[str, Token]
+    fill: float
+    """The share of the limit that ``listed`` takes."""
+
+
+def _fill(changes: Sequence[Change]) -> float:
+    size_bytes = sum(len(each.line) for each in changes)
+    return max(len(changes) / CHANGES_MAX, size_bytes / CHANGES_BYTES_MAX)
 
 
 def cluster_tokens(config: NodeConfig, changes: Iterable[Change]) -> dict[str, Token]:
@@ -67,7 +78,7 @@ class ChangeBook:
         digest = reduce(xor, (int.from_bytes(each.digest) for each in listed), 0)
         digests = frozenset(each.digest for each in kept)
         tokens = cluster_tokens(self._config, listed)
-        return BookState(saved, digests, listed, f"{digest:064x}", tokens)
+        return BookState(saved, digests, listed, f"{digest:064x}", tokens, _fill(listed))
 
     def objection(self, change: Change) -> str:
         """Return why a change is refused; empty if it is not."""
@@ -98,12 +109,29 @@ class ChangeBook:
             if not new:
                 return
             joined = [*saved.changes, *new.values()]
-            if len(joined) > CHANGES_MAX or sum(len(x.line) for x in joined) > CHANGES_BYTES_MAX:
+            if _fill(joined) > 1:
+                joined = self._needed(joined)
+            if _fill(joined) > 1:
                 what = f"a cluster keeps at most {CHANGES_MAX:,} changes, of 32 MiB in all"
-                raise NodeError(what, hint="use patterns, and JWTs for end users")
+                raise NodeError(what, hint=_NEW_KEY)
             waiting = {k for k, x in new.items() if x.subject.kind is not SubjectKind.TOKEN}
             self._save(SavedChanges(joined, {*saved.waiting, *waiting}))
         self.added.notify()
+
+    def _needed(self, changes: Sequence[Change]) -> list[Change]:
+        """Return them without those of unlisted keys on which no topic depends."""
+        needed = {
+            subject
+            for subject, own in by_subject(changes).items()
+            if subject.kind is not SubjectKind.TOKEN and topics.depends_on_unlisted(own, self.keys)
+        }
+        return [each for each in changes if each.key in self.keys or each.subject in needed]
+
+    def problems(self) -> Iterator[Problem]:
+        """Warn while there is still room to replace the key; it does not block."""
+        if (fill := self.state.fill) >= _WARN_FILL:
+            text = f"the cluster has used {round(100 * fill)} % of its room for changes"
+            yield Problem("changes", text, _NEW_KEY, failing=False)
 
     def note_in_force(self, digests: Collection[bytes]) -> None:
         """Record that some changes no longer wait."""

@@ -1,9 +1,11 @@
 """`ChangeCalls`: what an operator's command asks a relay; the methods block."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
-from luxrelay.bus.changes.change import Change, ChangeSubject, SubjectKind
+from luxrelay.bus import topic_namespace
+from luxrelay.bus.changes.change import DELETED, Change, ChangeSubject, SubjectKind
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.errors import GatewayError, NodeError
 from luxrelay.node.changes.description import Descriptions, reductions_json
 from luxrelay.node.changes.keeper import ChangeKeeper
@@ -48,6 +50,7 @@ class ChangeCalls:
             topics = [descriptions.one(ChangeSubject.of_topics(name))] if name else []
         return {
             "relay": file.name,
+            "timeMs": self._clock_ms(),
             "network": self._book.network,
             "operatorKeys": [each.hex() for each in file.operator_keys],
             "eraseKeys": [each.hex() for each in file.erase_keys],
@@ -56,11 +59,13 @@ class ChangeCalls:
 
     def preview(self, lines: Sequence[str]) -> dict[str, Any]:
         """Return what changes would delete; they need no signature, so none is given away."""
-        reductions = self._reductions(self._parsed(lines, self._book.objection_to_values))
-        return {"reductions": reductions_json(self._keeper, reductions, self._clock_ms())}
+        changes = self._parsed(lines, self._book.objection_to_values)
+        named = {topic_namespace(each.subject.name): each.subject.name for each in changes}
+        reductions = self._reductions(changes)
+        return {"reductions": reductions_json(self._keeper, reductions, named, self._clock_ms())}
 
-    def submit(self, lines: Sequence[str]) -> dict[str, Any]:
-        """Save signed changes, all or none; return how far they have come at each relay."""
+    def submit(self, lines: Sequence[str], ids: Collection[bytes]) -> dict[str, Any]:
+        """Save signed changes, all or none; return how far they and earlier ones have come."""
         changes = self._parsed(lines, self._book.objection)
         if new := [each for each in changes if each.digest not in self._book.state.digests]:
             erase_keys = self._keeper.file.erase_keys
@@ -76,7 +81,7 @@ class ChangeCalls:
             except NodeError as error:
                 raise GatewayError(error.what, hint=error.hint, code="gateway.fault") from error
             self._keeper.settle()
-        return {"relays": self._standings({each.digest for each in changes})}
+        return {"relays": self._standings({*ids, *(each.digest for each in changes)})}
 
     def _parsed(self, lines: Sequence[str], objection: Callable[[Change], str]) -> list[Change]:
         changes = []
@@ -85,7 +90,11 @@ class ChangeCalls:
                 changes.append(change := Change.parse(line))
             except ValueError as error:
                 raise GatewayError(str(error)[:200], where=f"changes[{index}]") from None
-            if why := objection(change):
+            why = objection(change)
+            # A table would refuse every record until then.
+            if not why and _deleted_ms(change) > self._clock_ms() + LIVE_TOLERANCE_MS:
+                why = "the deletion is dated ahead of this relay's clock"
+            if why:
                 raise GatewayError(why, where=change.subject.name, hint="nothing has changed")
         return changes
 
@@ -105,6 +114,7 @@ class ChangeCalls:
     def _standings(self, digests: set[bytes]) -> list[dict[str, str]]:
         waiting, names = self._book.state.saved.waiting, self._peer_names()
         own = "in force" if digests.isdisjoint(waiting) else "waits"
+        own = own if digests <= self._book.state.digests else "lacks"
         found = [{"id": self._own_id, "name": self._keeper.file.name, "state": own, "why": ""}]
         keys = {x.key.hex() for x in self._book.state.listed if x.digest in digests}
         for peer, known in self._keeper.exchange.peers.copy().items():
@@ -116,3 +126,7 @@ class ChangeCalls:
             text = peer_text(peer)
             found.append({"id": text, "name": names.get(text, ""), "state": state, "why": why})
         return found
+
+
+def _deleted_ms(change: Change) -> int:
+    return 0 if change.subject.kind is SubjectKind.TOKEN else int(change.values.get(DELETED, 0))

@@ -6,6 +6,7 @@ from typing import Any
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.changes.change import (
     CARRIED,
+    DELETED,
     POLICY,
     Change,
     ChangeSubject,
@@ -15,7 +16,7 @@ from luxrelay.bus.changes.change import (
 )
 from luxrelay.node.changes.keeper import ChangeKeeper
 from luxrelay.node.changes.reductions import Reduction
-from luxrelay.node.changes.topics import Decided, decided, tables_of
+from luxrelay.node.changes.topics import Decided, decided, depends_on_unlisted, tables_of
 from luxrelay.node.config.namespaces import NamespaceTable
 from luxrelay.node.store.maintenance.topic_changes import COUNTED_MAX
 
@@ -45,7 +46,9 @@ class Descriptions:
         own, waiting = self._changes.get(subject, []), self._saved.waiting
         in_force = [each for each in own if each.digest not in waiting]
         settings = decided(self._file, in_force)
-        newest = (x for each in (latest(own), latest(in_force)) for y in each.values() for x in y)
+        # A new relay lacks the changes of unlisted keys, and another may hold back those that wait.
+        views = own, in_force, [each for each in own if each.key in self._keys]
+        newest = (x for each in map(latest, views) for y in each.values() for x in y)
         rivals = ((name, x) for name, setting in settings.items() for x in setting.rivals)
         entry = self._parts.hosted.entry(topic_namespace(subject.name))
         documents = entry.documents if entry and entry.origin == "call" else ()
@@ -58,14 +61,17 @@ class Descriptions:
             "usedBytes": self._parts.store._topics.used_bytes(account),  # noqa: SLF001
             "latest": sorted({each.digest.hex() for each in newest}),
             "set": {name: x.value for name, x in decided(self._file, own).items()},
-            "hasUnlistedKey": any(x.change.key not in self._keys for x in settings.values()),
+            "hasUnlistedKey": depends_on_unlisted(own, self._keys),
+            "deletedMs": settings[DELETED].value if DELETED in settings else 0,
             "followedPolicy": [each.encode().hex() for each in documents],
             "conflicts": [{"setting": name, **self._change(x)} for name, x in rivals],
             "changes": [self._change(x) for x in own if with_history or x.digest in waiting],
         }
 
     def _change(self, change: Change) -> dict[str, Any]:
-        values = {k: bool(v) if k == POLICY else v for k, v in change.values.items()}
+        values = {
+            k: bool(v) if k == POLICY else v for k, v in change.values.items() if k != DELETED
+        }
         return {
             "id": change.digest.hex(),
             "author": change.author,
@@ -140,7 +146,10 @@ class Descriptions:
 
 
 def reductions_json(
-    keeper: ChangeKeeper, reductions: Sequence[Reduction], now_ms: int
+    keeper: ChangeKeeper,
+    reductions: Sequence[Reduction],
+    named: Mapping[NamespaceId, str],
+    now_ms: int,
 ) -> list[dict[str, Any]]:
     """Return each reduction with the records that it concerns, and those that would go at once."""
     store, names = keeper.parts.store, keeper.parts.names
@@ -156,11 +165,12 @@ def reductions_json(
         is_counted = records == messages and not each.evicted_share and room > 0
         found.append(
             {
-                "topic": names.name_of(each.topic) or each.topic.hex(),
+                "topic": named.get(each.topic) or names.name_of(each.topic) or each.topic.hex(),
                 "how": each.how + f", with its table of {each.keys:,} keys" * bool(each.keys),
                 "messages": records,
                 "atOnce": round(records * min(share, 1.0)),
                 "isExact": is_counted or share >= 1 or (not share and room > 0),
+                "mayBeMore": not keeper.knows_what_is_stored(),
             }
         )
     return found

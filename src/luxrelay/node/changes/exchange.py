@@ -181,6 +181,12 @@ def lacking(peers: Mapping[PeerId, PeerChanges], change: Change) -> list[PeerId]
     ]
 
 
+def is_in_force_at_peers(peers: Mapping[PeerId, PeerChanges], change: Change) -> bool:
+    """Return whether some peer has a change in force, and none has it waiting."""
+    having = [each for each in peers.values() if change.digest in each.has]
+    return bool(having) and all(change.digest not in each.waiting for each in having)
+
+
 def _digests(texts: Sequence[Any]) -> frozenset[bytes]:
     try:
         return frozenset(map(bytes.fromhex, texts))

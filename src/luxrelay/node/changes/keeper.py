@@ -5,12 +5,14 @@ Each relay judges that for itself. Such a change waits until every peer has it a
 changes, among which may be one that keeps more. It also needs an erase key's signature, unless it
 is in force at every peer, two at least: then it was made while the topic was empty. Later changes
 pass it.
+
+A relay that is refilling or cut off cannot tell that a topic is empty. It takes the topic for one
+with messages, unless its peers have the change in force.
 """
 
 import logging
 import threading
-import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -20,21 +22,25 @@ import trio
 from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.changes.change import (
-    CARRIED,
     Change,
-    ChangeSubject,
     SubjectKind,
     by_subject,
-    latest,
 )
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.node.changes.book import ChangeBook
-from luxrelay.node.changes.exchange import ChangeExchange, PeerChanges, lacking
+from luxrelay.node.changes.exchange import (
+    ChangeExchange,
+    PeerChanges,
+    is_in_force_at_peers,
+    lacking,
+)
 from luxrelay.node.changes.reductions import Reduction, StoredTopics
-from luxrelay.node.changes.topics import as_written, decided, with_changes
+from luxrelay.node.changes.topics import as_written, decided, depends_on_unlisted, with_changes
+from luxrelay.node.cluster.link.table import LinkTable
+from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.config.node import NodeConfig
-from luxrelay.node.core.clock import RelayClock
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.core.log import field_log
 from luxrelay.node.core.topics.current import CurrentTopics
@@ -65,6 +71,7 @@ class ChangedParts(NamedTuple):
     hosted: HostedNamespaces
     names: TopicDirectory
     policies: CurrentPolicies
+    links: LinkTable
 
 
 class ChangeKeeper:
@@ -75,13 +82,12 @@ class ChangeKeeper:
         book: ChangeBook,
         exchange: ChangeExchange,
         parts: ChangedParts,
-        clock: RelayClock,
+        clock_ms: Callable[[], int],
     ) -> None:
         self.book = book
         self.exchange = exchange
         self.parts = parts
-        self._clock = clock
-        self._clock_ms = clock.now_ms
+        self._clock_ms = clock_ms
         self._store = parts.store._topics  # noqa: SLF001  no user needs it
         self._file = as_written(parts.topics.config)
         self._lock = threading.Lock()
@@ -140,13 +146,26 @@ class ChangeKeeper:
 
     def may_delete_expired(self) -> bool:
         """Return False while expired messages may yet get a longer life; it does not block."""
-        exchange, store = self.exchange, self.parts.store
-        asks_peers = exchange.is_wanted and self._file.in_cluster
-        is_alone = asks_peers and not any(map(self._has_heard, exchange.peers))
-        # The survivor of an outage must not refuse publishers for the sake of expired messages.
-        lacks_room = bool(store.fullest()) or not store.has_spare_lanes(1)
-        self._is_paused = is_alone and not lacks_room
+        store = self.parts.store
+        # The survivor of an outage must not refuse all publishers for the sake of expired messages.
+        is_full = any(account is None for account, *_ in store.fullest())
+        self._is_paused = self._may_lack_changes() and not is_full and store.has_spare_lanes(1)
         return not (self._is_paused or self._store.is_moving)
+
+    def make_room(self) -> None:
+        """While deletion is paused, delete what has expired in the topics that need its room."""
+        if self._is_paused and not self._store.is_moving:
+            self.parts.store._remove_expired_of(self._store.crowded(), self._clock_ms())  # noqa: SLF001
+
+    def _may_lack_changes(self) -> bool:
+        if not (self.exchange.is_wanted and self._file.in_cluster):
+            return False
+        peers = self.exchange.peers.copy().values()
+        if self._fault or not self._has_judged_all() or any(each.refused for each in peers):
+            return True
+        # A peer that can have no change says nothing of those of the others.
+        is_informed = any(each.is_read and each.keys is not None for each in peers)
+        return not (is_informed or all(each.is_read for each in peers))
 
     # Deciding.
 
@@ -172,19 +191,38 @@ class ChangeKeeper:
         waiting: Sequence[Change],
         peers: Mapping[PeerId, PeerChanges],
     ) -> list[Change]:
-        stored = self._stored()
-        if not self._reductions(stored, in_force, waiting):
-            return list(waiting)
+        stored, doubted = self._stored(), list[Change]()
+        if not self.knows_what_is_stored():
+            doubted = [each for each in waiting if not is_in_force_at_peers(peers, each)]
+        unclear = {each.digest for each in doubted}
+        clear = [each for each in waiting if each.digest not in unclear]
         passing: list[Change] = []
-        for own in by_subject(waiting).values():
-            if not self._reductions(stored, [*in_force, *passing], own):
+
+        def reduces(topics: StoredTopics, more: Sequence[Change]) -> bool:
+            return bool(self._reductions(topics, [*in_force, *passing], more))
+
+        for own in by_subject(clear).values() if reduces(stored, clear) else [clear]:
+            if not reduces(stored, own):
                 passing += own
                 continue
             for each in own:
-                is_settled = self._is_settled(each, peers)
-                if is_settled or not self._reductions(stored, [*in_force, *passing], [each]):
-                    passing.append(each)
+                passing += [each] * (self._is_settled(each, peers) or not reduces(stored, [each]))
+        for each in doubted:
+            assumed = self._assuming(stored, [*in_force, *passing], [each])
+            passing += [each] * (self._is_settled(each, peers) or not reduces(assumed, [each]))
         return passing
+
+    def knows_what_is_stored(self) -> bool:
+        """Return whether every message on two disks is on this relay's too; it does not block."""
+        peers, links = self.exchange.peers.copy(), self.parts.links
+        compared = sum(x.is_read and links.link(peer).compared for peer, x in peers.items())
+        return not peers or compared >= max(1, len(peers) - 1)
+
+    def _assuming(
+        self, stored: StoredTopics, before: Sequence[Change], more: Sequence[Change]
+    ) -> StoredTopics:
+        names = (each.subject.name for each in more if each.subject.kind is not SubjectKind.TOKEN)
+        return stored.assuming(names, with_changes(self._file, before))
 
     def _is_settled(self, change: Change, peers: Mapping[PeerId, PeerChanges]) -> bool:
         if lacking(peers, change):
@@ -197,33 +235,36 @@ class ChangeKeeper:
             entry = self.parts.hosted.entry(topic)
             return entry is not None and entry.origin in {"call", "demand"}
 
-        return StoredTopics(self.parts.store, is_followed)
+        return StoredTopics.of(self.parts.store, is_followed)
 
     def _reductions(
         self, stored: StoredTopics, before: Sequence[Change], more: Sequence[Change]
     ) -> list[Reduction]:
         after = [*before, *more]
         configs = with_changes(self._file, before), with_changes(self._file, after)
-        return stored.reductions(*configs, _deleted(after) - _deleted(before))
+        return stored.reductions(*configs)
 
     def preview(self, changes: Sequence[Change]) -> tuple[NodeConfig, list[Reduction]]:
         """Return the topics with further changes in force, and what that would take."""
         in_force = self.book.state.saved.in_force()
         after = with_changes(self._file, [*in_force, *changes])
-        return after, self._reductions(self._stored(), in_force, changes)
+        stored = self._stored()
+        if not self.knows_what_is_stored():
+            stored = self._assuming(stored, in_force, changes)
+        return after, self._reductions(stored, in_force, changes)
 
     # Applying.
 
     def _put_in_force(self, in_force: Sequence[Change], passing: Sequence[Change]) -> None:
-        after = [*in_force, *passing]
-        config = with_changes(self._file, after)
-        deleted = _deleted(after) - _deleted(in_force)
+        before = with_changes(self._file, in_force)
+        config = with_changes(self._file, [*in_force, *passing])
         self._apply(config)
-        for subject in deleted:
-            if subject.kind is SubjectKind.TOPIC:
+        for subject, deletion in config.deletions.items():
+            is_new = deletion != before.deletions.get(subject) and not deletion.is_created_again
+            if is_new and subject.kind is SubjectKind.TOPIC:
                 with suppress(GatewayError, OSError):  # it is not followed, as a rule
                     self.parts.hosted.unfollow(topic_namespace(subject.name))
-        if doomed := deleted and self._stored().doomed(config, deleted):
+        if doomed := config.deletions and self._stored().doomed(before, config):
             self._delete(doomed)
         self.book.note_in_force([each.digest for each in passing])
         self._warnings = list(self._lasting_problems())
@@ -231,18 +272,15 @@ class ChangeKeeper:
             kind, name = each.subject
             log(logging.INFO, "a change is in force", kind=kind, of=name, author=each.author)
 
-    def _delete(self, topics: Collection[NamespaceId]) -> None:
+    def _delete(self, topics: Mapping[NamespaceId, TopicDeletion]) -> None:
         store = self.parts.store
         while self._store.is_moving:
             self._store.move_some(self._clock_ms())
-        self._store.expire_all(topics, self._clock_ms())
-        # Now, because a table of that name would begin with the rows that are only hidden.
-        is_doubted = not self._clock.view().may_expire
-        while True:
-            cycle = store.expire(self._clock_ms(), time.monotonic(), doubted=is_doubted)
-            if not (cycle.hit_limit and cycle.removed_count):
-                break
-        store.tables.clear(topics)
+        # What a topic has got since it was created again stays; a table judges its rows by date.
+        until = {k: x.time_ms if x.is_created_again else MAX_U64 for k, x in topics.items()}
+        self._store.expire_before(until, self._clock_ms())
+        store._remove_expired_of(topics, self._clock_ms())  # noqa: SLF001  no user needs it
+        store.tables.clear(topic for topic, each in topics.items() if not each.is_created_again)
 
     def _apply(self, config: NodeConfig) -> None:
         """In this order a topic is never carried without its policy and its retention."""
@@ -282,8 +320,9 @@ class ChangeKeeper:
         """Warn of changes that wait, conflict or are refused; it does not block."""
         yield from self.exchange.problems()
         yield from self._warnings
-        if self._is_paused and not any(x.is_read for x in self.exchange.peers.copy().values()):
-            text = "no peer is heard, and one may know of a longer retention; expired messages are "
+        yield from self.book.problems()
+        if self._is_paused and self._may_lack_changes():
+            text = "this relay may lack a peer's change of a retention; expired messages are "
             text += "hidden, and deleted only when their room is needed"
             yield Problem("expiry", text, "start the other relays", failing=False)
         if self._fault:
@@ -307,7 +346,7 @@ class ChangeKeeper:
             if subject.kind is not SubjectKind.TOKEN:
                 settings = decided(self._file, own)
                 conflicts += [(subject.name, k, x) for k, x in settings.items() if x.rivals]
-                if any(x.change.key not in self.book.keys for x in settings.values()):
+                if depends_on_unlisted(own, self.book.keys):
                     unlisted.append(subject.name)
         for name, key, setting in conflicts[:_SHOWN_MAX]:
             lost = setting.rivals[0]
@@ -319,12 +358,3 @@ class ChangeKeeper:
             text = f"a key that is no longer listed has set {', '.join(unlisted[:_SHOWN_MAX])}, "
             text += "so a new relay would lack that"
             yield Problem("changes", text, "run `luxrelay cluster adopt`", failing=False)
-
-
-def _deleted(changes: Collection[Change]) -> set[ChangeSubject]:
-    return {
-        subject
-        for subject, own in by_subject(changes).items()
-        if subject.kind is not SubjectKind.TOKEN
-        and not any(each.values[CARRIED] for each in latest(own)[CARRIED])
-    }

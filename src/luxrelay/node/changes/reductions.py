@@ -1,13 +1,14 @@
 """What other settings of topics would take from the messages that a relay stores."""
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from luxrelay.base.settings.units import duration_text, size_text
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus.changes.change import ChangeSubject, SubjectKind
-from luxrelay.bus.topics.patterns import TopicPattern
+from luxrelay.bus.changes.change import SubjectKind
+from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.config.node import NodeConfig
 from luxrelay.node.core.topics.current import CurrentTopics
 from luxrelay.node.parts.store import store_config_of
@@ -30,32 +31,46 @@ class Reduction(NamedTuple):
     """Of its table, if that goes."""
 
 
+@dataclass(frozen=True, slots=True)
 class StoredTopics:
-    """The topics that have messages now; creating it reads the disk.
+    """The topics that have messages or a table."""
 
-    Args:
-        store: The relay's.
-        is_followed: Whether the relay carries a topic whatever its configuration says.
+    _sizes: Mapping[NamespaceId, int]
+    _keys: Mapping[NamespaceId, int]
+    _names: Mapping[NamespaceId, str]
+    _is_followed: Callable[[NamespaceId], bool]
+    """Whether the relay carries a topic whatever its configuration says."""
 
-    """
-
-    def __init__(self, store: RelayStore, is_followed: Callable[[NamespaceId], bool]) -> None:
+    @classmethod
+    def of(cls, store: RelayStore, is_followed: Callable[[NamespaceId], bool]) -> StoredTopics:
+        """Return those of a store now; blocks."""
         changes = store._topics  # noqa: SLF001  no user needs it
-        self._sizes = changes.sizes()
-        tables = [each for each in store.tables if each.state.keys and not each.state.off_ms]
-        self._keys = {each.topic: each.state.keys for each in tables}
-        self._names = {**changes.names(), **{each.topic: each.state.name for each in tables}}
-        self._is_followed = is_followed
+        tables = [each for each in store.tables if each.state.keys]
+        names = {**changes.names(), **{each.topic: each.state.name for each in tables}}
+        return cls(changes.sizes(), {x.topic: x.state.keys for x in tables}, names, is_followed)
 
-    def reductions(
-        self, before: NodeConfig, after: NodeConfig, deleted: Collection[ChangeSubject] = ()
-    ) -> list[Reduction]:
-        """Return those from one configuration to another, in which some subjects are deleted."""
+    def assuming(self, names: Iterable[str], config: NodeConfig) -> StoredTopics:
+        """Return them with those of some topics or patterns that are carried, as if they had data.
+
+        As a name, a pattern stands for its topics that no narrower one matches.
+        """
+        own, named = CurrentTopics(config).entries, {topic_namespace(x): x for x in names}
+        carried = {
+            topic: name
+            for topic, name in named.items()
+            if topic in own or self._is_followed(topic) or config.topic_rules.matches(name)
+        }
+        none = dict.fromkeys(carried, 0)
+        sizes, keys = {**none, **self._sizes}, {**none, **self._keys}
+        return StoredTopics(sizes, keys, {**self._names, **carried}, self._is_followed)
+
+    def reductions(self, before: NodeConfig, after: NodeConfig) -> list[Reduction]:
+        """Return those from one configuration to another."""
         if not (self._sizes or self._keys):
             return []
         old, new = self._bounds(before), self._bounds(after)
         old_groups, new_groups = _queue_groups(before), _queue_groups(after)
-        doomed = self.doomed(after, deleted)
+        doomed = self.doomed(before, after)
         used = Counter[NamespaceId]()
         for topic, size_bytes in self._sizes.items():
             used[new(topic).account] += size_bytes
@@ -76,16 +91,20 @@ class StoredTopics:
                 found.append(Reduction(topic, how))
         return found
 
-    def doomed(self, after: NodeConfig, deleted: Collection[ChangeSubject]) -> set[NamespaceId]:
-        """Return the topics whose messages go; those of a pattern only if nothing else has them."""
-        doomed = {topic_namespace(x.name) for x in deleted if x.kind is SubjectKind.TOPIC}
-        patterns = [TopicPattern.parse(x.name) for x in deleted if x.kind is SubjectKind.PATTERN]
-        own = {each.namespace_id for each in after.namespaces}
-        for topic, name in self._names.items() if patterns else ():
-            is_carried = topic in own or self._is_followed(topic) or after.topic_rules.matches(name)
-            if not is_carried and any(each.matches(name) for each in patterns):
-                doomed.add(topic)
-        return doomed & (self._sizes.keys() | self._keys.keys())
+    def doomed(self, before: NodeConfig, after: NodeConfig) -> dict[NamespaceId, TopicDeletion]:
+        """Return the topics that are deleted from one configuration to another."""
+        new = {
+            subject: each
+            for subject, each in after.deletions.items()
+            if each.time_ms > before.deletions.get(subject, TopicDeletion(0, True)).time_ms
+        }
+        if not new:
+            return {}
+        deletion_of = CurrentTopics(replace(after, deletions=new)).deletion_of
+        own = {topic_namespace(x.name): x.name for x in new if x.kind is SubjectKind.TOPIC}
+        names = {k: x for k, x in self._names.items() if not self._is_followed(k)} | own
+        stored = (x for x in (*self._sizes, *self._keys) if x in names)
+        return {topic: each for topic in stored if (each := deletion_of(names[topic]))}
 
     def _bounds(self, config: NodeConfig) -> Callable[[NamespaceId], TopicBounds]:
         return bounds_under(with_names(store_config_of(config), lambda: self._names)[0])
@@ -104,7 +123,7 @@ def _narrowed(
         reasons.append(f"it keeps them {duration_text(ttl_ms)}, not {duration_text(old.ttl_ms)}")
     joins_others = new.account not in {old.account, topic}
     if new.evicts and (not old.evicts or new.quota_bytes < old.quota_bytes or joins_others):
-        share = max(0.0, 1 - new.quota_bytes / used[new.account])
+        share = max(0.0, 1 - new.quota_bytes / max(1, used[new.account]))
         reasons.append(f"it evicts the oldest above {size_text(new.quota_bytes)}")
     if not reasons:
         return None

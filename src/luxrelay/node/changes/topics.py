@@ -14,7 +14,9 @@ from luxrelay.base.settings.field import settings_of
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.changes.change import (
     CARRIED,
+    DELETED,
     POLICY,
+    TIME_MAX_MS,
     TOPIC_SETTINGS,
     Change,
     ChangeSubject,
@@ -30,6 +32,7 @@ from luxrelay.node.config.namespaces import (
     NAMESPACES_MAX,
     NamespaceEntry,
     NamespaceTable,
+    TopicDeletion,
     entry_of,
     rule_of,
     table_of_rule,
@@ -67,7 +70,7 @@ def as_written(config: NodeConfig) -> NodeConfig:
     if config.file_topics is None:
         return config
     namespaces, rules = config.file_topics
-    return replace(config, namespaces=namespaces, topic_rules=rules, file_topics=None)
+    return replace(config, namespaces=namespaces, topic_rules=rules, deletions={}, file_topics=None)
 
 
 def tables_of(config: NodeConfig) -> dict[ChangeSubject, NamespaceTable]:
@@ -80,11 +83,16 @@ def tables_of(config: NodeConfig) -> dict[ChangeSubject, NamespaceTable]:
 
 def decided(config: NodeConfig, changes: Collection[Change]) -> dict[str, Decided]:
     """Return the settings that the changes of one topic or pattern have."""
-    found = {}
-    for name, rivals in latest(changes).items():
+    found, newest = {}, latest(changes)
+    deletions = newest.pop(DELETED, [])
+    for name, rivals in newest.items():
         winner = max(rivals, key=lambda x: _rank(config, x, name)) if rivals[1:] else rivals[0]
         losers = tuple(x for x in rivals if x.values[name] != winner.values[name])
         found[name] = Decided(winner.values[name], winner, losers)
+    # A deletion that was withdrawn, or has lost against another change, deletes nothing.
+    if deletions := [x for x in deletions if x.values[CARRIED] == found[CARRIED].value]:
+        last = max(deletions, key=lambda each: each.values[DELETED])
+        found[DELETED] = Decided(last.values[DELETED], last, ())
     return found
 
 
@@ -138,16 +146,29 @@ def with_changes(config: NodeConfig, changes: Iterable[Change]) -> NodeConfig:
             entries[topic] = _entry(name, entries.get(topic), own, rules)
     namespaces, rules = topics_of(entries.values(), rules.patterns, config.retention, config.ttl_ms)
     written = config.namespaces, config.topic_rules
-    return replace(config, namespaces=namespaces, topic_rules=rules, file_topics=written)
+    deletions = {
+        k: TopicDeletion(x[DELETED], x[CARRIED]) for k, x in values.items() if DELETED in x
+    }
+    return replace(
+        config, namespaces=namespaces, topic_rules=rules, deletions=deletions, file_topics=written
+    )
+
+
+def depends_on_unlisted(changes: Collection[Change], keys: Collection[bytes]) -> bool:
+    """Return whether a subject would differ at a new relay, which takes only listed keys' changes.
+
+    An older change that only an unlisted key's has replaced would count there again.
+    """
+    return latest(changes) != latest([each for each in changes if each.key in keys])
 
 
 def unlisted_key_warnings(config: NodeConfig, changes: Collection[Change]) -> list[str]:
     """Return a line for each key that has signed what counts, and that a file does not list."""
-    subjects = by_subject(changes).values()
-    counting = {x.digest: x for own in subjects for each in latest(own).values() for x in each}
     keys, warnings = config.change_keys, []
-    for key in sorted({each.key for each in counting.values()} - keys):
-        kinds = Counter(x.subject.kind for x in counting.values() if x.key == key)
+    subjects = (own for own in by_subject(changes).values() if depends_on_unlisted(own, keys))
+    counting = [each for own in subjects for each in own]
+    for key in sorted({each.key for each in counting} - keys):
+        kinds = Counter(each.subject.kind for each in counting if each.key == key)
         tokens = kinds[SubjectKind.TOKEN]
         text = f"node.operator_keys does not list {key.hex()}: "
         text += f"the {tokens:,} tokens that it has signed end with a restart; " * bool(tokens)
@@ -189,7 +210,10 @@ def objection(change: Change, network: str) -> str:
     (kind, name), values = change.subject, change.values
     if not isinstance(values.get(CARRIED), bool):
         return f"{CARRIED} is neither true nor false"
-    if unknown := values.keys() - {CARRIED, POLICY, *TOPIC_SETTINGS}:
+    deleted_ms = values.get(DELETED, 1 if values[CARRIED] else 0)
+    if type(deleted_ms) is not int or not 0 < deleted_ms < TIME_MAX_MS:
+        return f"{DELETED}: expected a time"
+    if unknown := values.keys() - {CARRIED, DELETED, POLICY, *TOPIC_SETTINGS}:
         return f"this release knows no setting {min(unknown)[:64]!r}"
     given = {key: values[key] for key in TOPIC_SETTINGS if values.get(key) is not None}
     for key, value in given.items():

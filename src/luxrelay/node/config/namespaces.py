@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.base.settings.checks import boolean, list_of, match, one_of, text
@@ -152,6 +152,13 @@ class NamespaceEntry:
     """The table that it was made of, without what prefixes and patterns add."""
     documents: tuple[SignedPolicy, ...] = field(default=(), repr=False)
     """The signed policy that a change of the cluster has given it."""
+
+
+class TopicDeletion(NamedTuple):
+    """The last deletion of a topic or a pattern."""
+
+    time_ms: int
+    is_created_again: bool
 
 
 def namespaces_of(

@@ -305,6 +305,8 @@ class Background:
                 clock = self._parts.clock
                 doubted = not (clock.view().may_expire and may_delete)  # noqa: B023  run below
                 ended.append(store.expire(clock.now_ms(), time.monotonic(), doubted=doubted))  # noqa: B023  run below
+                if clock.view().may_expire and store.believes(clock.now_ms(), time.monotonic()):
+                    self._parts.changes.make_room()
                 self._parts.guards.upkeep(self._parts.clock_ms())
                 self._parts.names.sweep(refilling=not self._parts.refill.done)
                 trim_heap()

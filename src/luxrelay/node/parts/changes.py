@@ -10,5 +10,7 @@ def change_keeper_of(base: BaseParts) -> ChangeKeeper:
     """Return what applies changes, with their book and their exchange; raises `NodeError`."""
     book = ChangeBook(base.config)
     exchange = ChangeExchange(book, base.membership.cluster - {base.host.peer_id})
-    parts = ChangedParts(base.topics, base.store, base.hosted, base.names, base.policies)
-    return ChangeKeeper(book, exchange, parts, base.clock)
+    parts = ChangedParts(
+        base.topics, base.store, base.hosted, base.names, base.policies, base.links
+    )
+    return ChangeKeeper(book, exchange, parts, base.clock.now_ms)

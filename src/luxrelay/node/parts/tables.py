@@ -70,6 +70,8 @@ def tables_of(
 
 def _is_valid(base: BaseParts, topic: NamespaceId, header: MsgHeader) -> bool:
     """Without signed policies, all that the log has taken is valid."""
+    if header.timestamp < _deleted_ms(base, topic):  # a peer or a backup may still have it
+        return False
     history = base.policies.store.history(topic)
     return history is None or judge(header, history).verdict.accepted
 
@@ -82,10 +84,19 @@ def _admits_now(base: BaseParts, topic: NamespaceId, header: MsgHeader) -> bool:
     return any(follows(header, each).accepted for each in today) or bool(history.lists(header))
 
 
+def _deleted_ms(base: BaseParts, topic: NamespaceId) -> int:
+    if not base.topics.config.deletions:
+        return 0
+    name = base.hosted.name_of(topic) or base.store.tables.name_of(topic)
+    deletion = base.topics.deletion_of(name)
+    return 0 if deletion is None else deletion.time_ms
+
+
 def _policies_text(base: BaseParts, topic: NamespaceId) -> str:
+    deleted = str(_deleted_ms(base, topic) or "")
     if (history := base.policies.store.history(topic)) is None:
-        return ""
+        return deleted
     documents = b"".join(each.policy_hash for each in (*history.records, *history.rivals))
     retirements = sum(map(len, history.retirements.values()))
     lists = len(history.closures), retirements, len(history.nodes) if retirements else 0
-    return f"{sha256(documents).hexdigest()} {lists}"
+    return f"{sha256(documents).hexdigest()} {lists}{deleted}"

@@ -7,7 +7,7 @@ Source: LP-6421; ADR 0006; docs/explanation/store.md.
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -740,6 +740,17 @@ class RelayStore(StoreReading):
         with self._gate.passage():
             self._ledger.runs.compact()
         return stats
+
+    def _remove_expired_of(self, topics: Iterable[NamespaceId], now_ms: int) -> None:
+        """Delete the expired messages of some topics, and of no other."""
+        for topic in topics:
+            removed = 1
+            while removed:
+                with self._gate.passage(), self._deleting:
+                    removed = self._writer.remove_expired_of(
+                        topic, now_ms, self.config.gc_chunk_size
+                    )
+                    self._make_durable()
 
     def _drop_slices_with_reserve(self, now_ms: int, now: float | None) -> None:
         """Drop the expired slices if the disk is too full for a whole cycle."""

@@ -1,5 +1,6 @@
 """The topics that follow from a file and a set of changes."""
 
+from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
 
@@ -7,7 +8,14 @@ import pytest
 
 from luxrelay.bus import SigningKey
 from luxrelay.bus.changes.change import Change, ChangeSubject
-from luxrelay.node.changes.topics import as_written, unlisted_key_warnings, with_changes
+from luxrelay.errors import NodeError
+from luxrelay.node.changes import book
+from luxrelay.node.changes.topics import (
+    as_written,
+    depends_on_unlisted,
+    unlisted_key_warnings,
+    with_changes,
+)
 from luxrelay.node.config.loading import parse_config
 
 HOUR = 3_600_000
@@ -75,8 +83,8 @@ def test_a_change_replaces_only_the_values_that_it_has_and_only_those_that_it_ha
 
 
 def test_a_deletion_overrides_the_file_and_loses_against_any_rival():
-    assert entry(change(carried=False)) is None
-    assert entry(change(carried=False), change(packs=True)).ttl_ms == 9 * HOUR
+    assert entry(change(carried=False, deleted_ms=5)) is None
+    assert entry(change(carried=False, deleted_ms=5), change(packs=True)).ttl_ms == 9 * HOUR
 
 
 def test_a_queue_does_not_evict_for_a_rival():
@@ -93,3 +101,40 @@ def test_a_key_that_a_file_has_lost_is_named():
     (warning,) = unlisted_key_warnings(FILE, [change(ttl_ms=HOUR).signed(key)])
     assert key.public_field.hex() in warning
     assert "luxrelay cluster adopt" in warning
+
+
+def test_only_a_deletion_that_has_counted_leaves_its_time():
+    def deletions(*changes):
+        return list(with_changes(FILE, changes).deletions.values())
+
+    deletion = change(carried=False, deleted_ms=5)
+    assert deletions(deletion) == [(5, False)]
+    assert deletions(deletion, change(deletion, deleted_ms=5)) == [(5, True)]
+    assert deletions(deletion, change(deletion, packs=True)) == []
+    assert deletions(deletion, change(packs=True)) == []
+
+
+def test_a_change_that_only_an_unlisted_key_has_replaced_must_be_replaced_again():
+    listed, gone = SigningKey.generate(), SigningKey.generate()
+    first = change(ttl_ms=30 * HOUR).signed(listed)
+    second = change(first, ttl_ms=20 * HOUR).signed(gone)
+    for replaced, depends in ([second], True), ([first, second], False):
+        third = change(*replaced, ttl_ms=HOUR).signed(listed)
+        assert depends_on_unlisted([first, second, third], {listed.public_field}) is depends
+
+
+def test_a_full_book_warns_refuses_and_has_room_again_with_a_new_key(tmp_path, monkeypatch):
+    monkeypatch.setattr(book, "CHANGES_MAX", 3)
+    old, new = SigningKey.generate(), SigningKey.generate()
+
+    def book_of(key):
+        return book.ChangeBook(replace(FILE, data_dir=tmp_path, operator_keys=(key.public_field,)))
+
+    full, changes = book_of(old), [change(time_ms=each).signed(old) for each in range(3)]
+    full.add(changes)
+    full.note_in_force([each.digest for each in changes])
+    assert "100 %" in next(full.problems()).text
+    with pytest.raises(NodeError, match="replace the key"):
+        full.add([change(time_ms=3).signed(old)])
+    book_of(new).add([adopted := change(*changes).signed(new)])
+    assert book_of(new).state.digests == {adopted.digest}

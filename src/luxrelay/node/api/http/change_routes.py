@@ -43,8 +43,9 @@ def change_routes(relay: Relay) -> list[Route]:
             path="/v1/cluster/changes",
             scope=Scope.READ,
             summary="Change topics or tokens at all relays",
-            sentence="Send the same again to learn how far they have come. With `preview` they "
-            "need no signature, nothing changes, and the answer says what they would delete.",
+            sentence="Send them again, or their `ids`, to learn how far they have come. With "
+            "`preview` they need no signature, nothing changes, and the answer says what they "
+            "would delete.",
             bodies={JSON_TYPE: ref("NewChanges")},
             answers=ok("They are saved at this relay.", "ChangeStandings")
             | problem_answers(409, 415),
@@ -61,7 +62,7 @@ async def _submit(relay: Relay, request: HttpRequest) -> Response:
     body = NewChanges.parse(request.body)
     if body.preview:
         return await _answer(relay, request, lambda calls: calls.preview(body.changes))
-    return await _answer(relay, request, lambda calls: calls.submit(body.changes))
+    return await _answer(relay, request, lambda calls: calls.submit(body.changes, body.ids))
 
 
 async def _answer(

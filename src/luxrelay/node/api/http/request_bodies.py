@@ -233,6 +233,7 @@ class NewChanges(RequestBody):
 
     changes: Sequence[str] = json_field(array(string(LINE_BYTES_MAX), REQUEST_CHANGES_MAX))
     preview: bool = json_field(BOOLEAN, False)
+    ids: Sequence[bytes] = json_field(array(hex_string(HASH_BYTES), REQUEST_CHANGES_MAX), ())
 
 
 BODY_SCHEMAS: Final = {

@@ -233,6 +233,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         {
             "relay": _TEXT,
             "network": _TEXT,
+            "timeMs": _U64,
             "operatorKeys": list_of(_TEXT),
             "eraseKeys": list_of(_TEXT),
             "topics": list_of(ref("DescribedTopic")),
@@ -251,6 +252,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "latest": list_of(_TEXT),
             "set": {"type": "object"},
             "hasUnlistedKey": _FLAG,
+            "deletedMs": _U64,
             "followedPolicy": list_of(_TEXT),
             "conflicts": list_of(ref("TopicChange")),
             "changes": list_of(ref("TopicChange")),
@@ -279,6 +281,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                         "messages": _COUNT,
                         "atOnce": _COUNT,
                         "isExact": _FLAG,
+                        "mayBeMore": _FLAG,
                     }
                 )
             ),

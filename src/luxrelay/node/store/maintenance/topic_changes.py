@@ -6,7 +6,7 @@ the store to itself, because a reader could miss a row that moves between two sl
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -17,7 +17,7 @@ from luxrelay.node.store.config import RelayStoreConfig, take_topics, with_names
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.maintenance import ttl
-from luxrelay.node.store.quotas import QuotaAccounts
+from luxrelay.node.store.quotas import WARN_BYTES_PERCENT, QuotaAccounts
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.topic_rows import read_names
 from luxrelay.node.store.topic_rules import RuledTopics
@@ -125,8 +125,8 @@ class TopicChanges:
         self._database.sync()  # or a high-water mark would record rows that a power cut loses
         return has_more
 
-    def expire_all(self, topics: Collection[NamespaceId], now_ms: int) -> None:
-        """Let every stored message of some topics expire now."""
+    def expire_before(self, topics: Mapping[NamespaceId, int], now_ms: int) -> None:
+        """Let the stored messages of some topics expire now, each topic's before a timestamp."""
         with self._turn:
             ledger = self._ledger()
             mover = ttl.Mover(self._database, self._config, ledger, now_ms, doomed=topics)
@@ -160,6 +160,18 @@ class TopicChanges:
         with self._gate.passage():
             rows = islice(self._ledger().slices.scan(layout.TOPICS, topic, stop), COUNTED_MAX)
             return sum(layout.read_u64(expiry) > now_ms for _, expiry in rows)
+
+    def crowded(self) -> list[NamespaceId]:
+        """Return the topics whose quota is getting full, and will then refuse messages."""
+        ledger, queues = self._ledger(), self._config.queues
+        quotas = ledger.quotas
+        full = (
+            x
+            for x in queues
+            if 100 * quotas.counted_bytes(x) > WARN_BYTES_PERCENT * quotas.quota(x)
+        )
+        lanes = (lane for x in {*quotas.filling.copy(), *full} for lane in quotas.namespaces(x))
+        return sorted({state.parent for lane in lanes if (state := ledger.states.get(lane))})
 
     def used_bytes(self, account: NamespaceId) -> int:
         """Return what counts against an account's quota; it does not block."""

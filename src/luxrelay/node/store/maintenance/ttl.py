@@ -9,7 +9,7 @@ rest were given a longer life on purpose (``archive restore``, ``store import``)
 recorded TTL, and must not be deleted on a guess.
 """
 
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple
@@ -161,7 +161,7 @@ class Mover:
         ledger: Of that database; nobody else may use either during a step.
         now_ms: Wall clock.
         longest_ms: The longest time that a configuration may have given a topic's messages.
-        doomed: Topics whose messages all expire now.
+        doomed: For some topics, the timestamp before which their messages expire now.
 
     """
 
@@ -173,12 +173,12 @@ class Mover:
         now_ms: int,
         *,
         longest_ms: Callable[[NamespaceId], int] = lambda _: 0,
-        doomed: Container[NamespaceId] = (),
+        doomed: Mapping[NamespaceId, int] | None = None,
     ) -> None:
         self._database = database
         self._config = config
         self._longest_ms = longest_ms
-        self._doomed = doomed
+        self._doomed = doomed or {}
         self._now_ms = now_ms
         self.ledger = ledger
         self.moved = 0
@@ -236,7 +236,7 @@ class Mover:
         return self.ledger.head(layout.split_slot(key)[0]).parent
 
     def _expiry(self, parent: NamespaceId, row: MessageRow) -> int:
-        if parent in self._doomed:
+        if row.timestamp < self._doomed.get(parent, 0):
             return min(row.expires_at, self._now_ms)
         if row.expires_at > min(row.received_at, row.timestamp) + self._longest_ms(parent):
             return row.expires_at

@@ -18,7 +18,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import batched, chain, compress, islice
+from itertools import batched, chain, compress, filterfalse, islice
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
@@ -405,6 +405,17 @@ class StoreWriter:
     def remove_expired(self, now_ms: int, limit: int) -> CycleStep:
         """Delete up to ``limit`` expired messages, or set them aside for the archive."""
         return self._in_pieces(lambda some: self._remove_expired(now_ms, some), limit)
+
+    def remove_expired_of(self, topic: NamespaceId, now_ms: int, limit: int) -> int:
+        """Delete those of a topic's oldest messages that have expired; return how many."""
+        with self.lock:
+            rows = self._ledger.slices.scan(layout.TOPICS, topic, layout.after(topic))
+            due = (key for key, expiry in islice(rows, limit) if layout.read_u64(expiry) <= now_ms)
+            is_unread = self._begin().is_unread
+            keys = list(filterfalse(is_unread, [key[len(topic) + 8 :] for key in due]))
+            self._forget(keys, done=True)
+            self.counters.removed += len(keys)
+        return len(keys)
 
     def remove_aged(self, cutoff_ms: int, limit: int) -> CycleStep:
         """Delete up to ``limit`` messages older than the cut-off, even if not yet archived.

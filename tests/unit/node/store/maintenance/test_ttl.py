@@ -181,9 +181,13 @@ def test_an_open_store_takes_other_settings_while_it_is_written(
         assert seq > 9
         assert lives(read(store, parent, now + 20 * MINUTE)) == {DAY}
 
-        store._topics.expire_all({parent}, now)
+        store._topics.expire_before({parent: now}, now)
+        assert len(read(store, parent, now)) == seq - 7
+        store._remove_expired_of([parent], now)
+        assert store.stats().messages == seq - 7
+        store._topics.expire_before({parent: now + 1}, now)
         assert read(store, parent, now) == []
-        assert store.expire(now).removed_count == seq
+        assert store.expire(now).removed_count == seq - 7
     opened.reports.clear()
     opened(10 * MINUTE, **own).close()
     assert not opened.reports
