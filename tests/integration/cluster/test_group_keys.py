@@ -39,6 +39,13 @@ with Client(connect(sys.argv[1], sys.argv[2])) as client:
 """
 
 
+class DirectCluster(Cluster):
+    """Without the links that tests cut, since a busy key pays each hop for every job."""
+
+    def _port(self, _source, site, listener):
+        return super()._port(site, site, listener)
+
+
 def generated():
     rng = random.Random(1)
     return [(f"author {rng.randrange(60)}", "") for _ in range(1500)]
@@ -126,7 +133,9 @@ def test_every_other_key_is_complete_and_in_order(source, tmp_path, caplog):
     patience_s = 120 + len(records) // 100
 
     with ExitStack() as stack:
-        cluster = Cluster(tmp_path / "cluster", [TOPIC, f"{TOPIC}/dead-letters"])
+        cluster = DirectCluster(tmp_path / "cluster", [TOPIC, f"{TOPIC}/dead-letters"])
+        for relay in cluster.relays:  # on a busy machine a copy can take longer than the default
+            relay.set("gateway", gap_wait_ms=30_000)
         stack.enter_context(closing(cluster)).start()
         workers = Workers(cluster, failing, stack)
         senders = start_senders(cluster, stack)

@@ -62,15 +62,19 @@ def follow(
     that it is not read before older ones.
     """
     keys = _known(database, questions)
-    query = "SELECT place, job, has_timer" + _LIVE + " WHERE key = ? ORDER BY place LIMIT ?"
+    columns = "SELECT place, job, has_timer, pack IS NOT NULL"
+    query = columns + _LIVE + " WHERE key = ? ORDER BY place LIMIT ?"
     firsts = dict[bytes, bytes]()
     due = dict[int, int]()
     for key in keys:
-        for place, row, has_timer in database.execute(query, (key, 1 + ahead // len(keys))):
+        rows = database.execute(query, (key, 1 + ahead // len(keys))).fetchall()
+        for place, row, has_timer, is_pack in rows:
             firsts.setdefault(key, place)
             if has_timer or place >= questions[key]:
                 break
             due[row] = min(time_of(place) + 1, now_ms)
+            if is_pack:  # further ones would only displace each other from memory
+                break
     database.executemany(_WAKE + "= ?3", ((ms, NEVER_MS, row) for row, ms in due.items()))
     return firsts
 

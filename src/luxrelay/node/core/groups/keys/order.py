@@ -140,17 +140,19 @@ class KeyOrder:
     def add(self, job: GroupJob, found: MessageKeys, now: float, now_ms: int) -> None:
         """Hold the jobs of a message that the dispatcher does not have."""
         age_s = max(0.0, (now_ms - job.message.received_at) / 1000 - _ROUNDING_S)
+        unfinished = 1 if job.pack is None else job.pack.unfinished
+        found = found._replace(
+            keys={x: key for x, key in found.keys.items() if unfinished >> x & 1}
+        )
         message = self._messages[job] = _Message(job, job.pack, found, now - age_s)
-        unfinished = message.unfinished
+        message.held = bits_of(found.keys)
         for index, key in found.keys.items():
-            if unfinished >> index & 1:
-                message.held |= 1 << index
-                held = self._key(key).held
-                entry = found.place, index, message
-                if held and found.place < held[-1][0]:
-                    insort(held, entry, key=_ORDER)
-                else:
-                    held.append(entry)
+            held = self._key(key).held
+            entry = found.place, index, message
+            if held and found.place < held[-1][0]:
+                insort(held, entry, key=_ORDER)
+            else:
+                held.append(entry)
         self.size_bytes += RECORD_KEY_BYTES * len(found.keys)
         job.late |= found.is_late
         job.may_repeat |= found.has_run or sent_ms(job.message) <= self._repeats_ms
