@@ -71,6 +71,8 @@ ABANDONED_CHECK_S: Final = 5.0
 _JOIN_WAIT_S: Final = 3.0
 """How long a join waits for the refill before it is refused."""
 _LEAVING_S: Final = 0.01
+_STARTING_PEER_S: Final = 2.0
+"""A peer that starts looks like an old one for a moment, until all its streams are open."""
 _ALONE_S: Final = 5.0
 """How long after its start a relay waits for a peer to connect before it serves members."""
 
@@ -227,7 +229,9 @@ class Groups:
         if not hops:
             await self._wait_for_refill()
             if request.by_key or request.start_ms:
-                self._require_new_peers("join.ordered" if request.by_key else "join.start")
+                await self._require_new_peers(
+                    key, "join.ordered" if request.by_key else "join.start"
+                )
             if (runner := self.runners.get(key)) is not None and runner.record.created_ms:
                 named = access.settings_given(request)
                 sink.previous = {name: getattr(runner.record.settings, name) for name in named}
@@ -280,11 +284,17 @@ class Groups:
                 access.require_dead_letters(caller, letters)
             runner.letters.tokens.add(caller)
 
-    def _require_new_peers(self, where: str) -> None:
+    async def _require_new_peers(self, joined: GroupKey | None, where: str) -> None:
         """Refuse what a coordinator of 0.8.0 could not do, or would ignore."""
-        if self._replication.has_old_peer():
-            what = "a peer runs 0.8.0, whose groups are not ordered by key and start at no time"
-            raise GatewayError(what, where=where, hint="upgrade it first", code="gateway.busy")
+        with trio.move_on_after(_STARTING_PEER_S):
+            while self._replication.has_old_peer():  # noqa: ASYNC110  only on this rare path
+                await trio.sleep(_STARTING_PEER_S / 20)
+            return
+        # The workers of a group that exists must outlast such a peer.
+        runner = self.runners.get(joined) if joined else None
+        code = "gateway.busy" if runner and runner.record.settings.by_key else "gateway.conflict"
+        what = "a peer runs 0.8.0, whose groups are not ordered by key and start at no time"
+        raise GatewayError(what, where=where, hint="upgrade it first", code=code)
 
     async def _wait_for_refill(self) -> None:
         """Refuse members until the relay knows what they have finished at its peers."""
@@ -549,7 +559,7 @@ class Groups:
         """
         start_ms = to if type(to) is int and RESET_MS_MIN <= to <= TIME_MS_MAX else 0
         if start_ms:
-            self._require_new_peers("to")
+            await self._require_new_peers(None, "to")
             self._require_past(start_ms, "to")
         elif to not in ("earliest", "latest"):
             raise GatewayError("expected earliest, latest or Unix milliseconds", where="to")

@@ -553,7 +553,10 @@ class Dispatcher:
                 job.reason, delay_s = reason, 0.0
             else:
                 delay_s = max(delay_s, settings.ack_wait_ms / 1000)
-                detail = "it has failed for good, and the group has no topic for dead letters"
+                detail = (
+                    "it has failed for good, and the group has no topic for dead letters; "
+                    "create TOPIC/dead-letters, and restart a worker"
+                )
                 self.block(job, "dead_letter", detail)
         self.release(job, delay_s, now)
 
