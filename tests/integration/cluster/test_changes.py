@@ -90,7 +90,8 @@ def two(tmp_path, eventually):
 
 def test_topics_and_tokens_work_everywhere_and_a_wiped_relay_has_them_before_it_serves(two):
     said = two.run(1, "topic", "create", REFUNDS, "--retention", "30d", "--quota", "20MiB")
-    assert said == f"{REFUNDS} is created: in force at 2 of 2 relays\n"
+    assert said.startswith(f"{REFUNDS} is created: in force at 2 of 2 relays\n")
+    assert f"luxrelay topic create {REFUNDS}/dead-letters" in said
     two.run(2, "topic", "create", "/logs/**", "--retention", "1h")
     token = two.run(2, "token", "new", "--scope", "read", "--scope", "publish", "alice").strip()
     two.publish(1, [REFUNDS, "/logs/web"], token=token, replicas=2)
@@ -314,6 +315,7 @@ def test_the_commands_of_the_guide(two, monkeypatch, capsys):
     said = "".join(map(run, lines))
     assert "`luxrelay token new` makes one for all" in said
     assert "the other relays of the cluster do not follow it" in said
+    assert two.described(2, "/shop/1/invoices/dead-letters")["carriedBy"] == "cluster"
     assert "topic /chat/1/hall" in run(adopt)
     with pytest.raises(AssertionError, match="luxrelay topic delete"):
         run(unfollow)

@@ -305,8 +305,10 @@ def _chosen_key(arguments: argparse.Namespace) -> SigningKey:
     if str(arguments.key) == "-":
         return decode_pem(sys.stdin.buffer.read(_KEY_BYTES_MAX), "standard input")
     if (path := _key_file(arguments)) is None:
-        hint = f"`luxrelay cluster init` wrote {OPERATOR_KEY_FILE} into the cluster's folder; "
-        raise UsageError("a change needs --key", hint=hint + "the erase key serves too")
+        hint = (
+            f"give {OPERATOR_KEY_FILE} of the cluster's folder, or erase.key if a release before "
+        )
+        raise UsageError("a change needs --key", hint=hint + "0.9.0 has written that folder")
     return open_key(path, arguments.passphrase_file)
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from luxrelay.base.settings.units import QUANTITIES
 from luxrelay.bus.changes.change import CARRIED, TOPIC_SETTINGS
+from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, is_name
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_gateway
@@ -110,7 +111,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         dest="queue_groups",
         action="append",
         metavar="GROUP",
-        help="make it a queue for this consumer group; repeat it for each group",
+        help="make it a queue for this consumer group, with a topic for dead letters; repeatable",
     )
     queue.add_argument(
         "--no-queue", dest="queue_groups", action="store_const", const=[], help="make it no queue"
@@ -181,6 +182,15 @@ def _delete(arguments: argparse.Namespace) -> int:
     return code
 
 
+def _lacking_letters(session: ClusterSession, topic: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the description of a topic's dead letters, if the relay does not carry them."""
+    name = topic["name"] + DEAD_LETTERS
+    if topic["kind"] != "topic" or topic["name"].endswith(DEAD_LETTERS) or not is_name(name):
+        return None
+    (letters,) = session.describe(name)
+    return None if letters["carriedBy"] else letters
+
+
 def _waiting(topic: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [each for each in topic["changes"] if each["waits"] and each["id"] in topic["latest"]]
 
@@ -206,10 +216,16 @@ def _make(
 ) -> int:
     # The same command again is how an operator learns that every relay has it by now.
     is_open = topic["conflicts"] or topic["hasUnlistedKey"] or _waiting(topic)
-    if values[CARRIED] and not is_open and all(topic["set"].get(k) == v for k, v in values.items()):
-        outcome = session.await_earlier(topic["latest"])
-    else:
-        outcome = session.make([session.change_of(topic, values)])
+    is_same = values[CARRIED] and all(topic["set"].get(k) == v for k, v in values.items())
+    changes = [] if is_same and not is_open else [session.change_of(topic, values)]
+    # Without that topic, a group retries a failed job for ever.
+    letters = _lacking_letters(session, topic) if values[CARRIED] else None
+    if letters is not None and values.get("queue_groups"):
+        changes.append(session.change_of(letters, {CARRIED: True}))
+    elif letters is not None and verb == "created":
+        command = f"luxrelay topic create {shlex.quote(letters['name'])}"
+        print(f"luxrelay: for consumer groups, also run `{printable(command)}`", file=sys.stderr)
+    outcome = session.make(changes) if changes else session.await_earlier(topic["latest"])
     if values[CARRIED] and _is_being_deleted(topic):
         print("luxrelay: the deletion that was waiting is withdrawn", file=sys.stderr)
     if arguments.json:
