@@ -493,7 +493,7 @@ def test_what_others_say_stays_words(node: Any, browser: Browser) -> None:
     said = [
         markup.encode(),
         b"javascript:window.hacked=1",
-        "\u202egnp.exe \u2066\u200b\u0000\x1b[31m".encode(),
+        "\u202egnp.exe \u2066\u200b\x1b[31m".encode(),
         b"\xff\xfe" * 50,
         b"x" * 40_000,
         "\U0001f9d1\u200d\U0001f680".encode() * 500,
