@@ -32,6 +32,7 @@ def tables_of(
         name_if_kept=name_if_kept,
         admits=partial(_is_valid, base),
         policies=partial(_policies_text, base),
+        deleted_ms=partial(_deleted_ms, base),
         id_window_ms=config.gateway.group_id_window_ms,
         clock_ms=clock_ms,
     )
@@ -70,8 +71,6 @@ def tables_of(
 
 def _is_valid(base: BaseParts, topic: NamespaceId, header: MsgHeader) -> bool:
     """Without signed policies, all that the log has taken is valid."""
-    if header.timestamp < _deleted_ms(base, topic):  # a peer or a backup may still have it
-        return False
     history = base.policies.store.history(topic)
     return history is None or judge(header, history).verdict.accepted
 
@@ -93,10 +92,9 @@ def _deleted_ms(base: BaseParts, topic: NamespaceId) -> int:
 
 
 def _policies_text(base: BaseParts, topic: NamespaceId) -> str:
-    deleted = str(_deleted_ms(base, topic) or "")
     if (history := base.policies.store.history(topic)) is None:
-        return deleted
+        return ""
     documents = b"".join(each.policy_hash for each in (*history.records, *history.rivals))
     retirements = sum(map(len, history.retirements.values()))
     lists = len(history.closures), retirements, len(history.nodes) if retirements else 0
-    return f"{sha256(documents).hexdigest()} {lists}{deleted}"
+    return f"{sha256(documents).hexdigest()} {lists}"
