@@ -90,8 +90,8 @@ def two(tmp_path, eventually):
 
 def test_topics_and_tokens_work_everywhere_and_a_wiped_relay_has_them_before_it_serves(two):
     said = two.run(1, "topic", "create", REFUNDS, "--retention", "30d", "--quota", "20MiB")
-    assert said.startswith(f"{REFUNDS} is created: in force at 2 of 2 relays\n")
-    assert f"luxrelay topic create {REFUNDS}/dead-letters" in said
+    assert said == f"{REFUNDS} is created: in force at 2 of 2 relays\n"
+    assert two.described(2, f"{REFUNDS}/dead-letters")["carriedBy"] == "cluster"
     two.run(2, "topic", "create", "/logs/**", "--retention", "1h")
     token = two.run(2, "token", "new", "--scope", "read", "--scope", "publish", "alice").strip()
     two.publish(1, [REFUNDS, "/logs/web"], token=token, replicas=2)
@@ -109,7 +109,7 @@ def test_topics_and_tokens_work_everywhere_and_a_wiped_relay_has_them_before_it_
     assert two.admits(2, token)
 
     config = two.folder / "relay-2" / "relay.toml"
-    assert run_command("node", "token", "revoke", "--config", config, token[4:12]).returncode == 0
+    assert run_command("node", "token", "revoke", "--config", config, "alice").returncode == 0
     assert not two.admits(1, token)
     assert "alice" not in run_command("node", "token", "list", "--config", config).stdout
 

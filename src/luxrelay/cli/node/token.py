@@ -52,7 +52,9 @@ def register(actions: SubParsers) -> None:
         "luxrelay node token revoke --config relay.toml 5f3a90c1",
         _revoke,
     )
-    revoke.add_argument("id", metavar="ID", help="the token's id, 8 hex digits")
+    revoke.add_argument(
+        "id", metavar="ID", help="the token's id, 8 hex digits, or its name if no other has it"
+    )
     revoke_user = add_command(
         commands,
         "revoke-user",
@@ -266,6 +268,7 @@ def _revoke(arguments: argparse.Namespace) -> int:
     if config.gossip_peers:
         DataFolder(config.data_dir, config.keys_dir).identity()
     revoked = _with_revocations(config, tokens)
+    arguments.id = _id_of(arguments.id, revoked)
     # A repeated command only waits again.
     token = None if revoked.has(arguments.id) else revoked.revoke_token(arguments.id, _now_ms())
     failures = unconfirmed(config, revoked, arguments.wait_s)
@@ -275,6 +278,18 @@ def _revoke(arguments: argparse.Namespace) -> int:
         named = arguments.id if token is None else f"{token.id} ({token.name})"
         print(f"{named} is revoked" + (" at this relay" if failures else ""))
     return _report(failures)
+
+
+def _id_of(given: str, revoked: RevokedTokens) -> str:
+    """Return the id of the token with a name; an id, or an unknown text, is returned as it is."""
+    tokens = revoked.valid()
+    if revoked.has(given) or any(each.id == given for each in tokens):
+        return given
+    named = [each.id for each in tokens if each.name == given]
+    if len(named) > 1:
+        hint = f"give one of their ids: {', '.join(named)}"
+        raise UsageError(f"{len(named)} tokens have this name", where=given, hint=hint)
+    return named[0] if named else given
 
 
 def _report(failures: list[str]) -> int:

@@ -38,7 +38,7 @@ def register(commands: SubParsers) -> None:
     create = add_command(
         actions,
         "create",
-        "have every relay carry a topic or a pattern",
+        "have every relay carry a pattern, or a topic and its dead letters",
         "luxrelay topic create /shop/1/refunds --retention 30d",
         _create,
     )
@@ -111,7 +111,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         dest="queue_groups",
         action="append",
         metavar="GROUP",
-        help="make it a queue for this consumer group, with a topic for dead letters; repeatable",
+        help="make it a queue for this consumer group; repeatable",
     )
     queue.add_argument(
         "--no-queue", dest="queue_groups", action="store_const", const=[], help="make it no queue"
@@ -219,12 +219,9 @@ def _make(
     is_same = values[CARRIED] and all(topic["set"].get(k) == v for k, v in values.items())
     changes = [] if is_same and not is_open else [session.change_of(topic, values)]
     # Without that topic, a group retries a failed job for ever.
-    letters = _lacking_letters(session, topic) if values[CARRIED] else None
-    if letters is not None and values.get("queue_groups"):
+    may_have_groups = verb == "created" or values.get("queue_groups")
+    if may_have_groups and (letters := _lacking_letters(session, topic)):
         changes.append(session.change_of(letters, {CARRIED: True}))
-    elif letters is not None and verb == "created":
-        command = f"luxrelay topic create {shlex.quote(letters['name'])}"
-        print(f"luxrelay: for consumer groups, also run `{printable(command)}`", file=sys.stderr)
     outcome = session.make(changes) if changes else session.await_earlier(topic["latest"])
     if values[CARRIED] and _is_being_deleted(topic):
         print("luxrelay: the deletion that was waiting is withdrawn", file=sys.stderr)
