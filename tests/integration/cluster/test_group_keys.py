@@ -166,17 +166,19 @@ def test_every_other_key_is_complete_and_in_order(source, tmp_path, caplog):
     assert {number for key, number, *_ in runs if key == failing} == {expected[failing][0]}
     firsts = defaultdict(dict)
     repeats = 0
+    late_firsts = []
     for at, (key, number, attempt, late) in enumerate(workers.runs):
         if number in firsts[key] and key != failing:
             repeats += 1
             assert at >= before_loss
             assert attempt > 1
-        else:
-            assert not late
+        elif late:
+            late_firsts.append((at, key, number, attempt))
         firsts[key][number] = None
     assert {key: list(numbers) for key, numbers in firsts.items()} == expected
     print(f"{len(records)} records of {len(expected)} keys; {before_loss} ran before the loss")
     print(f"{repeats} repeats; {len(expected[failing])} records of the parked key")
+    assert not late_firsts, (len(late_firsts), late_firsts[:3])
 
 
 @pytest.mark.long

@@ -23,8 +23,11 @@ class BegunKeys:
     def __contains__(self, key: bytes) -> bool:
         return key in self._places
 
-    def begin(self, key: bytes, place: bytes, message: StoredMessage) -> bool:
-        """Note that a job begins; return whether a newer one of its key may have gone before."""
+    def begin(self, key: bytes, place: bytes, message: StoredMessage, repeats_ms: int) -> bool:
+        """Note that a job begins; return whether a newer one of its key may have gone before.
+
+        What was here by ``repeats_ms`` is marked as a possible repeat, so nothing is guessed of it.
+        """
         places = self._places
         if (newest := places.get(key)) is not None:
             places.move_to_end(key)
@@ -36,4 +39,6 @@ class BegunKeys:
         if len(places) > KEYS_MAX:
             self._forgotten_ms = max(self._forgotten_ms, time_of(places.popitem(last=False)[1]))
         was_slow = message.received_at - message.header.timestamp > PROMPT_MS
-        return was_slow and time_of(place) <= self._forgotten_ms
+        return (
+            was_slow and message.received_at > repeats_ms and time_of(place) <= self._forgotten_ms
+        )

@@ -323,7 +323,7 @@ class KeyOrder:
                 finished.append(content_id)
                 continue
             allowed |= bit
-            if self._begun.begin(keys[index], place, job.message):
+            if self._begun.begin(keys[index], place, job.message, self._repeats_ms):
                 late |= bit
         message.held &= ~bits
         message.begun |= bits
