@@ -2,8 +2,8 @@
 
 Each tree runs its own client against its own three relays, with the files of ``cluster init`` and
 no option. A row has the CPU time of the clients and the relays together. It includes the third
-copy, and leaves out a client's start and what the relays use while idle. The trees take turns for
-each shape, since the machine's speed changes within minutes. The shapes in TypeScript are
+copy, and leaves out a client's start and what the relays use while idle. Trees and shapes take
+turns in each round, since the machine's speed changes within minutes. The shapes in TypeScript are
 left out until ``make npm`` has built that client.
 
 The release has no keys, so it runs `group-by-key` in no order.
@@ -22,6 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -85,6 +86,7 @@ SHAPES = {
 }
 AIMS = {"plain": 0.4}
 OTHER_AIM = 0.5
+KEYED_AIM = 1.5
 
 
 class Tree:
@@ -196,6 +198,15 @@ def result(name: str, rounds: list[tuple[Figure, Figure]]) -> dict[str, Any]:
     }
 
 
+def keyed_results(rounds: dict[str, list[tuple[Figure, Figure]]]) -> Iterator[dict[str, Any]]:
+    """Yield what a key and an id cost beside a bare record of this tree, in the same round."""
+    for taker in ("", ", read"):
+        keyed, bare = (rounds.get(name + taker, []) for name in ("key-and-id", "plain"))
+        if pairs := [(x[0], y[0]) for x, y in zip(keyed, bare, strict=False)]:
+            row = result(f"key-and-id{taker}, beside plain", pairs)
+            yield row | {"against": row["against"].replace(RELEASE, "plain"), "aim": KEYED_AIM}
+
+
 def main() -> None:
     """Measure and print."""
     options = parse_options("the CPU time of a record, beside the last release", SHAPES)
@@ -210,17 +221,17 @@ def main() -> None:
             folder = home / str(number)
             servers = our_servers(folder, replicated=True, source=source, pattern="/records/**")
             trees.append(Tree(source, stack.enter_context(servers), folder, is_release=number > 0))
-        for name in names:
-            rounds: dict[str, list[tuple[Figure, Figure]]] = defaultdict(list)
-            for number in range(options.rounds):
-                order = -1 if number % 2 else 1
+        rounds: dict[str, list[tuple[Figure, Figure]]] = defaultdict(list)
+        for number in range(options.rounds):
+            order = -1 if number % 2 else 1
+            for name in names:
                 topic = f"/records/{name}/{number}"
                 found = [dict(tree.figures(name, topic, options.scale)) for tree in trees[::order]]
                 ours, theirs = found[::order]
                 for row, figure in ours.items():
                     rounds[row].append((figure, theirs[row]))
-            for row, pairs in rounds.items():
-                print(json.dumps(result(row, pairs)), flush=True)
+    for row in (*starmap(result, rounds.items()), *keyed_results(rounds)):
+        print(json.dumps(row), flush=True)
 
 
 if __name__ == "__main__":

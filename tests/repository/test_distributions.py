@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 BASE = tomllib.loads((ROOT / "pyproject.toml").read_text())
 NEED_MORE = {
     "cluster", "completion", "consortium", "demo", "dev", "head", "node", "query", "sim",
-    "store", "sync", "vectors",
+    "store", "sync", "token", "vectors",
 }  # fmt: skip
 """Commands that the base alone does not have."""
 IMPORT_ALL = """

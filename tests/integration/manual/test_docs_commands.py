@@ -504,13 +504,13 @@ def test_how_to_build_a_change_feed(terminal: Terminal, eventually: Callable[...
 
     terminal.python(*tracker, output="applied")
     assert terminal.python(*changes, output="log").wait(120) == 0
-    eventually(lambda: "S2 is loaded" in applied())
-    eventually(lambda: "parked keys: 'S1'" in terminal.type(listing))
+    eventually(lambda: "crate-2 is loaded" in applied())
+    eventually(lambda: "parked keys: 'crate-1'" in terminal.type(listing))
     assert terminal.type(retry).startswith("1 dead letters")
     eventually(lambda: {"retried", "parked"} <= set(terminal.type(letters).split()))
-    assert sorted(applied()) == ["S1 is booked", "S2 is booked", "S2 is loaded"]
+    assert sorted(applied()) == ["crate-1 is booked", "crate-2 is booked", "crate-2 is loaded"]
     terminal.type(skip)
-    eventually(lambda: applied()[-1] == "S1 is delivered")
+    eventually(lambda: applied()[-1] == "crate-1 is delivered")
 
 
 def test_how_to_share_work(terminal: Terminal, eventually: Callable[..., Any]) -> None:

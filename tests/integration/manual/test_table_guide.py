@@ -28,12 +28,12 @@ def test_the_program_and_the_commands_read_the_table(new_node, capsys):
     exec(program.replace("Client()", f"Client({gateway!r}, {token!r})"), {})  # noqa: S102  our own page
     printed = capsys.readouterr().out.splitlines()
     assert printed[:2] == ["delivered", "1 delivered"]
-    assert sorted(printed[2:]) == ["S17 None", "S18 booked"]
+    assert sorted(printed[2:]) == ["crate-17 None", "crate-18 booked"]
 
     access = "--gateway", gateway, "--token-file", str(node.folder / "token")
     whole, one = ([*line.split()[1:], *access] for line in typed(PAGE))
-    assert run_command(*whole).stdout == "S18\tbooked\n"
+    assert run_command(*whole).stdout == "crate-18\tbooked\n"
     assert run_command(*one).stdout == "booked\n"
-    assert json.loads(run_command(*whole, "--json").stdout)["key"] == "S18"
-    absent = run_command(*[each.replace("S18", "S17") for each in one])
+    assert json.loads(run_command(*whole, "--json").stdout)["key"] == "crate-18"
+    absent = run_command(*[each.replace("crate-18", "crate-17") for each in one])
     assert (absent.returncode, absent.stdout) == (1, "")

@@ -33,6 +33,7 @@ BEFORE_ATTRIBUTES: Final = MessageEnvelope().encode()[:-1]
 RECORD_KIND: Final = "R"
 DELETION_KIND: Final = "D"
 _EMPTY_CELL: Final = RECORD_KIND + "\0"
+_EMPTY_BYTES: Final = len(_EMPTY_CELL)
 _RECORD_BYTE: Final = RECORD_KIND.encode()
 _SHORT_BYTES: Final = ID_BYTES_MAX
 _FEW_PARTS: Final = ATTRIBUTES_MAX
@@ -61,8 +62,23 @@ def encode_fields(
     deleted: bool = False,
 ) -> bytes:
     """Return a record's cell; raises as `MessageEnvelope.encode` does."""
-    if (cell := _short_cell(attributes, id, key)) is not None and not deleted:
-        return cell
+    if not deleted and id != "" and key != "":
+        # A short cell breaks no limit, so it is enough that it has no further zero.
+        zeros = 1
+        try:
+            # Adding, unlike formatting, refuses what is no text.
+            text = _EMPTY_CELL if id is None else RECORD_KIND + id + "\0"
+            if key is not None:
+                text += key
+            if attributes is not None:
+                text = _with_attributes(text, attributes)
+                zeros += 2 * len(attributes)
+            cell = text.encode()
+        except TypeError, UnicodeEncodeError:
+            pass  # the envelope has the errors
+        else:
+            if _EMPTY_BYTES < len(cell) <= _SHORT_BYTES and cell.count(0) == zeros < _FEW_PARTS:
+                return cell
     fields = Fields({} if attributes is None else attributes, id, key, deleted)
     fields.envelope().encode()
     if not any(fields):
@@ -72,28 +88,11 @@ def encode_fields(
     return "\0".join(parts).encode()
 
 
-def _short_cell(
-    attributes: Mapping[str, str] | None, job_id: str | None, key: str | None
-) -> bytes | None:
-    """Return the cell of a usual record; None for one that needs all checks, or has no fields."""
-    if job_id == "" or key == "":
-        return None
-    zeros = 1
-    try:
-        # Adding, unlike formatting, refuses what is no text.
-        text = _EMPTY_CELL if job_id is None else RECORD_KIND + job_id + "\0"
-        if key is not None:
-            text += key
-        if attributes is not None:
-            if type(attributes) is not dict or not are_own_names(tuple(attributes)):
-                return None
-            text = "\0".join([text, *chain.from_iterable(attributes.items())])
-            zeros += 2 * len(attributes)
-        cell = text.encode()
-    except TypeError, UnicodeEncodeError:
-        return None
-    is_short = len(_EMPTY_CELL) < len(cell) <= _SHORT_BYTES and zeros < _FEW_PARTS
-    return cell if is_short and cell.count(0) == zeros else None
+def _with_attributes(text: str, attributes: Mapping[str, str]) -> str:
+    """Return the text of a cell; empty if its attributes need all checks."""
+    if type(attributes) is not dict or not are_own_names(tuple(attributes)):
+        return ""
+    return "\0".join([text, *chain.from_iterable(attributes.items())])
 
 
 def decode_fields(cell: bytes) -> Fields:
