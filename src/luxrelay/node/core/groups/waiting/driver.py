@@ -186,7 +186,7 @@ class WaitingDriver:
             if added := await self._try(add):
                 self._version = self._version._replace(number=number)
                 self._state.jobs.key_order.moved(entry for row in added for entry in row.keys)
-                waiting.moved(rows, trio.current_time())
+                waiting.moved(added, trio.current_time())
             else:
                 waiting.not_moved(rows, trio.current_time())
         return ()
@@ -203,7 +203,8 @@ class WaitingDriver:
                     times[name, each.seq] = since_ms(each, now_ms)
                     if records := records_in(each):
                         packs[name, each.seq] = SavedPack(each.seq, each.header.content_id, records)
-                    keys[name, each.seq] += filter(None, [self._keys_of(each)])
+                    if each.blob is not None or each.excerpt or not each.header.blob_len:
+                        keys[name, each.seq] += filter(None, [self._keys_of(each)])
 
         def dated(row: WaitingRow) -> WaitingRow:
             pack = row.pack or packs.get(row.slot)
@@ -211,6 +212,9 @@ class WaitingDriver:
             entries = [entry for each in keys[row.slot] for entry in entries_of(each, unfinished)]
             return row._replace(since_ms=times.get(row.slot, 0), pack=pack, keys=entries)
 
+        if self._state.dispatcher.settings.by_key:
+            # Without its payload a row would hold no key, whereas an unread slot holds all.
+            rows = [row for row in rows if row.content_id or row.slot in keys]
         return [row if row.content_id else dated(row) for row in rows]
 
     async def _bring_back(self) -> Sequence[Gap]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from luxrelay.node.store import RelayStore
 
-from .history import History
+from .history import History, OutageHistory
 from .relays import EPOCH_MS
 
 
@@ -23,7 +23,7 @@ def failures(seeds):
         stores = [stack.enter_context(closing(each)) for each in opened]
         for seed in seeds:
             (own := folder / str(seed)).mkdir()
-            history = History(seed, stores, own)
+            history = (OutageHistory if seed % 7 == 6 else History)(seed, stores, own)
             try:
                 history.run()
             except Exception as error:  # noqa: BLE001  also a crash of the group is a failure

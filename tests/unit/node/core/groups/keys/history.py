@@ -72,6 +72,9 @@ class Sender:
 
 
 class History:
+    sizes = 1, 1, 2, 5
+    retries_ms = 0, 300
+
     def __init__(self, seed, stores, folder):
         self.rng = rng = random.Random(seed)
         self.topic = f"/feed/{seed}"
@@ -156,7 +159,7 @@ class History:
         pause_s = rng.choice([0.02, 0.3])
         for _ in range(rng.randint(4, 12)):
             await trio.sleep(0.002 + pause_s * rng.random())
-            keys = [rng.choice([None, *self.keys]) for _ in range(rng.choice([1, 1, 2, 5]))]
+            keys = [rng.choice([None, *self.keys]) for _ in range(rng.choice(self.sizes))]
             delay_ms = rng.choice([0] * 30 + [1500]) * (len(keys) == 1)
             await self.publish(sender, keys, delay_ms=delay_ms)
 
@@ -299,6 +302,18 @@ class History:
         return job
 
 
+class OutageHistory(History):
+    """Many plain jobs wait long for their retry, so the followers move them to disk too."""
+
+    sizes = (1,)
+    retries_ms = (5000,)
+
+    def __init__(self, seed, stores, folder):
+        super().__init__(seed, stores, folder)
+        self.keys = [f"k{n}" for n in range(12)]
+        self.failures = [0, 1]
+
+
 class Worker:
     """Keeps its jobs when its relay is lost, and then joins the next coordinator with them."""
 
@@ -359,7 +374,7 @@ class Worker:
             report = MemberReport(reject=[name], errors={name: REFUSED_JOB + "no writer"})
         elif job.fails:
             job.fails -= 1
-            report = MemberReport(nak={name: history.rng.choice([0, 300])})
+            report = MemberReport(nak={name: history.rng.choice(history.retries_ms)})
         else:
             job.has_ended = job.has_succeeded = True
             report = MemberReport(ack=[name])
