@@ -37,6 +37,7 @@ def change_routes(relay: Relay) -> list[Route]:
                 kind=text_of(0, NAME_BYTES_MAX),
                 sentence="Only this topic or pattern, with all its changes; empty for none.",
             ),
+            statuses=(404,),
         ),
         Route(
             method="POST",
@@ -48,7 +49,7 @@ def change_routes(relay: Relay) -> list[Route]:
             "would delete.",
             bodies={JSON_TYPE: ref("NewChanges")},
             answers=ok("They are saved at this relay.", "ChangeStandings")
-            | problem_answers(409, 415),
+            | problem_answers(404, 409, 415),
             handler=partial(_submit, relay),
         ),
     ]
