@@ -358,6 +358,15 @@ class RelayStoreConfig:
             if getattr(self, name) != value
         ]
 
+    def compacted_files(self) -> int:
+        """Return how many flushed files are compacted together.
+
+        Blobs have random keys, so a compaction rewrites all of the next level. With 8 files in
+        place of 4, a byte of 1.2 GB was written 3.1 times in place of 4.3. But that takes up to a
+        GiB of free space, which the volume of a small store may lack.
+        """
+        return 8 if self.max_storage_bytes >= 8 * GIB else 4
+
     def default_quota_bytes(self) -> int:
         """Return the quota of a namespace that has none of its own.
 

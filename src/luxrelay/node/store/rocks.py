@@ -268,6 +268,7 @@ class Database:
     __slots__ = (
         "_cache",
         "_cache_bytes",
+        "_compacted_files",
         "_families",
         "_is_read_only",
         "_path",
@@ -287,6 +288,7 @@ class Database:
         write_buffer_bytes: int,
         block_cache_bytes: int,
         wal_bytes_max: int,
+        compacted_files: int,
         read_only: bool,
     ) -> None:
         """Use `open`."""
@@ -294,6 +296,7 @@ class Database:
         self._families = tuple(families)
         self._write_buffer_bytes = write_buffer_bytes
         self._wal_bytes_max = wal_bytes_max
+        self._compacted_files = compacted_files
         self._cache = Cache(block_cache_bytes)
         self._cache_bytes = block_cache_bytes
         self.write_error = ""
@@ -312,6 +315,7 @@ class Database:
         write_buffer_bytes: int,
         block_cache_bytes: int,
         wal_bytes_max: int = 256 * MIB,
+        compacted_files: int = 4,
         read_only: bool = False,
     ) -> Database:
         """Return the database in ``path``, created when there is none.
@@ -325,6 +329,7 @@ class Database:
             write_buffer_bytes: Memory for rows not yet in table files.
             block_cache_bytes: Memory for blocks of table files.
             wal_bytes_max: Bytes of the write-ahead log above which its oldest rows are flushed.
+            compacted_files: Flushed files of a table that are compacted together.
             read_only: Show the database as it is now, beside a process that writes it; nothing is
                 created or changed, and later writes are not seen.
 
@@ -338,6 +343,7 @@ class Database:
             write_buffer_bytes=write_buffer_bytes,
             block_cache_bytes=block_cache_bytes,
             wal_bytes_max=wal_bytes_max,
+            compacted_files=compacted_files,
             read_only=read_only,
         )
 
@@ -385,7 +391,9 @@ class Database:
                     str(path),
                     _database_options(size, self._wal_bytes_max, read_only=read_only),
                     {
-                        x: _family_options(self._cache, size, paused=x in self._paused)
+                        x: _family_options(
+                            self._cache, size, self._compacted_files, paused=x in self._paused
+                        )
                         for x in names
                     },
                     access,
@@ -464,7 +472,7 @@ class Database:
         self._await_disk()
         try:
             self._root.create_column_family(
-                name, _family_options(self._cache, self._write_buffer_bytes)
+                name, _family_options(self._cache, self._write_buffer_bytes, self._compacted_files)
             ).close()
             table = self._tables[name] = RocksTable(self._root, self._path, name)
         except Exception as error:
@@ -737,7 +745,9 @@ def _database_options(write_buffer_bytes: int, wal_bytes_max: int, *, read_only:
     return options
 
 
-def _family_options(cache: Cache, write_buffer_bytes: int, *, paused: bool = False) -> Options:
+def _family_options(
+    cache: Cache, write_buffer_bytes: int, compacted_files: int, *, paused: bool = False
+) -> Options:
     blocks = BlockBasedOptions()
     blocks.set_block_cache(cache)
     blocks.set_block_size(BLOCK_BYTES)
@@ -751,6 +761,8 @@ def _family_options(cache: Cache, write_buffer_bytes: int, *, paused: bool = Fal
     options.set_block_based_table_factory(blocks)
     options.set_write_buffer_size(write_buffer_bytes)
     options.set_disable_auto_compactions(paused)
+    options.set_level_zero_file_num_compaction_trigger(compacted_files)
+    options.set_max_bytes_for_level_base(compacted_files * 64 * MIB)  # RocksDB's ratio
     options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_FILES_MAX)
     options.set_level_zero_stop_writes_trigger(_LEVEL_0_FILES_MAX)
     options.set_compression_type(DBCompressionType.lz4())

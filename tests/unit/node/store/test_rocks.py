@@ -306,3 +306,13 @@ def test_the_indexes_and_filters_of_files_stay_out_of_memory(tmp_path: Path) -> 
         assert all(table.get(key) == key for key in keys[::100])
         assert table.file_bytes() > 32 * len(keys)
         assert table.rows.property_int_value("rocksdb.estimate-table-readers-mem") < len(keys) // 5
+
+
+@pytest.mark.parametrize(("gibibytes", "files"), [(1, 4), (8, 8)])
+def test_only_a_large_store_compacts_more_files_together(open_store, tmp_path, gibibytes, files):
+    open_store(max_storage_bytes=gibibytes << 30)
+
+    lines = max((tmp_path / "store").rglob("OPTIONS-*")).read_text().split()
+
+    assert f"level0_file_num_compaction_trigger={files}" in lines
+    assert f"max_bytes_for_level_base={files << 26}" in lines

@@ -71,6 +71,7 @@ def _open(folder: Folder, config: RelayStoreConfig, *, read_only: bool) -> Datab
         write_buffer_bytes=config.write_buffer_bytes,
         block_cache_bytes=config.block_cache_bytes,
         wal_bytes_max=config.wal_bound(),
+        compacted_files=config.compacted_files(),
         read_only=read_only,
     )
 
