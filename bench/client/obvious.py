@@ -1,9 +1,10 @@
 """The program that a user writes first, for LuxRelay, JetStream and Kafka in one run.
 
 It sends lines of JSON with one call each, reads them back one at a time, and has Spark append them
-to a Delta table. No client has an option. Each system has three servers, of which two sync a record
-before its acknowledgement, and only one system runs at a time. The first round warms the JVMs and
-is not counted. bench/figures.md describes each row.
+to a Delta table. Beside Kafka it also sends and reads them with keys and ids, and runs those as the
+jobs of a group. No client has an option. Each system has three servers, of which two sync a
+record before its acknowledgement, and only one system runs at a time. The first round warms the
+JVMs and is not counted. bench/figures.md describes each row.
 
 Prints one JSON line a result.
 Usage: ``python -m bench.client.obvious [SHAPE ...] [--rounds 3] [--scale 1] [--alone]``
@@ -15,11 +16,12 @@ import math
 import os
 import random
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import batched, count, islice
 from pathlib import Path
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -28,18 +30,22 @@ from bench.client.packs import PEER, Row, compared, two_digits
 from bench.support import peers_kafka
 from bench.support.rounds import spread
 from bench.support.systems import TOPICS, WAIT_S, our_servers, parse_options, their_servers
-from luxrelay import Client
+from luxrelay import Client, Group
 from luxrelay.node.folder import read_runtime
 
 RECORDS = 500_000
 JETSTREAM_PART = 10
 """JetStream gets this many times fewer records, which takes it about as long."""
-SHAPES = ("send", "read", "Spark")
+KEYS = 9_973
+SHAPES = ("send", "read", "keyed send", "keyed read", "group", "Spark")
 AIMS = {
     ("send", "JetStream"): 2,
-    ("send", "Kafka"): 1,
+    ("send", "Kafka"): 2,
     ("read", "JetStream"): 2,
-    ("read", "Kafka"): 2,
+    ("read", "Kafka"): 4,
+    ("keyed send", "Kafka"): 2,
+    ("keyed read", "Kafka"): 4,
+    ("group", "Kafka"): 1,
     ("Spark", "Kafka"): 2,
 }
 
@@ -55,6 +61,26 @@ class Program(NamedTuple):
     source: Callable[[str], tuple[str, dict[str, str]]] | None = None
     """Returns the format and the options with which Spark reads it."""
     prepare: Callable[[str], None] = lambda _: None
+    keyed: Callable[[str, Records], dict[str, float]] | None = None
+    """Returns the rates of the shapes whose records have keys and ids."""
+
+
+class Jobs:
+    """Counts a group's jobs, and times them from the first, which has waited for the joining."""
+
+    def __init__(self, count: int) -> None:
+        self._count, self._left = count, count
+        self._began = self.rate = 0.0
+        self.done = threading.Event()
+
+    def handle(self, _job: object) -> None:
+        """Take a job."""
+        self._left -= 1
+        if not self._began:
+            self._began = time.perf_counter()
+        elif not self._left:
+            self.rate = (self._count - 1) / (time.perf_counter() - self._began)
+            self.done.set()
 
 
 def orders(count: int) -> Records:
@@ -104,7 +130,27 @@ def luxrelay(folder: Path) -> Iterator[Program]:
         def source(topic: str) -> tuple[str, dict[str, str]]:
             return "luxrelay", {"relays": syncs, "subscribe": f"/bench/1/{topic}"}
 
-        yield Program(send, read, source)
+        numbers = count()
+
+        def send_keyed(client: Client, topic: str, records: Records) -> None:
+            for record, number in zip(records, numbers, strict=False):
+                client.send(topic, record, key=f"c{number % KEYS}", id=f"order-{number}")
+            client.flush()
+
+        def read_keyed(topic: str, records: Records) -> None:
+            with Client(relays.addresses, relays.token) as client:
+                expect((x.payload for x in client.subscribe(topic) if x.key and x.id), records)
+
+        def keyed(name: str, records: Records) -> dict[str, float]:
+            topic, jobs = f"/bench/1/{name}", Jobs(len(records))
+            with Client(relays.addresses, relays.token) as client:
+                sent = rate_after_first(partial(send_keyed, client, topic), records)
+            found = rate(len(records), partial(read_keyed, topic, records))
+            with Client(relays.addresses, relays.token) as client:
+                client.work(topic, jobs.handle, group=Group("g", ordered="key"), stop=jobs.done)
+            return {"keyed send": sent, "keyed read": found, "group": jobs.rate}
+
+        yield Program(send, read, source, keyed=keyed)
 
 
 @contextmanager
@@ -129,39 +175,86 @@ def jetstream(folder: Path) -> Iterator[Program]:
         yield Program(lambda *x: asyncio.run(send(*x)), lambda *x: asyncio.run(read(*x)))
 
 
+class KafkaSteps:
+    """The steps with confluent-kafka; only its group commits."""
+
+    def __init__(self, addresses: str) -> None:
+        self._library = peers_kafka.library()
+        self._addresses = addresses
+        self._settings = peers_kafka.client_settings(addresses)
+        self._numbers = count()
+
+    def send(self, topic: str, records: Records) -> float:
+        """See `Program`."""
+        producer = self._library.Producer(self._settings)
+        return rate_after_first(partial(self._send_all, producer, topic), records)
+
+    def read(self, topic: str, records: Records) -> None:
+        """See `Program`."""
+        with self._messages(topic) as messages:
+            expect((x.value() for x in messages), records)
+
+    def source(self, topic: str) -> tuple[str, dict[str, str]]:
+        """See `Program`."""
+        # Without `minPartitions`, one partition would use only one of Spark's two tasks.
+        servers = {"kafka.bootstrap.servers": self._addresses}
+        return "kafka", servers | {"subscribe": topic, "minPartitions": "2"}
+
+    def keyed(self, topic: str, records: Records) -> dict[str, float]:
+        """See `Program`."""
+        producer, jobs = self._library.Producer(self._settings), Jobs(len(records))
+        sent = rate_after_first(partial(self._send_keyed, producer, topic), records)
+        found = rate(len(records), partial(self._read_keyed, topic, records))
+        options = {"group.id": topic, "auto.offset.reset": "earliest"}
+        with closing(self._library.Consumer(self._settings | options)) as consumer:
+            consumer.subscribe([topic])
+            for job in islice(iter(partial(consumer.poll, WAIT_S), None), len(records)):
+                jobs.handle(job)
+        return {"keyed send": sent, "keyed read": found, "group": jobs.rate}
+
+    def _send_all(self, producer: Any, topic: str, records: Records) -> None:
+        for record in records:
+            while True:
+                try:
+                    producer.produce(topic, record)
+                    break
+                except BufferError:  # its queue is full
+                    producer.poll(0.005)
+        self._flush(producer)
+
+    def _send_keyed(self, producer: Any, topic: str, records: Records) -> None:
+        for record, number in zip(records, self._numbers, strict=False):
+            key, headers = f"c{number % KEYS}", [("id", f"order-{number}")]
+            while True:
+                try:
+                    producer.produce(topic, record, key, headers=headers)
+                    break
+                except BufferError:
+                    producer.poll(0.005)
+        self._flush(producer)
+
+    def _flush(self, producer: Any) -> None:
+        if producer.flush(WAIT_S):
+            raise TimeoutError("Kafka has not stored every record")
+
+    def _read_keyed(self, topic: str, records: Records) -> None:
+        with self._messages(topic) as messages:
+            expect((x.value() for x in messages if x.key() and x.headers()), records)
+
+    @contextmanager
+    def _messages(self, topic: str) -> Iterator[Iterator[Any]]:
+        options = {"group.id": "bench", "enable.auto.commit": False}
+        with closing(self._library.Consumer(self._settings | options)) as consumer:
+            consumer.assign([self._library.TopicPartition(topic, 0, 0)])
+            yield iter(partial(consumer.poll, WAIT_S), None)
+
+
 @contextmanager
 def kafka(folder: Path) -> Iterator[Program]:
-    """A partition with three replicas, and confluent-kafka; its consumer commits nothing."""
-    library = peers_kafka.library()
+    """A partition with three replicas."""
     with peers_kafka.kafka_cluster(folder) as addresses:
-        settings = peers_kafka.client_settings(addresses)
-
-        def send_all(producer: Any, topic: str, records: Records) -> None:
-            for record in records:
-                while True:
-                    try:
-                        producer.produce(topic, record)
-                        break
-                    except BufferError:  # its queue is full
-                        producer.poll(0.005)
-            if producer.flush(WAIT_S):
-                raise TimeoutError("Kafka has not stored every record")
-
-        def send(topic: str, records: Records) -> float:
-            return rate_after_first(partial(send_all, library.Producer(settings), topic), records)
-
-        def read(topic: str, records: Records) -> None:
-            options = {"group.id": "bench", "enable.auto.commit": False}
-            with closing(library.Consumer(settings | options)) as consumer:
-                consumer.assign([library.TopicPartition(topic, 0, 0)])
-                expect((x.value() for x in iter(partial(consumer.poll, WAIT_S), None)), records)
-
-        def source(topic: str) -> tuple[str, dict[str, str]]:
-            # Without `minPartitions`, one partition would use only one of Spark's two tasks.
-            servers = {"kafka.bootstrap.servers": addresses}
-            return "kafka", servers | {"subscribe": topic, "minPartitions": "2"}
-
-        yield Program(send, read, source, partial(peers_kafka.create_topic, addresses))
+        steps, prepare = KafkaSteps(addresses), partial(peers_kafka.create_topic, addresses)
+        yield Program(steps.send, steps.read, steps.source, prepare, steps.keyed)
 
 
 SYSTEMS = {"LuxRelay": luxrelay, "JetStream": jetstream, "Kafka": kafka}
@@ -203,8 +296,11 @@ def delta_rate(spark: Any, source: tuple[str, dict[str, str]], count: int) -> fl
     return found
 
 
-def one_round(program: Program, topic: str, records: Records, spark: Any) -> dict[str, float]:
-    """Return the rate of each shape that a system has."""
+def one_round(
+    program: Program, topics: tuple[str, ...], records: Records, spark: Any
+) -> dict[str, float]:
+    """Return the rate of each shape that a system has; the second topic is for keys."""
+    topic, keyed_topic = topics
     program.prepare(topic)
     rates = {
         "send": program.send(topic, records),
@@ -212,6 +308,9 @@ def one_round(program: Program, topic: str, records: Records, spark: Any) -> dic
     }
     if spark is not None and program.source is not None:
         rates["Spark"] = delta_rate(spark, program.source(topic), len(records))
+    if program.keyed is not None:
+        program.prepare(keyed_topic)
+        rates |= program.keyed(keyed_topic, records)
     return rates
 
 
@@ -234,7 +333,7 @@ def rows(rounds: dict[str, list[dict[str, float]]], shape: str) -> Iterator[Row]
 def main() -> None:
     """Measure and print."""
     options = parse_options("each system's obvious program", SHAPES)
-    if options.rounds >= len(topics := TOPICS[1:]):
+    if options.rounds >= len(topics := list(batched(TOPICS[2:], 2, strict=True))):
         raise SystemExit(f"there are topics for {len(topics) - 1} rounds")
     records, rounds = orders(math.ceil(options.scale * RECORDS)), {}
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
