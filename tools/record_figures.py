@@ -40,8 +40,6 @@ PLAN: Final = re.compile(r"<!-- plan -->.*?<!-- /plan -->", re.DOTALL)
 SOURCE: Final = re.compile(r"<!-- source -->.*?<!-- /source -->")
 PARTS: Final = re.compile(r"<!-- parts -->.*?<!-- /parts -->")
 SECTION: Final = re.compile(r"^(?=## )", re.MULTILINE)
-UNRECORDED: Final = {"defaults/read", "defaults/replicated", "shapes/publish-replicated"}
-"""Rows whose measure the part `packs` has too."""
 RATIO_ONLY: Final = re.compile(r", with speedups$|^packed, three relays listed$")
 """Rows that repeat another row's measure in rounds of their own, for the sake of a ratio."""
 PEER_REPEATS: Final = frozenset({"ten times the records"})
@@ -198,11 +196,7 @@ def main() -> None:
     if run["commit"].endswith("+"):
         sys.exit("the run was made with uncommitted changes; commit them and measure again")
     for part in BLOCK.findall("".join(pages.values())):
-        if rows := [
-            row
-            for row in run["results"]
-            if row["part"] == part and f"{part}/{row['name']}" not in UNRECORDED
-        ]:
+        if rows := [row for row in run["results"] if row["part"] == part]:
             runs.pop(part, None)  # the file keeps the order of the recordings
             runs[part] = run | {"results": rows}
             print(f"recorded {part}")
