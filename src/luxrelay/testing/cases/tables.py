@@ -60,13 +60,9 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     yield (
         "valid-merges",
         [
-            _case("an older record comes later", [_record(0, 6, "b"), _record(0, 5, "a")], "b"),
-            _case("a relay is stale", [_record(1, 6, "b"), _record(0, 5, "a")], "b"),
             _case("a relay withholds the key", [*own, _record(1, 5, "a")], "a"),
             _case("the index decides", [_record(0, 5, "b", 256), _record(1, 5, "a", 1)], "b"),
-            _case("a relay has missed a deletion", [_record(0, 6, None), _record(1, 5, "a")]),
             _case("a record after a deletion", [_record(0, 6, None), _record(1, 7, "c")], "c"),
-            _case("one relay claims an erasure", [*own, *both, _erased(0, 5)], "a"),
             _case("all have erased", [*own, *both, _erased(0, 5), _erased(1, 5)], None, "erased"),
             _case(
                 "the other relay is away",
@@ -75,13 +71,22 @@ def files() -> Iterator[tuple[str, list[Case]]]:
             ),
             _case("it returns", [*own, *both, _erased(0, 5), _step("failed", 1), own[1]], "a"),
             _case("a partner has a copy", [*mixed, _erased(0, 5), both[1]], state="erased"),
-            _case("a partner has erased", [*mixed, *both, _erased(1, 5), _step("failed", 0)], "a"),
             _case("a record after an erasure", [*own, _erased(0, 5), _record(0, 6, "b")], "b"),
             _case("a relay begins again", again, "repeat"),
             _case("and is current", [*again, _step("complete", 0)], "a"),
             _case("three other senders", [both[0], *_unwanted(6, 7, 8)], "a"),
             _case("four other senders", [both[0], *_unwanted(6, 7, 8, 9)], "a", "crowded"),
             _case("one of them is older", [both[0], *_unwanted(4, 7, 8, 9)], "a"),
+        ],
+    )
+    yield (
+        "reject-merges",
+        [
+            _case("an older record comes later", [_record(0, 6, "b"), _record(0, 5, "a")], "b"),
+            _case("a relay is stale", [_record(1, 6, "b"), _record(0, 5, "a")], "b"),
+            _case("a relay has missed a deletion", [_record(0, 6, None), _record(1, 5, "a")]),
+            _case("one relay claims an erasure", [*own, *both, _erased(0, 5)], "a"),
+            _case("a partner has erased", [*mixed, *both, _erased(1, 5), _step("failed", 0)], "a"),
         ],
     )
 
