@@ -80,6 +80,15 @@ def test_every_test_runs_in_ci_or_at_night():
     assert not left_out
 
 
+def test_every_path_that_a_tier_names_exists():
+    """Or a moved file stops a later tier before its first test."""
+    scripts = "\n".join(part.run for part in nightly.read_parts().values())
+    runs = [*pytest_runs(*" ".join(CI).split()), *runs_in(scripts)]
+    paths = {word.partition("::")[0] for run in runs for word in run if word.startswith("tests")}
+
+    assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
+
+
 def test_make_test_leaves_out_the_integration_tests():
     """The selection above can fail: it does for the first tier alone."""
     (run,) = pytest_runs("test")
