@@ -24,7 +24,7 @@ MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_mess
 SIGNATURE_TESTS := $(addprefix tests/,unit/bus/test_verify_headers.py unit/bus/test_wycheproof.py \
   property/test_ed25519_backends.py property/test_signatures.py unit/client/test_batch_checks.py \
   unit/node/core/commit/test_ingress.py unit/node/core/history/test_archive_fallback.py \
-  unit/archive/rows/test_decode.py)
+  unit/spark/rows/test_decode.py)
 
 .PHONY: setup demo test lint test-all spark js history nightly bench docs site wheel npm clean help
 
