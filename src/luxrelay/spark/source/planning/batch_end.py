@@ -15,6 +15,7 @@ from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.records.body import EXPANSION_MAX
 from luxrelay.bus.records.pack import END_BYTES
 from luxrelay.spark.source.checkpoint.position import Position
+from luxrelay.spark.source.ledger.erasures import erased_ranges
 from luxrelay.spark.source.ledger.facts import PageFindings
 from luxrelay.spark.source.offsets import Offsets, Span, advance, joined, spans_between
 from luxrelay.spark.source.options import SourceOptions
@@ -26,7 +27,7 @@ from luxrelay.spark.source.planning.batch_size import (
 )
 from luxrelay.spark.source.planning.evidence import findings_of
 from luxrelay.spark.source.planning.time_order import RelayTimes, advance_in_time
-from luxrelay.spark.source.relays.arrivals import ArrivalFinder, Arrivals, Measures
+from luxrelay.spark.source.relays.arrivals import ArrivalFinder, Arrivals, Measures, Passage
 from luxrelay.spark.source.relays.survey import Survey
 
 
@@ -66,6 +67,7 @@ class BatchEnd:
     """What the pages have shown."""
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
     """Of the messages that the batch reads in order, by lane and sequence."""
+    _erased: dict[str, list[tuple[int, int]]] | None = None
 
     def __post_init__(self) -> None:
         self._room_rows = self.room or 0
@@ -199,6 +201,8 @@ class BatchEnd:
             for found in self.finder.arrivals(spans, now_ms):
                 name = found.span.namespace.hex()
                 passage = found.passage(now_ms, is_final=is_final)
+                if not found.due and passage.last < found.span.last:
+                    passage = self._past_erased(found.span, passage)
                 last = min(passage.last, target[name])
                 self.found.append(found)
                 self._measure(found, last)
@@ -214,6 +218,23 @@ class BatchEnd:
             if len(self.waiting) == waiting:
                 break
         return lasts, joined(passed)
+
+    def _past_erased(self, span: Span, passage: Passage) -> Passage:
+        """Return the passage of a span in which no page has a message, up to its last erased one.
+
+        A lane passes a hole when the message behind it is due. If that message is erased, the lane
+        would wait for its sender's next one, and not report the erasure until then.
+        """
+        if self._erased is None:
+            heads = (x for held in self.survey.heads.values() for x in held if x.erased)
+            lanes = self.survey.by_lane({head.namespace_id.hex() for head in heads})
+            self._erased = {name: erased_ranges(each) for name, each in lanes.items()}
+        top = max((last for _, last in self._erased.get(span.namespace.hex(), ())), default=0)
+        # `ingest` compares its gaps with the signed orders.
+        if top <= passage.last or self.options.deliver != "rows":
+            return passage
+        unread = Span(span.namespace, passage.last + 1, min(top, span.last))
+        return Passage(unread.last, [unread], [])
 
     def _shares(self, lasts: Offsets, target: Offsets) -> Offsets:
         """Return how far the limit lets each lane go; it counts from a lane's first message."""
