@@ -20,7 +20,7 @@ other keys are there only when needed:
     owed:<namespace>:<first>            last sequence of a passed range that some relay lacked
     open:<namespace>:<first>            the same, if no relay lacked it: its deletion is a loss
     began:<namespace>                   owed sequences up to this one are excused or counted already
-    unused:<namespace>                  the lane's sender seems to have begun above this sequence
+    unused:<namespace>                  owed sequences up to this one seem unsent, or long deleted
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
     before:<namespace>:<first>          last of an unpassed range that was deleted before the start
     cut:<namespace>:<seq>               records of an unpassed pack that were erased by then
@@ -145,7 +145,8 @@ class Position:
     """Owed sequences up to this one are read if they come, and are no new loss if they do not.
     For example, a stream that begins at sequence 5 of a relay that is catching up has 4 here."""
     unused: Mapping[str, int] = field(default_factory=dict)
-    """Owed sequences up to this one are overdue, and no relay has had them."""
+    """Owed sequences up to this one are not expected: they are overdue and no relay has had them,
+    or the only relays of their topic have deleted them long ago."""
     passed: Mapping[str, int] = field(default_factory=dict)
     """By lane, a date that none of its owed or gone messages exceeds."""
     horizons: Mapping[str, int] = field(default_factory=dict)

@@ -53,6 +53,10 @@ class Cases:
         start, facts = self._start, self._facts
         known_ms = max(start.passed.get(lane, 0), self._findings.dates.get(lane, 0))
         lane_ms = known_ms or max(start.dates.get(lane, 0), facts.dates.get(lane, 0))
+        # No signed message dates what a relay calls deleted above the newest one.
+        last = max(start.lasts.get(lane, 0), facts.reach[lane].last if lane in facts.reach else 0)
+        claims = (x for x in facts.heads.get(lane, {}).values() if deleted_upto(x) > last)
+        lane_ms = max([lane_ms, *(max(x.newest_ms, x.floor_ms) for x in claims)])
         return min(lane_ms or facts.now_ms, facts.now_ms + SKEW_MS)
 
     def _edges_of(self, lane: str) -> Iterator[int]:
@@ -89,6 +93,7 @@ class Cases:
             is_planned = bool(heads) or not facts.is_narrowed
         is_over = date_ms <= facts.horizon_ms(lane) and not is_bare
         may_come = bool(silent or lacking) and not is_over
+        is_young = date_ms + SKEW_MS > facts.now_ms and not is_over
         case = RangeCase(
             span,
             facts.reader,
@@ -98,6 +103,8 @@ class Cases:
             silent,
             may_come,
             may_return=may_come or (bool(bystanders) and not is_over),
+            may_be_in_flight=is_young and len(deleted) < len(facts.listed) and not is_planned,
+            is_quiet=seq <= self._start.unused.get(lane, 0),
             is_held=inside(self._deferred.get(lane, ()), seq),
             is_bare=is_bare,
             is_stated=0 < facts.stated_firsts.get(lane, 0) <= span.last,
@@ -121,6 +128,7 @@ class Cases:
             if not (case.silent or case.lacking & heads.keys()):
                 # Relays that do not sync never get each other's old lanes.
                 case = case._replace(may_come=case.may_come and not is_before_start)
+                case = case._replace(may_be_in_flight=case.may_be_in_flight and not is_before_start)
             if deleted and case.is_bare and case.is_overdue and not case.silent:
                 # Old headers whose payloads are deleted precede the lane's first message too.
                 # They stay owed, since a relay that lacks them may still get them.
@@ -138,7 +146,9 @@ class Cases:
         dated_ms = self._findings.bare_ms.get((case.span.namespace, last), dated_ms)
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
         if is_repeat:  # the relays that do not report it as deleted still have it
-            case = case._replace(lacking=frozenset(), may_come=False, may_return=False)
+            case = case._replace(
+                lacking=frozenset(), may_come=False, may_return=False, may_be_in_flight=False
+            )
         is_accepted = is_erased and facts.pass_erasures
         is_denied = any(not inside(head.erased, first) for head in deleted.values())
         if is_accepted and is_denied and facts.reader is ReadKind.STREAM:

@@ -61,6 +61,7 @@ class RangeVerdict(Enum):
 
 EXPECTED: Final = frozenset({RangeVerdict.OWED, RangeVerdict.OPEN, RangeVerdict.CLAIMED})
 COUNTED: Final = frozenset({RangeVerdict.LOST, RangeVerdict.GIVEN_UP})
+PAST: Final = frozenset({RangeVerdict.SETTLED, RangeVerdict.BEFORE_START})
 
 
 class RangeCase(NamedTuple):
@@ -77,6 +78,10 @@ class RangeCase(NamedTuple):
     """A relay that lacks the range or is silent may still get it and serve it."""
     may_return: bool
     """As `may_come`, but a relay that does not carry the topic now counts too."""
+    may_be_in_flight: bool = False
+    """It is so new that a relay which has not deleted it, or abstains, may yet acknowledge it."""
+    is_quiet: bool = False
+    """The position owes it without calling it missing."""
     is_held: bool = False
     """A relay has it whole, but the batch has no room."""
     is_bare: bool = False
@@ -119,6 +124,13 @@ def is_unused(case: RangeCase) -> bool:
     """Return whether a lane's sender seems to have begun above a range."""
     is_lacking = bool(case.lacking) and not (case.deleted or case.silent or case.is_bare)
     return case.span.first == 1 and is_lacking and case.is_overdue and not case.is_stated
+
+
+def is_unexpected(entry: RangeEntry) -> bool:
+    """Return whether a kept range is no reason to report a missing message."""
+    assert entry.case is not None
+    is_past = entry.verdict in PAST or entry.case.is_quiet
+    return is_unused(entry.case) or (is_past and not entry.case.may_come)
 
 
 def _is_lost(case: RangeCase) -> bool:
@@ -166,8 +178,7 @@ def judge(case: RangeCase) -> RangeEntry:
     verdict = next((then for when, then in RULES.values() if when(case)), RangeVerdict.GIVEN_UP)
     # A range stays owed while any relay may still serve it. Otherwise one relay's claim of a
     # deletion would hide a message that another relay serves later.
-    if verdict in {RangeVerdict.LOST, RangeVerdict.ACCOUNTED}:
-        is_kept = case.may_return or case.is_held
-    else:
-        is_kept = case.may_come or case.is_held
+    is_kept = case.may_come or case.may_be_in_flight or case.is_held
+    if verdict is RangeVerdict.LOST or (verdict is RangeVerdict.ACCOUNTED and not case.is_quiet):
+        is_kept |= case.may_return
     return RangeEntry(case.span, verdict, is_kept and case.reader is ReadKind.STREAM, case)

@@ -13,8 +13,9 @@ lane goes, and says what pages have shown (`settle`). `balance` checks the resul
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import OWED_MAX, Position, Restart
@@ -24,9 +25,10 @@ from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, Rea
 from luxrelay.spark.source.ledger.rules import (
     COUNTED,
     EXPECTED,
+    PAST,
     RangeEntry,
     RangeVerdict,
-    is_unused,
+    is_unexpected,
     judge,
 )
 from luxrelay.spark.source.offsets import (
@@ -40,8 +42,6 @@ from luxrelay.spark.source.offsets import (
     overlap,
     spans_between,
 )
-
-_PAST: Final = frozenset({RangeVerdict.SETTLED, RangeVerdict.BEFORE_START})
 
 
 class Step(NamedTuple):
@@ -114,12 +114,18 @@ class SourceLedger:
         assert entry.case is not None
         facts, verdict = self._facts, entry.verdict
         if entry.span.last <= self._proven(lane):
-            return verdict in {*_PAST, *COUNTED, RangeVerdict.ERASED}
+            return verdict in {*PAST, *COUNTED, RangeVerdict.ERASED}
         # No signed message follows, so the lane moves only if the range could not be judged later.
         if entry.case.may_come:
             return verdict is RangeVerdict.LOST and facts.reader is ReadKind.BATCH
+        if entry.is_kept and entry.case.may_be_in_flight and lane in self._expecting:
+            return False  # above an expected range, the position could not keep this one
         is_read = bool(self.start.lasts.get(lane))
-        return verdict in {*COUNTED, RangeVerdict.ERASED} or (verdict in _PAST and is_read)
+        return verdict in {*COUNTED, RangeVerdict.ERASED} or (verdict in PAST and is_read)
+
+    @cached_property
+    def _expecting(self) -> set[str]:
+        return {span.namespace.hex() for span in beside(self.start.owed, self.start.accounted())}
 
     def _proven(self, lane: str) -> int:
         return self._facts.reach[lane].last if lane in self._facts.reach else 0
@@ -173,7 +179,7 @@ class SourceLedger:
                 last := max(lasts.get(lane, 0), self._proven(lane))
             ):
                 for case in cases.of(Span(bytes.fromhex(lane), last + 1, top)):
-                    if judge(case).verdict not in {*_PAST, RangeVerdict.ERASED}:
+                    if judge(case).verdict not in {*PAST, RangeVerdict.ERASED}:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
     def _with_before(self, end: Position, lasts: Offsets, findings: PageFindings) -> Position:
@@ -232,7 +238,7 @@ class SourceLedger:
         for (name, first, last), verdict, *_ in sorted(entries, key=lambda each: each.span):
             lane = name.hex()
             is_new = not self._saved.lasts.get(lane) and lane not in self._facts.added
-            if verdict in _PAST and is_new and first == starts.get(lane, 0) + 1:
+            if verdict in PAST and is_new and first == starts.get(lane, 0) + 1:
                 starts[lane] = last
         restarts = {x: end.restarts.get(x, Restart(0))._replace(after=y) for x, y in starts.items()}
         return replace(end, restarts={**end.restarts, **restarts})
@@ -345,7 +351,7 @@ def _with_owed(
     lanes = {span.namespace.hex() for span in owed}
     dates = {x: (x not in new and position.passed.get(x)) or cases.date_ms(x) for x in lanes}
     unused = beside(spans_between({}, position.unused), judged)
-    unused += (x.span for x in kept if x.case and is_unused(x.case))
+    unused += (x.span for x in kept if is_unexpected(x))
     return replace(
         position,
         unused={x.namespace.hex(): x.last for x in overlap(unused, owed) if x.first == 1},
