@@ -102,7 +102,7 @@ class Coverage:
             before, absent = frozenset(saved.get(topic, ())), self._absent(topic)
             listed, newest_ms = before.intersection(options.relays), self._newest_ms.get(topic, 0)
             date_ms = max((saved[topic][relay] for relay in listed), default=0)
-            former = self._former(topic, before, horizons_ms)
+            former = self._former(topic, before, date_ms, horizons_ms)
             former |= self._behind(topic, date_ms, horizons_ms) - before
             if not self._behind(topic, date_ms, horizons_ms) - former:
                 date_ms = max(date_ms, min(newest_ms, now_ms, MAX_I64))
@@ -133,14 +133,16 @@ class Coverage:
         }
 
     def _former(
-        self, topic: str, before: AbstractSet[str], horizons_ms: Mapping[str, int]
+        self, topic: str, before: AbstractSet[str], date_ms: int, horizons_ms: Mapping[str, int]
     ) -> set[str]:
         """Return the relays that store nothing of a topic, and have not had its newest message."""
         absent = self._absent(topic)
         # While all relays that had the topic are away, another relay serves it only if it stores
-        # one of its messages.
+        # one of its messages, or has had the newest one that the stream has seen.
         is_away = before and before <= absent
-        newest_ms = MAX_I64 if is_away else self._newest_ms.get(topic, 0) - SKEW_MS
+        newest_ms = self._newest_ms.get(topic, 0) - SKEW_MS
+        if is_away:
+            newest_ms = max(newest_ms, date_ms or MAX_I64)
         return {
             relay
             for relay in self._survey.stated.keys() - absent
