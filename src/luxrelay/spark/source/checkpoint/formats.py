@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.checkpoint.lane_topics import DIGITS
 from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
 from luxrelay.spark.source.offsets import NAMESPACES_MAX, Offsets
 
@@ -26,6 +27,7 @@ _KEYS: Final = (
     "unknown:(rows|selection|deletions)",
     # Single lanes.
     f"(at|began|unused|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
+    f"topic:{_ID}:([0-9a-f]{{{DIGITS}}})+",
     # Ranges and messages that are read out of turn.
     f"(owed|open):{_ID}:{_SEQ}|(late|read):{_ID}:{_SEQ}:[0-9a-f]{{64}}",
     # The account of the whole query.
@@ -35,7 +37,7 @@ _KEYS: Final = (
     # Only without a version.
     "planned",
 )
-"""All keys but the lanes; `position`, `start` and `status` say what each means."""
+"""All keys but the lanes; `position`, `lane_topics`, `start` and `status` say what each means."""
 _KEY: Final = re.compile("|".join(_KEYS))
 _NAMESPACE: Final = re.compile(_ID)
 

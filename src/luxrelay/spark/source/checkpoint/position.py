@@ -41,7 +41,7 @@ other keys are there only when needed:
     lost                                sequences that expired unread, in total
 
 `status.py` has the keys that only describe the stream, and `start.py` those of a first offset.
-`packed_lanes.py` has a shorter form for many lanes.
+`packed_lanes.py` has a shorter form for many lanes, and `lane_topics.py` the topics of some.
 """
 
 from collections.abc import Iterable, Mapping
@@ -51,6 +51,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.formats import VERSION, lasts_of, upgraded
+from luxrelay.spark.source.checkpoint.lane_topics import LaneTopics
 from luxrelay.spark.source.checkpoint.packed_lanes import unpacked
 from luxrelay.spark.source.checkpoint.status import Status
 from luxrelay.spark.source.offsets import (
@@ -162,6 +163,7 @@ class Position:
     is_raw: bool = field(default=False, compare=False)
     unknown: frozenset[str] = field(default=frozenset(), compare=False)
     """Which of ``rows``, ``selection`` and ``deletions`` the offset does not say."""
+    topics: LaneTopics = field(default_factory=LaneTopics, compare=False)
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> Position:
@@ -227,6 +229,7 @@ class Position:
             from_ms=offset.get("from", 0),
             is_raw="rows:raw" in offset,
             unknown=frozenset(named["unknown"]),
+            topics=LaneTopics.parse(offset),
         )
 
     def offset(self) -> Offsets:
@@ -247,6 +250,7 @@ class Position:
         }
         keys |= {f"{kind}:{name}": 0 for kind, names in named.items() for name in names}
         keys["version"] = VERSION
+        keys |= self.topics.entries
         keys |= {f"cut:{name.hex()}:{seq}": count for (name, seq), count in self.cut.items()}
         for kind, contents in (("late", self.late), ("read", self.read)):
             for (name, seq, content), expires_at in contents.items():
@@ -314,6 +318,7 @@ class Position:
             cut={slot: count for slot, count in self.cut.items() if slot[0].hex() not in lanes},
             gone={name: last for name, last in self.gone.items() if name not in lanes},
             passed={name: date for name, date in self.passed.items() if name not in lanes},
+            topics=self.topics.without(lanes),
         )
 
     def new_since(self, start: Position) -> list[Span]:

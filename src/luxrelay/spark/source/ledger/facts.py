@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from luxrelay.bus.answers import Head
+from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.offsets import Reach, Span
 
 SKEW_MS: Final = 60_000
@@ -33,6 +34,7 @@ class RelayFacts(NamedTuple):
     """The topics of which it names a lane."""
     former_topics: AbstractSet[bytes] = frozenset()
     """Those that the stream has seen there before."""
+    now_ms: int = 0
     horizon_ms: int = 0
     """It stores and accepts no message of this date or an earlier one."""
     horizons: Mapping[bytes, int] = {}
@@ -47,6 +49,11 @@ class RelayFacts(NamedTuple):
     def carries(self, heads: Iterable[Head]) -> bool:
         """Return whether it gets the topic of a lane, given the other relays' heads."""
         return any(x.parent_id in self.topics or x.parent_id in self.former_topics for x in heads)
+
+    def lag_ms(self, topic: bytes | None = None) -> int:
+        """Return how far a topic's horizon lies back, or the general one."""
+        horizon_ms = self.horizons.get(topic, self.horizon_ms) if topic else self.horizon_ms
+        return min(max(0, self.now_ms - horizon_ms), MAX_I64) if self.horizon_ms else MAX_I64
 
     @property
     def blind_ms(self) -> int:
@@ -112,6 +119,12 @@ class Facts:
             if topic in each.topics or not of_carriers
         ]
         return min(self.now_ms, *(dates or (each.horizon_ms for each in relays)))
+
+    def lag_ms(self, topic: str) -> int:
+        """Return the longest `RelayFacts.lag_ms` of a topic among the relays that have it."""
+        name = bytes.fromhex(topic)
+        lags_ms = (each.lag_ms(name) for each in self.relays.values() if name in each.topics)
+        return max(lags_ms, default=MAX_I64)
 
     @property
     def latest_horizon_ms(self) -> int:

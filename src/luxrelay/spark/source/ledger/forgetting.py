@@ -122,7 +122,7 @@ def with_lanes_dropped(
         given: The lanes of ``startingOffsets``, which relays may not have yet.
 
     """
-    end = _with_waiting_lanes(step.end, facts)
+    end = _with_topics(_with_waiting_lanes(step.end, facts), facts)
     spent = {x for x, y in end.restarts.items() if _is_spent(saved, x, y.upto, y.since_ms)}
     end = replace(end, restarts={x: y for x, y in end.restarts.items() if x not in spent})
     general_ms = facts.horizon_ms()
@@ -159,6 +159,27 @@ def _with_waiting_lanes(end: Position, facts: Facts) -> Position:
     return replace(end, lasts={**end.lasts, **waiting}, dates={**end.dates, **dates})
 
 
+def _with_topics(end: Position, facts: Facts) -> Position:
+    """Return a position that knows the topics whose lanes are over before the general horizon."""
+    general_ms = max((x.lag_ms() for x in facts.relays.values() if x.horizon_ms), default=0)
+    topics = {lane: facts.topics[lane] for lane in end.lasts.keys() & facts.topics.keys()}
+    lags_ms = {topic: facts.lag_ms(topic) for topic in {*topics.values()}}
+    lags_ms = {x: y for x, y in lags_ms.items() if y < general_ms or x in end.topics.lags_ms}
+    topics = {lane: topic for lane, topic in topics.items() if topic in lags_ms}
+    return replace(end, topics=end.topics.including(topics, lags_ms))
+
+
+def _saved_horizon(end: Position, facts: Facts, lane: str) -> tuple[str, int]:
+    """Return the topic of a lane that no relay names, and its horizon; 0 if that is unknown."""
+    topic = end.topics.of(lane)
+    # No listing shows what the relays have of a topic that the options no longer select.
+    if topic is None or lane in end.left or (end.scope and topic not in end.scope):
+        return "", 0
+    name = bytes.fromhex(topic)
+    stated = (x.horizons.get(name, x.horizon_ms) for x in facts.relays.values() if name in x.topics)
+    return topic, max(0, min([facts.now_ms - end.topics.lags_ms[topic], *stated]))
+
+
 def _with_horizons(
     end: Position, facts: Facts, idle: AbstractSet[str], general_ms: int
 ) -> tuple[Position, set[str]]:
@@ -179,12 +200,12 @@ def _with_horizons(
             # Another numbering of the lane names the topic too.
             named = lane if lane in facts.topics else siblings.get(lane, lane)
             if (topic := facts.topics.get(named)) is None:
+                topic, own_ms = _saved_horizon(end, facts, lane)
+            elif (own_ms := by_topic.get(topic, -1)) < 0:
+                own_ms = by_topic[topic] = facts.horizon_ms(named, of_carriers=True)
+            if date_ms > own_ms or owed_ms.get(topic, MAX_I64) <= own_ms:
                 continue
-            if topic not in by_topic:
-                by_topic[topic] = facts.horizon_ms(named, of_carriers=True)
-            if date_ms > by_topic[topic] or owed_ms.get(topic, MAX_I64) <= by_topic[topic]:
-                continue
-            horizons[topic] = max(horizons.get(topic, 0), by_topic[topic])
+            horizons[topic] = max(horizons.get(topic, 0), own_ms)
         over.add(lane)
     all_ms = horizons[ALL] = max(horizons.get(ALL, 0), general_ms)
     horizons = {x: y for x, y in horizons.items() if y > all_ms or x == ALL}
@@ -196,7 +217,8 @@ def _owed_starts_ms(end: Position, facts: Facts) -> dict[str, int]:
     """Return each topic's oldest missing start of a lane; a later horizon would excuse its loss."""
     found: dict[str, int] = {}
     for span in beside(end.missing(), end.accounted()):
-        if span.first == 1 and (topic := facts.topics.get(lane := span.namespace.hex())):
+        lane = span.namespace.hex()
+        if span.first == 1 and (topic := facts.topics.get(lane) or end.topics.of(lane)):
             found[topic] = min(end.passed.get(lane, MAX_I64), found.get(topic, MAX_I64))
     return found
 

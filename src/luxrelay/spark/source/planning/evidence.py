@@ -79,6 +79,7 @@ def facts_of(
         said = RelayFacts({x.parent_id for x in own.values() if head_seq(x)}, {*served})
         relays[relay] = (
             said._replace(
+                now_ms=horizon.now_ms,
                 horizon_ms=horizon.horizon_ms,
                 horizons=horizon.topics,
                 forgotten_ms=max(horizon.forgotten_ms, hidden_ms),

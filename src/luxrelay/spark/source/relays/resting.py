@@ -105,7 +105,7 @@ class RestingLanes:
                     self._heads.setdefault(relay, {})[lane] = each[lane]
         self.version += 1
         gone = {lane.hex() for lanes in new.values() for _, lane in lanes}
-        return replace(position.without(gone), lanes=position.lanes - gone)
+        return replace(position.without(gone), lanes=position.lanes - gone, topics=position.topics)
 
     def wake(self, lanes: Iterable[bytes] | None = None) -> None:
         """Wake those of some lanes that rest; by default all."""
