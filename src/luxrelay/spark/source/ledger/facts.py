@@ -1,12 +1,15 @@
 """What the relays have said, in the form in which the ledger judges it. Pure."""
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from luxrelay.bus.answers import Head
+from luxrelay.bus.topics.horizon import horizon_lag_ms
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.offsets import Reach, Span
 
@@ -126,6 +129,13 @@ class Facts:
         lags_ms = (each.lag_ms(name) for each in self.relays.values() if name in each.topics)
         return max(lags_ms, default=MAX_I64)
 
+    def expiry_ms(self, lane: str) -> int:
+        """Return when the messages of a lane expire at the last relay that lists it."""
+        if lane not in self.dates or not (heads := self.heads.get(lane)):
+            return MAX_I64
+        lag_ms = max(self.relays[relay].lag_ms(head.parent_id) for relay, head in heads.items())
+        return min(self.dates[lane] + _time_to_live_ms(lag_ms), MAX_I64)
+
     @property
     def latest_horizon_ms(self) -> int:
         """The horizon of the shortest retention that any relay states."""
@@ -146,6 +156,12 @@ class Facts:
         lanes = {span.namespace: self.topics.get(span.namespace.hex(), "") for span in spans}
         names = ((lane, self.names.get(bytes.fromhex(topic))) for lane, topic in lanes.items())
         return {lane: name for lane, name in names if name}
+
+
+@lru_cache(maxsize=1_024)
+def _time_to_live_ms(lag_ms: int) -> int:
+    """Return the retention of a topic whose horizon lies so far back."""
+    return bisect_left(range(lag_ms), lag_ms, key=horizon_lag_ms)
 
 
 class CutPack(NamedTuple):

@@ -6,8 +6,9 @@ The batch's end is in the checkpoint by then and cannot change. So the next batc
 from collections.abc import Sequence
 from dataclasses import replace
 
+from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
-from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts
+from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, ReadKind
 from luxrelay.spark.source.ledger.rules import EXPECTED, RangeVerdict
 from luxrelay.spark.source.ledger.steps import Step, with_missed
 from luxrelay.spark.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
@@ -61,7 +62,26 @@ def deleted_since(read: Sequence[Span], planned: Facts, facts: Facts) -> list[Sp
     gone = lost_spans(read, facts.reach)
     if facts.silent or facts.denying:  # a task fails if it needs such a relay
         gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
+    # A task needs no relay for what has expired, although one may not have deleted it yet.
+    gone += (
+        x for x in read if x.size > 0 and _expiry_ms(planned, x.namespace.hex()) <= facts.now_ms
+    )
     return joined([*gone, *overlap(read, () if facts.pass_erasures else erased)])
+
+
+def given_up_ms(planned: Facts, lane: str) -> int:
+    """Return from when a task that may lose messages goes on without those of a lane.
+
+    `deleted_since` reports them a little earlier, since the executors' clocks may be ahead.
+    """
+    return _expiry_ms(planned, lane) + planned.grace_ms // 4
+
+
+def _expiry_ms(planned: Facts, lane: str) -> int:
+    if planned.reader is not ReadKind.STREAM or len(planned.listed) == 1:
+        return MAX_I64
+    # A relay that has served a lane after its expiry may keep it for any time, as for an archive.
+    return expiry_ms if (expiry_ms := planned.expiry_ms(lane)) > planned.now_ms else MAX_I64
 
 
 def _partly_erased(read: Sequence[Span], facts: Facts) -> list[Span]:

@@ -20,7 +20,7 @@ from luxrelay.spark.source.checkpoint.start import SavedStart
 from luxrelay.spark.source.connection import Copies
 from luxrelay.spark.source.ledger.erasures import since_ms
 from luxrelay.spark.source.ledger.facts import Facts, ReadKind
-from luxrelay.spark.source.ledger.replay import corrected, stored_count
+from luxrelay.spark.source.ledger.replay import corrected, given_up_ms, stored_count
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import SourceLedger, Step
 from luxrelay.spark.source.losses import held_back, loss_hint, refuse_loss, warn_of
@@ -162,6 +162,10 @@ class TaskPlanner:
             task.since_ms = {
                 x.namespace: _since_ms(x.namespace.hex(), end, facts) for x in task.spans
             }
+            if exact and not (options.fail_on_data_loss or task.planned.aliases):
+                task.given_up_ms = {
+                    x.namespace: given_up_ms(facts, x.namespace.hex()) for x in task.spans
+                }
         accept_erased_records(tasks, step)
         offers = self._offers(start, end, survey)
         # A content that relays no longer list as contested may still be in its slot.

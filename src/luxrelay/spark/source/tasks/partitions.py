@@ -93,6 +93,8 @@ class RelayPartition(InputPartition):
     """See `ErasedRecords.cut`."""
     continued: frozenset[bytes] = frozenset()
     """Lanes in which a batch read follows a given offset, so that any deletion is a loss."""
+    given_up_ms: Mapping[bytes, int] = field(default_factory=dict)
+    """By lane, when its messages have expired at every relay, so that none is waited for."""
     planned_end: Position | None = None
     """In the last task of a batch read without an end: it also reads what has come after this."""
     repeats: pa.Array | None = None
@@ -152,6 +154,7 @@ class RelayTask:
                 distrusted=self.distrusted | part.others,
                 holders=part.holders,
                 continued=part.continued,
+                given_up_ms=part.given_up_ms,
             ):
                 rows = without(read, part.contested)
                 # `ingest` merges by content, and asks for what it lacks after the batch.

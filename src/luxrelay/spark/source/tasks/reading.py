@@ -8,7 +8,8 @@ batch's end is in the checkpoint already, so going on would skip the message.
 
 With several relays, a message that the plan has seen is given up at once only if all of them report
 it as deleted. Otherwise the task takes the planner's copy, or asks again for ``holePatienceMs``:
-the relay that has shown it may lie, and the others may be about to get it.
+the relay that has shown it may lie, and the others may be about to get it. With
+``failOnDataLoss=false``, no relay is needed for a lane that has expired by their own retentions.
 
 Short ranges of many namespaces are asked for together, in one call (`groups`). What is
 past its time at a relay and waits for the archive is asked for as well.
@@ -101,6 +102,7 @@ class _Lanes(NamedTuple):
     copies: Copies
     holders: Mapping[bytes, Holders] | None
     continued: Collection[bytes]
+    given_up_ms: Mapping[bytes, int]
 
 
 def read_spans(
@@ -117,6 +119,7 @@ def read_spans(
     distrusted: Collection[str] = (),
     holders: Mapping[bytes, Holders] | None = None,
     continued: Collection[bytes] = (),
+    given_up_ms: Mapping[bytes, int] | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Yield what the relays serve of ``spans`` as raw batches, and warn of what they do not.
 
@@ -133,6 +136,7 @@ def read_spans(
         distrusted: Relays that have served invalid copies of these spans, and are not asked.
         holders: The relays at which the plan saw each lane.
         continued: Lanes in which the read follows a given offset.
+        given_up_ms: By lane, from when the task goes on without what no relay serves.
 
     Raises:
         SyncUnreachableError: a planned message is missing, and not deleted.
@@ -140,7 +144,14 @@ def read_spans(
     """
     rows = RawRows(parents or {})
     lanes = _Lanes(
-        parents or {}, lenient, windows or {}, topics or {}, copies or {}, holders, continued
+        parents or {},
+        lenient,
+        windows or {},
+        topics or {},
+        copies or {},
+        holders,
+        continued,
+        given_up_ms or {},
     )
     with _Readers(options, down, distrusted, lanes, exact=exact) as readers:
         has_copies = len(options.relays) > 1 and options.rows == "raw"
@@ -537,6 +548,9 @@ class _Readers:
             bare = answer.bare.keys() - answer.unsent
         missing = union(answer.holes(), of_seqs(bare))
         if not (missing and (lacking := minus(missing, of_seqs(answer.had)))):
+            return None
+        given_up_ms = self._lanes.given_up_ms.get(name)
+        if given_up_ms and given_up_ms <= time.time_ns() // 1_000_000:
             return None
         heads, holders = self._heads(name), self._lanes.holders
         if holders is None:  # a relay that has failed since the plan may have had anything
