@@ -142,6 +142,9 @@ class Cases:
             )
         else:
             is_before_start = lane not in start.lasts and deleted_ms <= since_ms
+        # Beside a relay that may yet get them, the dates of a known lane's messages prove nothing.
+        if start.from_ms and deleted and not (case.may_come and start.lasts.get(lane)):
+            is_before_start |= all(_deleted_ms([x], last) < start.from_ms for x in deleted.values())
         dated_ms = min(deleted_ms, self._findings.dates.get(lane, MAX_I64))
         dated_ms = self._findings.bare_ms.get((case.span.namespace, last), dated_ms)
         is_repeat = bool(deleted) and last <= facts.repeats.get(lane, 0)
