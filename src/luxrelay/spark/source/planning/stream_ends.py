@@ -424,7 +424,9 @@ class EndPlanner:
         blind = blind_relays(start, known_ms, facts, holds=self._options.handoff)
         if until_ms := missed_until(blind, facts.listed, start.status.servers):
             since_ms = min(facts.seen_ms[relay] for relay in blind)
-            return with_missed(end, since_ms, until_ms), max(now_ms, until_ms)
+            # A relay may move that time at every planning, and each longer period makes a batch.
+            slack_ms = SKEW_MS if end.missed and until_ms > end.missed[1] else 0
+            return with_missed(end, since_ms, until_ms + slack_ms), max(now_ms, until_ms)
         if blind and known_ms:
             self._view.warn_once("forgotten", _FORGOTTEN_BY_SOME)
             # Every answering relay may have lost lanes, but an absent one may know them. Keep the
