@@ -158,7 +158,10 @@ class ForkFinder:
             # This numbering was read, and the other looked like a restart while this one was away.
             _, upto, since_ms = position.restarts.get(lane, Restart(0))
             has_gone_on = relay in position.status.away and date_ms > since_ms and top > upto
-            if since_ms and (date_ms == since_ms or has_gone_on) and alias not in position.lasts:
+            is_read = since_ms and (date_ms == since_ms or has_gone_on)
+            # The horizon stands for an alias that the position has dropped since.
+            is_over = date_ms <= position.horizon_of(head.parent_id.hex(), stored=True)
+            if is_read and not is_over and alias not in position.lasts:
                 position = position.restarted({alias: Restart(min(top, upto))})
                 position = replace(position, dates={**position.dates, alias: since_ms})
         return position
