@@ -320,14 +320,26 @@ class EndPlanner:
 
     def _continued(self, start: Position, survey: Survey) -> View:
         """Return where each lane continues, and the heads that apply to it."""
-        options, view = self._options, self._view
-        found = view_of(options, view.forks.applied(start, survey), survey)
+        view, found = self._view, self._compared(start, survey)
         if view.resting and view.forks.has_clusters and found.start.restarts != start.restarts:
             # What looks like a restart is a further numbering if a resting cluster has the lane.
             view.wake()
-            survey = view.survey()
-            return view_of(options, view.forks.applied(start, survey), survey)
+            return self._compared(start, view.survey())
         return found
+
+    def _compared(self, start: Position, survey: Survey) -> View:
+        """Return `view_of`, without the relays that fail while the clusters' lanes are compared.
+
+        Otherwise a lane could be read at one cluster, and get the date of another's numbering.
+        """
+        forks = self._view.forks
+        position = forks.applied(start, survey)
+        while forks.failed:
+            left_out = min(forks.failed)  # the last cluster needs no comparison
+            heads = {relay: held for relay, held in survey.heads.items() if relay != left_out}
+            survey = survey.with_heads(heads)._replace(stated={x: survey.stated[x] for x in heads})
+            position = forks.applied(start, survey)
+        return view_of(self._options, position, survey)
 
     def _count_backlog(self, end: Position, survey: Survey, failed: Collection[str]) -> None:
         began = self._view.monotonic()

@@ -12,7 +12,7 @@ import. Within a cluster or a consortium, two messages for one sequence are a co
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -85,6 +85,8 @@ class ForkFinder:
         self._confirmed: set[bytes] = set()  # lanes that may go on while a cluster is away
         self.lanes = {alias_of(x, n): x for _, x, _, n in forked_lanes(options.forks)}
         """The real id of each alias."""
+        self.failed: set[str] = set()
+        """The relays that have failed in the last comparison of lanes."""
 
     @property
     def has_clusters(self) -> bool:
@@ -168,6 +170,7 @@ class ForkFinder:
 
     def require_known(self, position: Position, survey: Survey) -> None:
         """Raise `NewForks` if a cluster's lane contradicts another's, and has no alias."""
+        self.failed = set()
         if len(self._options.relays) == 1 or not _differ(survey := self._with_forgotten(survey)):
             self._confirmed.clear()
             return
@@ -275,15 +278,18 @@ class ForkFinder:
         forks, agreeing = dict[str, int](), set[tuple[_Copy, ...]]()
         with _Probe(self._options) as probe:
             for lane, copies in self._shared(survey):
-                # A relay that fails here fails the rest of the planning too, or is asked again.
-                with suppress(SyncUnreachableError, SyncRemoteError):
-                    if copies in self._agreeing or not (apart := probe.apart(copies, position)):
-                        agreeing.add(copies)
-                        continue
-                    used = (n for _, x, _, n in forked_lanes(self._options.forks) if x == lane)
-                    for number, copy in enumerate(apart, max(used, default=0) + 1):
-                        cluster = self._cluster_of(copy.relay)
-                        forks |= {fork_key(lane, relay): number for relay in cluster}
+                try:
+                    apart = [] if copies in self._agreeing else probe.apart(copies, position)
+                except SyncUnreachableError, SyncRemoteError:
+                    self.failed.add(probe.last_asked)
+                    continue
+                if not apart:
+                    agreeing.add(copies)
+                    continue
+                used = (n for _, x, _, n in forked_lanes(self._options.forks) if x == lane)
+                for number, copy in enumerate(apart, max(used, default=0) + 1):
+                    cluster = self._cluster_of(copy.relay)
+                    forks |= {fork_key(lane, relay): number for relay in cluster}
         self._agreeing = agreeing
         return forks
 
@@ -309,6 +315,7 @@ class _Probe(ExitStack):
         super().__init__()
         self._options, self._verifier = options, Verifier(options)
         self._clients: dict[str, RelaySyncClient] = {}
+        self.last_asked = ""
 
     def apart(self, copies: Sequence[_Copy], position: Position) -> list[_Copy]:
         """Return the copies that contradict the one which a position stands for."""
@@ -400,6 +407,7 @@ class _Probe(ExitStack):
         return copy.head.latest_seq + 1, MAX_I64
 
     def _client(self, relay: str) -> RelaySyncClient:
+        self.last_asked = relay
         if relay not in self._clients:
             self._clients[relay] = self.enter_context(connect(relay, self._options))
         return self._clients[relay]
