@@ -134,7 +134,7 @@ class Facts:
         if lane not in self.dates or not (heads := self.heads.get(lane)):
             return MAX_I64
         lag_ms = max(self.relays[relay].lag_ms(head.parent_id) for relay, head in heads.items())
-        return min(self.dates[lane] + _time_to_live_ms(lag_ms), MAX_I64)
+        return min(self.dates[lane] + time_to_live_ms(lag_ms), MAX_I64)
 
     @property
     def latest_horizon_ms(self) -> int:
@@ -159,7 +159,7 @@ class Facts:
 
 
 @lru_cache(maxsize=1_024)
-def _time_to_live_ms(lag_ms: int) -> int:
+def time_to_live_ms(lag_ms: int) -> int:
     """Return the retention of a topic whose horizon lies so far back."""
     return bisect_left(range(lag_ms), lag_ms, key=horizon_lag_ms)
 

@@ -118,9 +118,9 @@ def _checked(options: SourceOptions, given: Position, survey: Survey, faults: Fa
 
 
 def past_hidden(options: SourceOptions, survey: Survey, start: Position) -> Position:
-    """Return a stream's start above the expired lanes of a topic that only one relay lists.
+    """Return a stream's start above the expired lanes that only some relays list.
 
-    Until it deletes them, that relay lists them to a token, but serves nothing to prove them.
+    Until they delete them, those relays list them to a token, but serve nothing to prove them.
     Each gets a date, so that a false head hides no later message.
     """
     if options.deliver != "rows" or not survey.doubted:
@@ -136,7 +136,9 @@ def past_hidden(options: SourceOptions, survey: Survey, start: Position) -> Posi
             lane = head.namespace_id.hex()
             is_hidden = head.earliest_seq and lane in survey.doubted and lane not in lasts
             has_expired = 0 < head.newest_ms < min(head.window_start_ms, before_ms)
-            if is_hidden and has_expired and len(listing[head.parent_id]) == 1:
+            # A relay that is away may keep the lane for longer.
+            is_known = not survey.down or len(listing[head.parent_id]) == 1
+            if is_hidden and has_expired and is_known:
                 lasts[lane], dates[lane] = head_seq(head), head.newest_ms
     return replace(start, lasts=lasts, dates=dates)
 

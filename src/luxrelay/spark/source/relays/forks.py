@@ -14,6 +14,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from luxrelay.bus.model.resolution import Resolution
@@ -22,9 +23,8 @@ from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.aliases import alias_of, fork_key, forked_lanes
 from luxrelay.spark.source.checkpoint.position import Position, Restart
 from luxrelay.spark.source.connection import connect, timestamp_of
-from luxrelay.spark.source.ledger.facts import SKEW_MS
+from luxrelay.spark.source.ledger.facts import SKEW_MS, time_to_live_ms
 from luxrelay.spark.source.offsets import Span, deleted_upto
-from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.agreement import Heads
 from luxrelay.spark.source.relays.clusters import memberships, with_absent
 from luxrelay.spark.source.relays.headers import firsts_since, head_of, message_near
@@ -128,7 +128,7 @@ class ForkFinder:
         new = aliases.keys() - position.lasts.keys() if position.complete_ms else aliases.keys()
         position = self._moved_to_aliases(position, survey, {x: aliases[x] for x in new})
         restarts = {}
-        with _Probe(self._options) as probe:
+        with _Probe(self._surveyor) as probe:
             for alias in sorted(new):
                 if not (own := _longest(survey, alias)):
                     continue
@@ -191,7 +191,7 @@ class ForkFinder:
         self._learn_clusters(full)
         self._require_comparable(end, full, spans)
         lanes = {span.namespace for span in spans}
-        with _Probe(self._options) as probe:
+        with _Probe(self._surveyor) as probe:
             apart = {
                 (relay, lane)
                 for lane, copies in self._shared(full)
@@ -224,7 +224,7 @@ class ForkFinder:
 
         """
         copies = (x for relay in survey.heads for x in _copies_at(survey, relay))
-        with _Probe(self._options) as probe:
+        with _Probe(self._surveyor) as probe:
             return probe.contradict_dates(copies, position)
 
     def _require_comparable(self, position: Position, survey: Survey, due: Iterable[Span]) -> None:
@@ -242,7 +242,7 @@ class ForkFinder:
         for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
             if copy.head.namespace_id not in known and copy.head.earliest_seq:
                 lanes.setdefault(copy.head.namespace_id, []).append(copy)
-        with _Probe(self._options) as probe:
+        with _Probe(self._surveyor) as probe:
             for lane, copies in lanes.items():
                 last, date_ms = position.lasts.get(lane.hex()), position.dates.get(lane.hex())
                 if not (last and date_ms):
@@ -276,7 +276,7 @@ class ForkFinder:
 
     def _found(self, position: Position, survey: Survey) -> dict[str, int]:
         forks, agreeing = dict[str, int](), set[tuple[_Copy, ...]]()
-        with _Probe(self._options) as probe:
+        with _Probe(self._surveyor) as probe:
             for lane, copies in self._shared(survey):
                 try:
                     apart = [] if copies in self._agreeing else probe.apart(copies, position)
@@ -311,9 +311,10 @@ class ForkFinder:
 class _Probe(ExitStack):
     """Compares single headers, over one connection to each relay that it needs."""
 
-    def __init__(self, options: SourceOptions) -> None:
+    def __init__(self, surveyor: Surveyor) -> None:
         super().__init__()
-        self._options, self._verifier = options, Verifier(options)
+        self._surveyor, self._options = surveyor, surveyor.options
+        self._verifier = Verifier(surveyor.options)
         self._clients: dict[str, RelaySyncClient] = {}
         self.last_asked = ""
 
@@ -388,7 +389,28 @@ class _Probe(ExitStack):
         if ours.seq == theirs.seq:
             return ours != theirs if ours.header and theirs.header else ours[:2] != theirs[:2]
         low, high = sorted((ours, theirs), key=lambda each: each.seq)
-        return low.date_ms > high.date_ms
+        return low.date_ms > high.date_ms or (low is ours and self._hides_older(other, ours))
+
+    def _hides_older(self, copy: _Copy, sample: _Sample) -> bool:
+        """Return whether a copy's message with a sample's sequence has expired, unlike the sample.
+
+        Until its deletion cycle a relay lists such a message to a token, and does not serve it.
+        """
+        head, horizon = copy.head, self._surveyor.horizons.get(copy.relay)
+        # The believed head begins at the first message that the relay has shown.
+        if not horizon or head.erased or sample.seq >= min(head.earliest_seq, head.contiguous_seq):
+            return False
+        lag_ms = horizon.now_ms - horizon.topics.get(head.parent_id, horizon.horizon_ms)
+        is_fresh = sample.date_ms > horizon.now_ms - time_to_live_ms(min(lag_ms, MAX_I64)) // 2
+        return (
+            is_fresh
+            and 0 < self._stated_firsts.get((copy.relay, head.namespace_id), 0) <= sample.seq
+        )
+
+    @cached_property
+    def _stated_firsts(self) -> dict[tuple[str, bytes], int]:
+        stated = self._surveyor.last.stated if self._surveyor.last else {}
+        return {(x, y.namespace_id): y.earliest_seq for x, held in stated.items() for y in held}
 
     def _near(self, copy: _Copy, seq: int) -> _Sample | None:
         """Return a copy's valid message with a sequence or the next, or else its last one."""
