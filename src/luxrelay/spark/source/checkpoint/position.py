@@ -147,7 +147,7 @@ class Position:
     For example, a stream that begins at sequence 5 of a relay that is catching up has 4 here."""
     unused: Mapping[str, int] = field(default_factory=dict)
     """Owed sequences up to this one are not expected: they are overdue and no relay has had them,
-    or the only relays of their topic have deleted them long ago."""
+    or they are settled, or the only relays of their topic deleted them before the start."""
     passed: Mapping[str, int] = field(default_factory=dict)
     """By lane, a date that none of its owed or gone messages exceeds."""
     horizons: Mapping[str, int] = field(default_factory=dict)

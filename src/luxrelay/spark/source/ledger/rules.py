@@ -128,9 +128,11 @@ def is_unused(case: RangeCase) -> bool:
 
 def is_unexpected(entry: RangeEntry) -> bool:
     """Return whether a kept range is no reason to report a missing message."""
-    assert entry.case is not None
-    is_past = entry.verdict in PAST or entry.case.is_quiet
-    return is_unused(entry.case) or (is_past and not entry.case.may_come)
+    case, verdict = entry.case, entry.verdict
+    assert case is not None
+    if case.is_quiet and not (case.is_held or case.is_bare or case.is_stated):
+        return True
+    return is_unused(case) or (verdict in PAST and (case.is_settled or not case.may_come))
 
 
 def _is_lost(case: RangeCase) -> bool:
