@@ -16,32 +16,48 @@ micro-batch is not due, and an added relay counts only for what is still within 
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
    own topic's retention and margin.
 
-The exceptions, each for something that the source cannot know; a run counts how often most apply:
+The exceptions, by what no reader can know; a run counts how often most apply.
+
+Spark gives a task no way to report to the planner:
+
+- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves no trace,
+  and rows that go between their task and the next planning may show as `missed`.
+
+A relay dates only the newest message that it has deleted of a lane, and no erasure:
+
+- The count of a lane that has returned is an upper bound, since law 4 drops its last sequence.
+- So is that of a lane whose deleted messages lie on both sides of startingTimestamp.
+- `missed` may be a false alarm for an erasure or a deleted payload from before the start, if a
+  relay was away when the query or topic began, or was added later. It fails nothing.
+- A header that has expired unseen may fail a strict query, even if it never had a payload.
+- A message that a relay evicts and then gets again may lie in a reported loss.
+
+The relays have no record:
 
 - A wiped store's unseen messages leave no trace.
-- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves none,
-  and rows that go between their task and the next planning may show as `missed`.
-- `missed` may be a false alarm beside a relay that cannot say what it has forgotten. If that is a
-  basic relay, the loss fails nothing, and may stay `missing`.
-- So it may for an erasure or a deleted payload from before the start, if a relay was away when the
-  query or topic began, or was added later: no relay says when it happened. It fails nothing.
-- The count of a lane that has returned is an upper bound, and a liar can lower a lane's count to 1.
-- A loss only shows if a listed relay of its topic lacked the message, or if the topic is not named
-  and some relay cannot confirm it.
-- A message that a relay evicts and then gets again may lie in a reported loss.
-- The lanes of a wiped or removed relay have no known topic, so they stay in the offset for the
-  longest retention.
-- A lane with missing messages stays until those cannot come, counted from when it passed them.
-- With startingTimestamp, `lost` may count the older messages of a lane that appears later.
+- Beside a relay that cannot say what it has forgotten, `missed` may be a false alarm, and so may
+  `missing` for a lane that has returned. If that is a basic relay, a loss fails nothing, and may
+  stay `missing`.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
-  So does one that only a liar still has, if it has hidden the lane and lied about its retention.
-- An offset has no message by which to tell two numberings apart. So a strict query refuses to go
-  on at another cluster alone; with failOnDataLoss=false it warns, and may skip or repeat there.
-- A read fails if the liar is slow or away while the honest relays have nothing to read, since an
-  honest relay that alone has the messages looks the same.
-- A header that has expired unseen may fail a strict query, even if it never had a payload.
-- So may a liar, in a topic of which no honest relay lists a lane, or by withholding a planned
-  message that only it had.
+
+The offset has too little:
+
+- It has no message by which to tell two numberings apart. So a strict query refuses to go on at
+  another cluster alone; with failOnDataLoss=false it warns, and may skip or repeat there.
+- It has a lane's topic only if that had a shorter retention than others, and only with the longest
+  that a relay has stated. So the lanes of a removed relay may stay for the longest retention, as
+  may those of a wiped one in an older checkpoint.
+- A lane with missing messages stays until those cannot come, counted from when it passed them.
+
+An honest relay and a liar, or a sender that skips a number, look the same:
+
+- A loss only shows, and fails nothing, if a listed relay of its topic lacked the message, or if the
+  topic is not named and some relay cannot confirm it.
+- A read fails if the liar is slow or away while the honest relays have nothing to read.
+- A liar may fail a strict query in a topic of which no honest relay lists a lane, or by withholding
+  a planned message that only it had.
+- It can raise `lost` and `missing`, lower a lane's count to 1, and keep a lane in the offset.
+- A message that only it still has repeats, if it has hidden the lane and lied about its retention.
 """
 
 import json
@@ -59,6 +75,11 @@ ACKNOWLEDGED_MS = 30_000
 _SLACK_MS = 60_000
 """By which the clocks may differ."""
 _MARGIN_MAX_MS = 3_600_000
+
+
+def _stay_ms(ttl_ms):
+    """Return for how long an offset may have a lane after its newest message."""
+    return ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS
 
 
 @dataclass
@@ -505,12 +526,7 @@ class Law:
         )
 
     def _may_be_loss(self):
-        return self._excuses(
-            {
-                "a failure beside a relay that has forgotten": self._may_not_know(),
-                "a header that has gone unseen": self._looks_lost(),
-            }
-        )
+        return self._excuses({"a header that has gone unseen": self._looks_lost()})
 
     def _looks_lost(self):
         """Return whether a header has gone before the query could see that it had no payload."""
@@ -585,15 +601,13 @@ class Law:
                     unread.append(message)
                 else:  # the relays have reported it as deleted, and have got it again
                     record.gone_ms, record.cause = self._world.now_ms, "below the floor"
-                    record.accepted = True
+                    record.accepted = self._excuses({"a message below the floor": True})
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
     def check_missing(self, status):
         """Check that `missing` leaves out the numbers below which a sender has begun long ago."""
-        if self._has_liar() or self._wiped_ms or self._has_older_part():
-            return
-        most = 0
+        most = returned = 0
         for lane in {message.lane for message in self.records}:
             sent = [x for x in lane.messages if self.records[x].had_header]
             unread = [x for x in lane.messages if not self.records[x].delivered]
@@ -603,8 +617,14 @@ class Law:
                 and self._is_at_all_relays(sent[0])
             ):
                 unread = [x for x in unread if x.sent_ms > sent[0].sent_ms]
-            most += len(lane.messages) if self._returns(lane) else len(unread)
-        if status.missing > most:
+            most += len(unread)
+            returned += len(lane.messages) - len(unread) if self._returns(lane) else 0
+        causes = {
+            "missing beside a liar": self._has_liar(),
+            "missing in a lane that a relay cannot name": status.missing <= most + returned
+            and (self._may_not_know() or self._has_older_part()),
+        }
+        if status.missing > most and not self._excuses(causes):
             raise Violation("false alarm", f"missing is {status.missing}, and {most} may come")
 
     def _returns(self, lane):
@@ -630,13 +650,20 @@ class Law:
                 (x.messages[-1] for x in lanes if x.id == lane.id), key=lambda x: x.sent_ms
             )
             is_unnamed = self.records[newest].had_header.isdisjoint(self.job.relays)
-            is_unnamed |= max(self._wiped_ms, self.last_lie_ms) >= lane.messages[0].sent_ms
-            if status.missing or is_unnamed:
-                # A relay that does not know a topic would keep it for its longest retention.
-                ttl_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
+            # A relay that does not know a topic would keep it for its longest retention.
+            longest_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
+            causes = {
+                "a lane that stays beside a liar": self.last_lie_ms >= lane.messages[0].sent_ms,
+                "a lane that stays beside missing messages": status.missing,
+                "a lane of a removed relay that stays": is_unnamed,
+                "a lane of an older checkpoint that stays": self.old_checkpoint
+                and self._wiped_ms >= lane.messages[0].sent_ms,
+            }
             age_ms = now_ms - max(newest.header.timestamp, self.last_lie_ms)
             is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
-            if not is_stored and age_ms > ttl_ms + min(ttl_ms // 2, _MARGIN_MAX_MS) + 2 * _SLACK_MS:
+            if is_stored or age_ms <= _stay_ms(ttl_ms):
+                continue
+            if age_ms > _stay_ms(longest_ms) or not self._excuses(causes):
                 text = f"{lane} is {age_ms // 1000} s old, with a retention of {ttl_ms // 1000} s"
                 self._size = self._size or Violation("size", f"{text}, and still in the offset")
         if len(offset) > 16 + 8 * text.count("at:") + 5 * len(self._world.topics) + len(lanes):
@@ -650,9 +677,8 @@ class Law:
         unread = [x for x in self.records.values() if x.concerns_query and not x.delivered]
         passes_gaps = self.job.more.get("heads") == "latest"
         unread = [x for x in unread if x.had_header or not (x.is_unused or passes_gaps)]
-        is_timed = bool(self._first_job.starting_ms)
-        was_gone = any(x.gone_ms and (x.concerns_query or is_timed) for x in self.records.values())
-        if not (unread or was_gone or self._wiped_ms or self._has_liar()):
+        was_gone = any(x.gone_ms and x.concerns_query for x in self.records.values())
+        if not (unread or was_gone or self._has_liar()):
             self.seen["healthy"] += 1
             causes = {
                 "missed beside a relay that cannot say": self._may_not_know()
@@ -666,7 +692,8 @@ class Law:
                 "missed": not may_miss and self._periods(),
                 "disputed": getattr(status, "disputed_losses", None),
             }
-            if alarms := {name: value for name, value in alarms.items() if value}:
+            alarms = {name: value for name, value in alarms.items() if value}
+            if alarms:
                 raise Violation("false alarm", f"a healthy history ends with {alarms}")
         if status.lag or status.away:
             raise Violation("false alarm", f"it ends with lag {status.lag}, away {status.away}")
@@ -707,8 +734,6 @@ class Law:
 
     def _check_count(self):
         """Check that `lost` is no more than the sequences that were not delivered."""
-        if self._wiped_ms or self._has_liar():
-            return
         exact = returned = older = 0
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
@@ -716,12 +741,13 @@ class Law:
             seen = [x for x, y in zip(records, read, strict=True) if y or x.concerns_query]
             unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
             exact += unread
-            if self._first_job.starting_ms:
+            if self._first_job.starting_ms and unread:
                 earlier = sum(not x.delivered or x.gone_ms > 0 for x in records) - unread
                 older += earlier
                 unread += earlier
             returned += unread and self._returns(lane) * len(records)
         bounds = {
+            "the count beside a liar": self._has_liar(),
             "the count of a lane that has returned": self.lost <= exact + returned,
             "the count of messages before startingTimestamp": self.lost <= exact + returned + older,
         }

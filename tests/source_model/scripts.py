@@ -1,13 +1,15 @@
 """Written histories, for orders of events that the random ones hardly ever draw.
 
-Each has honest relays and a query of one topic, and ends as every history does.
+Each has honest relays and messages of one topic, and ends as every history does.
 """
+
+from dataclasses import replace
 
 from luxrelay.bus.erasure.orders import OrderScope
 
-from .history import MINUTE_MS, A, History, Job
+from .history import MINUTE_MS, A, B, History, Job
 from .relay import Relay, Setting
-from .world import listed
+from .world import Violation, listed
 
 
 class Script(History):
@@ -22,13 +24,13 @@ class Script(History):
         self._plot(self)
         self.finish()
 
-    def set_up(self, *settings, strict=True, **options):
+    def set_up(self, *settings, strict=True, selection=("subscribe", A), **options):
         """Open the relays, and return a lane; the query starts with the first trigger."""
         for name, setting in zip("AB", settings or [Setting(self.ttl_ms)], strict=False):
             self.world.relays.append(Relay(self.world, name, setting, self._folder / name))
         self.world.wait(3 * self.ttl_ms)
         more = {"holePatienceMs": 1_000, "timeoutMs": 2_000, **options}
-        self.job = Job((*self.world.relays,), ("subscribe", A), strict=strict, more=more)
+        self.job = Job((*self.world.relays,), selection, strict=strict, more=more)
         return self.new_lane()
 
     def new_lane(self):
@@ -206,6 +208,68 @@ def _retention_below_the_cycle_at_one_of_two(history):
     _retention_below_the_cycle(history, relays=2)
 
 
+def _erased_above_a_gap(history):
+    """A lane's only message is erased unread, so nothing follows its skipped numbers."""
+    lane = history.set_up()
+    history.catch_up()
+    history.stop()
+    history.hold_back(lane, 2)
+    history.send(lane, 1)
+    message = lane.messages[-1]
+    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message])
+
+
+def _erased_above_a_later_gap(history):
+    """The same above a message that was read and is still stored; the next run must fail."""
+    lane = history.set_up()
+    history.send(lane, 1)
+    history.catch_up()
+    history.stop()
+    history.hold_back(lane, 1)
+    history.send(lane, 1)
+    message = lane.messages[-1]
+    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message])
+    history.catch_up()
+    if not history.query.status.lost:
+        raise Violation("silent loss", "the stream has caught up, and lost is 0")
+
+
+def _expired_before_a_coming_start(history):
+    """Messages from between the first run and its startingTimestamp expire unread."""
+    lane = history.set_up()
+    history.job = replace(history.job, starting_ms=history.world.now_ms + 50_000)
+    history.send(lane, 1)
+    history.catch_up()
+    history.stop()
+    history.send(lane, 2)
+    history.send(history.new_lane(), 3)
+    history.wait(history.ttl_ms + 5_000)
+
+
+def _expired_before_the_start_at_an_absent_relay(history):
+    """Only a relay that is away at the start has had messages from before startingTimestamp."""
+    lane = history.set_up(*[Setting(history.ttl_ms)] * 2)
+    history.send_late(history.hold_back(lane, 3), relay=1)
+    history.wait(5_000)
+    history.job = replace(history.job, starting_ms=history.world.now_ms)
+    history.send(history.new_lane(), 1)
+    history.world.relays[1].fault = "cut off"
+    history.catch_up()
+    history.stop()
+    history.wait(history.ttl_ms + 5_000)
+    history.world.relays[1].fault = ""
+
+
+def _lane_of_a_wiped_store(history):
+    """No relay can name the topic of a lane, and another topic is kept for much longer."""
+    setting = Setting(history.ttl_ms, longer_ttls_ms=((B, 20 * history.ttl_ms),))
+    history.send(history.set_up(setting, selection=("subscribePattern", "/shop/*")), 1)
+    history.catch_up()
+    (relay,) = history.world.relays
+    relay.restart(wiped=True)
+    history.law.wiped(relay)
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -222,5 +286,10 @@ SCRIPTS = {
         _expired_with_latest_heads,
         _retention_below_the_cycle,
         _retention_below_the_cycle_at_one_of_two,
+        _erased_above_a_gap,
+        _erased_above_a_later_gap,
+        _expired_before_a_coming_start,
+        _expired_before_the_start_at_an_absent_relay,
+        _lane_of_a_wiped_store,
     )
 }

@@ -55,6 +55,14 @@ def test_the_law_holds_in_the_written_histories():
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.regression
+def test_the_law_holds_in_the_histories_that_once_broke_it():
+    ran = model("--seeds", "122,188,192,313,347,356,551,674,711,831,978")
+
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
 def test_each_rule_of_the_ledger_has_a_history():
     assert NEEDED_IN.keys() == RULES.keys()
 
