@@ -500,7 +500,7 @@ def test_how_to_build_a_change_feed(terminal: Terminal, eventually: Callable[...
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())
 
     def applied() -> list[str]:
-        return re.findall(r"S\d is \w+", (terminal.folder / "applied").read_text())
+        return re.findall(r"crate-\d is \w+", (terminal.folder / "applied").read_text())
 
     terminal.python(*tracker, output="applied")
     assert terminal.python(*changes, output="log").wait(120) == 0
