@@ -217,7 +217,8 @@ class RevocationStreams:
             return
         with self._inbound.serving(stream):
             last = await self._last_frame()  # before the list, which may grow
-            ours = _encode(self._revoked.current())
+            # A peer that starts takes tokens on this answer, so it has a command's last change too.
+            ours = _encode(self._revoked.current(age_max_s=0))
             while True:
                 if (frame := await read_frame(stream, _FRAME_BYTES_MAX)) == _NEXT:
                     answer = next(ours, last)

@@ -162,9 +162,9 @@ class Revocations:
         with self._locked():
             self._pending_path.unlink(missing_ok=True)
 
-    def current(self) -> RevokedUsers:
+    def current(self, age_max_s: float = RELOAD_S) -> RevokedUsers:
         """Return the revocations in force; the same object as long as they do not change."""
-        if (now := self._clock()) - self._looked >= RELOAD_S:
+        if (now := self._clock()) - self._looked >= age_max_s:
             self._looked = now
             if (stamp := self._look()) != self._stamp:
                 self._stamp = stamp

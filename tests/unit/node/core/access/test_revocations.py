@@ -26,6 +26,15 @@ def test_a_clock_that_is_behind_still_replaces_a_revocation(tmp_path):
     assert revoked.revoke(ANN, 10, 0, 0) == revoked.current()[ANN] == (5001, 5001)
 
 
+def test_a_peer_can_be_told_of_what_a_command_has_just_revoked(tmp_path):
+    running = Revocations(tmp_path, lambda: 0.0)
+    assert not running.current()
+    Revocations(tmp_path).revoke(ANN, 100, 0, 0)
+
+    assert not running.current()
+    assert set(running.current(age_max_s=0)) == {ANN}
+
+
 def test_a_full_list_drops_only_a_user_whose_tokens_have_expired(tmp_path, monkeypatch):
     monkeypatch.setattr(revocations, "USERS_MAX", 2)
     revoked = Revocations(tmp_path)
