@@ -126,6 +126,8 @@ class MockPartner:
 
     def __init__(self, number: int = 1) -> None:
         self.guesses: Sequence[str] = ()
+        self.table_guesses: Sequence[str] = ()
+        """Apart, since asking for more topics by gossip would get the mock banned."""
         """Topics that it subscribes to by name and by id, besides all others."""
         self.clock_shift_ms = 0
         self.reads = True

@@ -22,6 +22,7 @@ from luxrelay.node.cluster.peer_fitness import FITNESS
 from luxrelay.node.cluster.replicas.wire import STORAGE, Ask
 from luxrelay.node.cluster.revocations import REVOCATIONS
 from luxrelay.node.cluster.seals import SEALS
+from luxrelay.node.cluster.tables.wire import TABLES
 from luxrelay.node.core.groups.coordination import frames as members
 from luxrelay.node.core.groups.peers import exchange as groups
 from luxrelay.node.net.blobs import wire as blobs
@@ -88,6 +89,12 @@ def _gossip_questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[
     yield from rpc.encode_iwant([each.header.message_id for each in targets], 2**20)
 
 
+def _table_questions(mock: MockPartner) -> Iterator[object]:
+    for topic in mock.table_guesses:
+        yield {"topic": topic, "cursor": ""}
+        yield {"topic": topic, "numbers": list(range(8))}
+
+
 def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[str, list[bytes]]]:
     lanes = sorted({each.header.namespace_id.hex() for each in targets})
     yield HELLO, [mock.hello()]
@@ -96,6 +103,7 @@ def _questions(mock: MockPartner, targets: Sequence[Target]) -> Iterator[tuple[s
     yield FITNESS, [b'{"retention":true}']
     yield REVOCATIONS, [b'"next"']
     yield ERASURES, [json.dumps({"lanes": lanes}).encode()]
+    yield TABLES, [b'{"since": 0}']
     yield groups.GROUPS, [groups.encode(groups.Frame(last=True, asks=1))]
     yield members.MEMBERS, [members.encode(members.PingFrame())]
     yield RECONCILE, list(_sync_questions(targets))
@@ -121,6 +129,8 @@ def ask_everything(mock: MockPartner, relay: str, targets: Sequence[Target]) -> 
 
     with ThreadPoolExecutor(_AT_ONCE) as threads:
         answers = list(threads.map(ask, *zip(*questions, strict=True)))
+    for question in _table_questions(mock):  # a relay takes one at a time
+        ask(TABLES, [json.dumps(question).encode()])
     for each in targets:
         mock.call(relay, wire.encode(Kind.OFFER, [each.entry.encode()]), 1.0)
     return {x for (x, _), answer in zip(questions, answers, strict=True) if answer is not None}

@@ -20,6 +20,7 @@ from luxrelay.bus import topic_namespace
 from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.replicas.wire import STORAGE
 from luxrelay.node.cluster.seals import SEALS
+from luxrelay.node.cluster.tables.wire import TABLES
 from luxrelay.node.core.access.revocations import user_id
 from luxrelay.node.net.blobs.wire import BLOB_CUT_THROUGH, BLOB_RANGES
 from luxrelay.node.net.reconcile import RECONCILE
@@ -34,6 +35,7 @@ PRIVATE = {
     "shared by the roster alone": "/customs/1/declarations",
     "shared by the firm alone": "/offers/1/prices",
 }
+WITH_TABLES = "/payroll/1/latest", "/customs/1/latest", "/offers/1/latest"
 LETTERS = f"{JOBS}/dead-letters"
 OF_MESSAGES = {"header", "sender", "lane", "message id", "commitment", "payload"}
 
@@ -56,14 +58,18 @@ class Scene:
         self.relay.carry(SALARIES, policy := allowing(SALARIES, owner, self.clerk))
         self.private.add("policy", policy.policy.policy_hash)
         self.private.add("policy", owner.public_field[1:])
+        for topic in WITH_TABLES:
+            self.relay.carry(topic, keep_latest=True)
         firms.start(self.relay)
         self._publish()  # these reach a subscriber by a comparison, and the next as commits
         for mock in self.mocks:
             mock.guesses = [*PRIVATE.values(), LETTERS]
+            mock.table_guesses = WITH_TABLES
             mock.visit(self.relay.address)
         self._until_both(lambda mock: mock.compared)
         self._publish()
         self._work()
+        self._fill_tables()
         self._note_traces()
         self._give_orders()
         with ThreadPoolExecutor() as threads:
@@ -91,6 +97,15 @@ class Scene:
                 self.private.add("job", why := f"failed-{self.rng.randbytes(8).hex()}")
                 jobs.receive(60).reject(why)
                 wait_for(lambda x=topic: self.relay.messages(f"{x}/dead-letters"), "a dead letter")
+
+    def _fill_tables(self):
+        with self.relay.application(key=self.clerk) as client:
+            for topic in WITH_TABLES:
+                key, value = self.rng.randbytes(8).hex(), self.rng.randbytes(40)
+                client.publish(topic, value, key=key)
+                self.private.add_topic(topic)
+                self.private.add_message(client.get(topic, key).header, value)
+                self.private.add("key", key)
 
     def _note_traces(self):
         self.targets = []
@@ -139,13 +154,15 @@ def test_the_same_questions_find_every_kind_of_trace_within_the_cluster(scene):
     assert found.keys() == scene.private.kinds
     assert found["payload"] >= {wire.LINK, RECONCILE, BLOB_RANGES, BLOB_CUT_THROUGH}
     assert POLICIES in found["policy"]
+    assert {"name", "key", "payload"} <= {kind for kind in found if TABLES in found[kind]}
     assert SEALS in found["lane"]
 
 
 def test_a_partner_has_only_the_protocols_that_keep_to_shared_topics(scene):
     """Whoever adds one here must first give `partner_questions` its widest question."""
     names = {each.rsplit("/", 2)[1] for each in scene.accepted[scene.partner]}
-    assert names <= {"id", "hello", "roster", "topics", "storage", "policies", "terms", "seals"}
+    known = {"id", "hello", "roster", "topics", "storage", "policies", "terms", "seals", "tables"}
+    assert names <= known
     assert STORAGE in scene.accepted[scene.partner]
 
 
