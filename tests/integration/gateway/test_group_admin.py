@@ -92,7 +92,7 @@ def test_every_relay_of_a_list_is_asked(relay: Relay, command: Command) -> None:
     """One that is down costs its own rows only, and the exit code."""
     relay.member()
     away = f"127.0.0.1:{held_port()}"
-    code, said = command("list", "--gateway", f"{away},{relay.stand.address}")
+    code, said = command("list", "--each-relay", "--gateway", f"{away},{relay.stand.address}")
     assert code == 1
     assert said.splitlines()[-2].split()[:3] == [TOPIC, "billing", relay.stand.address]
     assert f"luxrelay: {away}: " in said

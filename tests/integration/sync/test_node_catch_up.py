@@ -215,7 +215,7 @@ def test_released_jobs_do_not_come_back_from_a_peer(harbour, nodes, tmp_path):
     peers = [harbour.serve(harbour.store(jobs), now_ms=NOW)]
     node = OwnNode(tmp_path / "own", peers, namespaces_max=2, queues=frozenset({PARENT}))
     nodes.append(node)
-    node.reconciler._plan = replace(node.reconciler._plan, without_max=1)
+    node.reconciler._first_plan = replace(node.reconciler._first_plan, without_max=1)
     node.store.queues.released = lambda _queue, head: Releasable(head.latest_seq, NOW)
     node.store.put_many(jobs, NOW)
     node.store.expire(NOW)
