@@ -22,7 +22,7 @@ BRIDGE, HOST_ADDRESS, PREFIX_BITS = "bridge0", "10.89.0.1", 16
 _USER = 10641
 _PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PYTHON_PATHS = (
-    "import json, sys, luxrelay.cli.main, luxrelay.cli.cluster.command, luxrelay.node.node;"
+    "import json, sys, luxrelay.cli.main, luxrelay.cli.cluster, luxrelay.node.node;"
     "print(json.dumps([sys.prefix, sys.base_prefix, *sys.path]))"
 )
 
