@@ -121,6 +121,9 @@ class Hour:
             same([*read, *sub.stdout], LINES[:500])
             same(sub.wait(), 0)
             same([each.message for each in islice(bob, 2)], [MEGABYTE, b"while it is away"])
+        # Less than the number of lines, since a busy `pub` packs them.
+        newest = typed(f"sub {STREAM} --json --count {len(LINES)}").splitlines()[-1]
+        self.last_seq = json.loads(newest)["header"]["seq"]
 
     def move(self) -> None:
         """Export, import, and run a relay on the new folder, with a new token."""
@@ -142,7 +145,7 @@ class Hour:
     def go_on(self) -> None:
         """Write once more everywhere; old readers get the rest, new ones everything."""
         last = json.loads(typed(f"pub {STREAM} last --json --connect-s {DEADLINE_S}"))
-        same(last["lastSeq"], len(LINES) + 1)
+        same(last["lastSeq"], self.last_seq + 1)
         lines = [*LINES, "last\n"]
         same(typed(f"sub {STREAM} --position position --count 101"), "".join(lines[500:]))
         same(typed(f"sub {STREAM} --count {len(lines)}"), "".join(lines))
