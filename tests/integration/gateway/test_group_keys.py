@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import trio
 
 from luxrelay import Client, Group
 from luxrelay.bus import MsgHeader
@@ -77,13 +78,31 @@ def test_a_parked_key_waits_on_disk_through_a_restart_and_its_retry_runs_first(s
 
     with worker(shop) as jobs:
         assert has_nothing_else(shop, jobs)
-        status = shop.relay.status()
-        assert (status.lag, status.delayed, [x.key for x in status.parked]) == (39, 39, ["a"])
+        # A count is no snapshot: it can meet a job on its way between memory and disk.
+        eventually(lambda: ((x := shop.relay.status()).lag, x.delayed) == (39, 39), 20)
+        assert [each.key for each in shop.relay.status().parked] == ["a"]
         assert "group-parked" in repr(list(group_problems(shop.relay.stand.relay.groups, now_ms)))
         assert [(x["key"], x["state"]) for x in shop.run("dead-letters")] == [("a", "parked")]
         assert shop.retry("--record-key", "a") == 1
         assert finish(jobs, 40) == ["a0", *later]
     assert not shop.relay.status().parked_keys
+
+
+def test_a_notice_that_comes_after_its_job_has_left_memory_adds_no_job(
+    shop, eventually, monkeypatch
+):
+    notices, note = [], runner.GroupRunner.note
+    monkeypatch.setattr(runner.GroupRunner, "note", lambda *x: (notices.append(x), note(*x)))
+    publish(shop, "a0")
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        publish(shop, *(f"a{number}" for number in range(1, 20)))
+        assert has_nothing_else(shop, jobs)
+        eventually(lambda: len(notices[0][0]._state.jobs) <= waiting.IN_MEMORY_MAX)
+        for each in notices:
+            trio.from_thread.run_sync(note, *each, trio_token=shop.relay.stand._token)
+        assert has_nothing_else(shop, jobs)
+        eventually(lambda: shop.relay.status().lag == 19, 20)
 
 
 def test_a_key_whose_letter_is_skipped_goes_on(shop, eventually, capsys):

@@ -22,6 +22,7 @@ from luxrelay.cli.main import main
 from luxrelay.cli.policy import close as _policy_close
 from luxrelay.cli.policy import replace as _policy_replace
 from luxrelay.client import LaneSigner, Query
+from luxrelay.client.io.http_relay import HttpRelay
 from luxrelay.errors import PublishError
 from luxrelay.keyfile import create_key_file
 from luxrelay.spark.rows.rules import ArchiveRules
@@ -274,3 +275,29 @@ def test_a_table_keeps_the_values_of_a_retired_key_and_drops_those_of_a_revoked_
             raw.publish_policy(NAMESPACE, [listing(version, JOINS, start_ms=now_ms()).encode()])
         eventually(lambda: table.get("crate") and table["crate"].text == f"of {STAYS}")
         assert reader.get(TOPIC, "crate").text == f"of {STAYS}"
+
+
+def test_a_table_drops_a_key_that_is_revoked_while_it_reads_again_for_an_earlier_version(
+    new_node, tmp_path, monkeypatch, eventually
+):
+    node = new_node("tables")
+    node.tables = '[[namespace]]\npattern = "/**"\nkeep_latest = true\n'
+    firm = Firm(node, tmp_path)
+    for sender in (STAYS, OUTSIDER):
+        with Client(firm.connection, key=signing_key(number=sender)) as client:
+            client.publish(TOPIC, f"of {sender}", key="crate")
+
+    def publish_next():
+        with firm.connection.client() as raw:
+            raw.publish_policy(NAMESPACE, [listing(*versions.pop(0), start_ms=now_ms()).encode()])
+
+    def page(relay, topic, cursor, **options):
+        if versions and not cursor:
+            publish_next()
+        return table_page(relay, topic, cursor, **options)
+
+    versions, table_page = [(2, STAYS, OUTSIDER, JOINS), (3, STAYS)], HttpRelay.table_page
+    with Client(firm.connection, owners=OWNERS) as reader, reader.table(TOPIC) as table:
+        monkeypatch.setattr(HttpRelay, "table_page", page)
+        publish_next()
+        eventually(lambda: table.get("crate") and table["crate"].text == f"of {STAYS}", 30)

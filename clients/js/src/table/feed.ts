@@ -66,11 +66,13 @@ export class Feed {
     const { reader, gateway } = this;
     await (this.fault ? reader.relays.limits(gateway) : reader.relays.knownLimits(gateway));
     const policy = reader.followPolicy();
-    if (policy !== this.#policy) this.#cursor = ""; // refused records may count now
-    this.#policy = policy;
+    const cursor = policy === this.#policy ? this.#cursor : ""; // refused records may count now
     const mayHold = browserIsOnline() === undefined || (held.get(gateway.http.state) ?? 0) < HELD_MAX;
-    const page = await this.#page(this.isCurrent && mayHold);
+    let page = await this.#page(cursor, this.isCurrent && mayHold);
+    // Without its cursor the relay cannot say what it has withdrawn.
+    if (cursor !== this.#cursor) page = { ...page, restart: true };
     const hasGrown = await reader.take(gateway, page);
+    this.#policy = policy;
     this.#hasRestarted ||= page.restart;
     // A lying relay could begin again and again, but has only so many signed records.
     if (hasGrown && !this.#hasRestarted) this.progressedAt = performance.now();
@@ -83,12 +85,12 @@ export class Feed {
     return mayHold ? PAUSE_MS : POLL_MS;
   }
 
-  async #page(waits: boolean): Promise<TablePage> {
+  async #page(cursor: string, waits: boolean): Promise<TablePage> {
     const { state, connection } = this.gateway.http;
     const waitMs = waits ? Math.ceil(Math.min(connection.timeoutMs, WAIT_MS_MAX)) : 0;
     held.set(state, (held.get(state) ?? 0) + Number(waits));
     try {
-      return await readPage(this.gateway, this.#cursor, this.reader.isSelective, waitMs);
+      return await readPage(this.gateway, cursor, this.reader.isSelective, waitMs);
     } finally {
       held.set(state, (held.get(state) ?? 0) - Number(waits));
     }

@@ -7,7 +7,7 @@ preferred, so there is no failover, and one that withholds a record delays nothi
 import math
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
@@ -146,14 +146,17 @@ class TableFollower:
         core, reader, relay = self._core, self._reader, self._relays.clients[index]
         if not feed.cursor or feed.fault is not None:
             await core.limits(self._relays, relay)
-        if feed.policy != (policy := self._follow_policy()):  # refused records may count now
-            feed.cursor, feed.policy = "", policy
+        policy = self._follow_policy()
+        cursor = feed.cursor if feed.policy == policy else ""  # refused records may count now
         page = await relay.table_page(
-            self.topic, feed.cursor, all_senders=reader.is_selective, waits=feed.is_current
+            self.topic, cursor, all_senders=reader.is_selective, waits=feed.is_current
         )
+        if cursor != feed.cursor:  # without its cursor the relay cannot say what it has withdrawn
+            page = replace(page, restart=True)
         if page.restart and reader.watch is not None:  # a new policy is the usual reason
             await reader.watch.refresh(core.runtime.now())
         self._take(index, feed, page, await reader.verified(page.entries, relay.checks))
+        feed.policy = policy
         return 0 if page.more and page.entries else _PAUSE_S
 
     def _follow_policy(self) -> object:

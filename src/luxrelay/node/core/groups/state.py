@@ -125,7 +125,7 @@ class GroupMachine:
         )
         self.losses = self.reports.losses
         self.reader = GroupReader(jobs, self.waiting, schedule, self.reports, self._limits)
-        self.arrivals = LaneArrivals(jobs, self.reader, self.reports)
+        self.arrivals = LaneArrivals(jobs, self.waiting, self.reader, self.reports)
         self.merging = PeerMerge(jobs, self.waiting, schedule, self.reader, self.losses)
 
     def _handle(self, message: FinishedMessage) -> None:

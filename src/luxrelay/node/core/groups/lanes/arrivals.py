@@ -19,13 +19,17 @@ from luxrelay.node.core.groups.values import (
     Arrival,
     LaneChange,
 )
+from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
 
 
 class LaneArrivals:
     """Of one group."""
 
-    def __init__(self, jobs: OpenJobs, reader: GroupReader, reports: LossReports) -> None:
+    def __init__(
+        self, jobs: OpenJobs, waiting: WaitingJobs, reader: GroupReader, reports: LossReports
+    ) -> None:
         self._jobs, self._lanes = jobs, jobs.lanes
+        self._moved = waiting.lately_moved
         self._reader = reader
         self._reports, self._losses = reports, reports.losses
         self.doubted: dict[NamespaceId, list[Arrival]] = {}
@@ -55,8 +59,9 @@ class LaneArrivals:
         """Have the new messages at or below a lane's position read, and not their slots' others."""
         lane = self._lanes[name]
         progress = lane.progress
+        passed = (x for x in stored if x.seq <= progress.position)
         below = [
-            x for x in stored if x.seq <= progress.position and self._jobs.is_new(x.content_id)
+            x for x in passed if self._jobs.is_new(x.content_id) and x.content_id not in self._moved
         ]
         for seq, content_id, _ in below:
             was_read = not (inside(progress.unread, seq) or inside(progress.missing, seq))

@@ -15,14 +15,14 @@ An ordered group needs no rows: a waiting job is its lane's next one, so the who
 """
 
 import math
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import starmap
 from typing import Final
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.seq_ranges import inside, minus, of_seqs
-from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
+from luxrelay.node.core.groups.jobs.open_jobs import FINISHED_MAX, OpenJobs
 from luxrelay.node.core.groups.jobs.records import GroupJob, Order
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
 from luxrelay.node.core.groups.values import NEVER_MS, JobFailure, OnDisk, WaitingRow
@@ -47,6 +47,8 @@ class WaitingJobs:
     def __init__(self, jobs: OpenJobs) -> None:
         self._jobs = jobs
         self._fragmented: set[NamespaceId] = set()
+        self.lately_moved = OrderedDict[ContentId, None]()
+        """The last messages that became rows, because a notice may come after the read."""
 
     def _weight(self, job: GroupJob) -> int:
         """Return how many jobs wait with one."""
@@ -182,8 +184,11 @@ class WaitingJobs:
                 continue
             if self._all_wait(job, self._waiting_of(row)):
                 self._jobs.drop(job, now)
+                self.lately_moved[row.content_id] = None
             else:
                 self.not_moved([row], now)
+        while len(self.lately_moved) > FINISHED_MAX:
+            self.lately_moved.popitem(last=False)
         self._jobs.key_order.stay()
 
     def not_moved(self, rows: Iterable[WaitingRow], now: float) -> None:
@@ -203,10 +208,13 @@ class WaitingJobs:
             lanes[name].on_disk = OnDisk(*spans[name], count - len(own), failed - _failed(own))
             self._jobs.key_order.taken(entry for row in own for entry in row.keys)
             lanes.changed.add(name)
+            for row in own:
+                self.lately_moved.pop(row.content_id, None)
 
     def table_lost(self) -> None:
         """Have everything read again that may have had a row."""
         self._jobs.key_order.table_lost()
+        self.lately_moved.clear()
         for name, lane in self._jobs.lanes.items():
             if lane.on_disk.rows:
                 lane.progress.reopen([lane.on_disk.span])
