@@ -432,12 +432,15 @@ def test_a_slot_is_taken_when_it_is_checked(stand_with, issuer, monkeypatch, eve
 @pytest.mark.parametrize(
     ("file", "messages"),
     [
-        ("multiplexing.md", FRAMES),
-        ("http.md", {"subscribe": SubscribeMessage, "join": JoinMessage, "report": ReportMessage}),
+        ("development/multiplexing.md", FRAMES),
+        (
+            "reference/http.md",
+            {"subscribe": SubscribeMessage, "join": JoinMessage, "report": ReportMessage},
+        ),
     ],
 )
 def test_the_page_names_every_frame_and_member(file, messages):
-    page = (Path(__file__).parents[3] / "docs/reference" / file).read_text()
+    page = (Path(__file__).parents[3] / "docs" / file).read_text()
     names = [x for name, kind in messages.items() for x in (name, *kind.names)]
     assert [x for x in names if f"`{x}`" not in page and f'"{x}"' not in page] == []
 

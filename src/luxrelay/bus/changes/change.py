@@ -4,7 +4,7 @@ A change names the earlier ones whose values it replaces. That alone orders them
 author are only shown. So the changes of a cluster form a set that only grows, and relays that have
 the same set agree, whatever their clocks say and in whatever order they got it.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 import json

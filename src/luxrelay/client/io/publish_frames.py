@@ -5,7 +5,7 @@ about one message, so lanes do not affect each other. If the relay refuses a fra
 what may be one lane's fault, each lane sends its batch again in a frame of its own. Frames are
 halved when one exceeds the caller's budget, and double with each success.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 import copy

@@ -9,7 +9,7 @@ bad one ends only its stream.
 that takes nothing delays no other stream and no receipt.
 *Bounds*: a stream's unread messages have `_UNREAD_BYTES_MAX`, whatever the relay makes of credit.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 import json

@@ -4,7 +4,7 @@ A relay asks for the lines after a position of the peer's log, and verifies each
 word it believes only what that peer has and has in force. An answer without the field is from a
 release without changes.
 
-Source: docs/reference/wire-formats.md.
+Source: docs/development/peer-formats.md.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence

@@ -4,7 +4,7 @@ The client reads from another relay, and compares these heads with what it has r
 first gets the lanes that have changed since its last turn here, and then each further change. Those
 come from the commits' notices, so a watch of idle topics costs nothing and reads no store.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 from collections.abc import Callable, Iterator, Sequence

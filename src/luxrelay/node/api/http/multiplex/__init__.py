@@ -1,1 +1,1 @@
-"""The multiplexed WebSocket subprotocol of docs/reference/multiplexing.md."""
+"""The multiplexed WebSocket subprotocol of docs/development/multiplexing.md."""

@@ -1,6 +1,6 @@
 """The stream ``heads``: its request, and the loop that sends a `HeadWatch`.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 from collections.abc import Callable, Sequence

@@ -11,7 +11,7 @@ for *parts* gets it as several short ones.
 *Bounds*: a stream waits while it has anything held. No page is read while the connection has
 ``spare_pages`` waiting, and a page that will have to wait is no longer than the window.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 from collections import deque

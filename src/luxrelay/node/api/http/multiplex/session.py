@@ -3,7 +3,7 @@
 The reading task never waits for a request or a stream. So credit and acknowledgements arrive while
 a publish waits for its replicas.
 
-Source: docs/reference/multiplexing.md.
+Source: docs/development/multiplexing.md.
 """
 
 from collections.abc import Callable
