@@ -27,9 +27,9 @@ KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x2a" * 32)
 SIGNED_MS = time.time_ns() // 1_000_000
 
 
-def header_of(lane, seq, payload, signed_ms=SIGNED_MS):
+def header_of(lane, seq, payload, signed_ms=SIGNED_MS, key=KEY):
     fields = {"blob_commitment": sha3_commitment(payload), "blob_len": len(payload)}
-    return KEY.sign_header(
+    return key.sign_header(
         MsgHeader(namespace_id=lane, seq=seq, timestamp=signed_ms, policy_hash=b"p" * 32, **fields)
     )
 

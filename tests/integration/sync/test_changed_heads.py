@@ -23,9 +23,8 @@ def test_only_changes_are_sent_and_another_store_replaces_them_all(tmp_path):
         for lane in LANES[:3]:
             relay.put(lane, 1)
         mirror.refresh(client)
-        version = mirror.version
         mirror.refresh(client)
-        assert mirror.version == version
+        assert not mirror.changed
 
         relay.put(LANES[1], 2)
         mirror.refresh(client)

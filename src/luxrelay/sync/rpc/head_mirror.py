@@ -1,5 +1,6 @@
 """`HeadMirror`: a copy of some or all heads of one relay, kept current by ListChangedHeads."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -48,18 +49,20 @@ class HeadMirror:
         self.horizon: HorizonFields | None = None
         """The horizon of the listed topics at the last refresh; None if none is stated."""
         self.heads: dict[bytes, PeerHead] = {}
-        self.version = 0
-        """Rises when `heads` may have changed."""
+        self.changed: list[bytes] = []
+        """The lanes whose heads the last refresh has set or removed, unless `listings` rose."""
         self.listings = 0
         """How often a complete list has replaced `heads`."""
         self.is_selected = False
-        """Whether `version` also rises for new displaced messages."""
+        """Whether `changed` also has the lanes with new displaced messages."""
         self._cursor = b""
         self._recalled = RecalledLanes()
         self._windows: dict[bytes, int] = {}
         """The latest ``window_start_ms`` of each topic that is not in ``_lags_ms`` yet."""
         self._lags_ms: dict[bytes, int] = {}
         """How far the horizon of each listed topic is behind the relay's clock."""
+        self._used = Counter[bytes]()
+        """The lanes of each topic that have had a message."""
 
     def recall(self, since_ms: int) -> bool:
         """Ask from now on for all forgotten lanes with a later arrival.
@@ -82,7 +85,7 @@ class HeadMirror:
             SyncRemoteError: an answer that cannot be used, too many heads, or a relay too old.
 
         """
-        version = self.version
+        self.changed = []
         try:
             page = self._named(client) if self._query.without_heads else self._changes(client)
         except SyncRemoteError as error:
@@ -95,7 +98,7 @@ class HeadMirror:
         if page is None or page.horizon is None:
             self.horizon, self._windows = None, {}
             return
-        self._learn_lags(page.horizon.now_ms, has_changed=self.version != version)
+        self._learn_lags(page.horizon.now_ms)
         last = self._recalled.completed(client, self._query, page)
         self.horizon = last and self._with_topics(page.horizon, last)
 
@@ -125,9 +128,9 @@ class HeadMirror:
         elif parents := frozenset(self._query.parents if heads else ()):
             heads = [head for head in heads if head.parent_id in parents]
         for name in unlisted:
-            self.heads.pop(name, None)
+            self._count_out(self.heads.pop(name, None))
+        self.changed += unlisted
         self._add(heads)
-        self.version += bool(heads or unlisted)
 
     def _named(self, client: RelaySyncClient) -> ChangedHeads | None:
         """Follow named topics; ListHeads gives their complete list, and names a denied one."""
@@ -166,24 +169,35 @@ class HeadMirror:
     def _replace(self, heads: Iterable[PeerHead]) -> None:
         listed = [*heads]  # first, because it may fail
         self.heads, self._windows, self._lags_ms = {}, {}, {}
+        self._used.clear()
+        self.changed = []
         self._add(listed)
-        self.version, self.listings = self.version + 1, self.listings + 1
+        self.listings += 1
 
     def _add(self, heads: Iterable[PeerHead]) -> None:
         for head in heads:
+            if head.latest_seq:
+                self._used[head.parent_id] += 1
+            self._count_out(self.heads.get(head.namespace_id))
             self.heads[head.namespace_id] = head
+            self.changed.append(head.namespace_id)
             self._windows[head.parent_id] = head.window_start_ms
 
-    def _learn_lags(self, now_ms: int, *, has_changed: bool) -> None:
+    def _count_out(self, head: PeerHead | None) -> None:
+        """Note that a head has gone; a topic's retention goes with its last used lane."""
+        if head and head.latest_seq:
+            self._used[head.parent_id] -= 1
+            if not self._used[head.parent_id]:
+                del self._used[head.parent_id]
+                self._lags_ms.pop(head.parent_id, None)
+
+    def _learn_lags(self, now_ms: int) -> None:
         """Derive the retention of the topics whose heads have come since the last horizon."""
         for topic, start_ms in self._windows.items():
-            self._lags_ms[topic] = horizon_lag_ms(
-                now_ms - start_ms if start_ms < now_ms else now_ms
-            )
+            if topic in self._used:
+                retention_ms = now_ms - start_ms if start_ms < now_ms else now_ms
+                self._lags_ms[topic] = horizon_lag_ms(retention_ms)
         self._windows = {}
-        if has_changed:
-            listed = {head.parent_id for head in self.heads.values() if head.latest_seq}
-            self._lags_ms = {x: y for x, y in self._lags_ms.items() if x in listed}
 
     def _with_topics(self, horizon: HorizonFields, last: HorizonFields) -> HorizonFields:
         """Return the horizon of the heads, with the marks of the last page of forgotten lanes."""

@@ -1,5 +1,6 @@
 """One relay's listing of heads and topic names."""
 
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Final
@@ -40,7 +41,9 @@ class Listing:
             () if options.namespaces else options.parents,
             options.namespaces,
         )
-        self._mirrored = -1
+        self._is_in_step = False
+        """Whether `heads` has all changes of the mirror."""
+        self._changed: list[bytes] | None = None
         self._aliases = Aliases(options.forks, relay)
         self._overdue = OverdueLanes()
         self._connection = KeptConnection(relay, options)
@@ -53,7 +56,7 @@ class Listing:
         """The topics of `heads` that are not among them."""
         self.seeks_names = False
         """Whether to ask this relay for new topic names because another relay lacks some."""
-        self.heads: list[PeerHead] = []
+        self.heads: dict[bytes, PeerHead] = {}
         """The heads of the namespaces that the options name, or of all that they may select."""
         self.version = 0
         """Rises when `heads` may have changed."""
@@ -68,6 +71,11 @@ class Listing:
     def reports_displaced(self) -> bool:
         """Whether `version` also rises when the relay has a new displaced message."""
         return self._mirror.is_selected
+
+    def take_changed(self) -> Sequence[bytes] | None:
+        """Return the lanes whose heads may have changed since the last call; None for all."""
+        changed, self._changed = self._changed, []
+        return changed
 
     def refresh(self) -> LuxRelayError | None:
         """Ask the relay; return why it cannot be used now, if so."""
@@ -100,6 +108,7 @@ class Listing:
 
     def _list_heads(self, client: RelaySyncClient) -> None:
         listings = self._mirror.listings
+        was_in_step, self._is_in_step = self._is_in_step, False
         try:
             self._mirror.refresh(client)
         # Keep the denied topics even after a failure, because the listing that found them may be
@@ -109,19 +118,40 @@ class Listing:
                 denied = client.take_denied()
                 self.denied = self.denied if self._mirror.listings == listings else denied
         self.horizon = self._with_aliases(self._mirror.horizon)
-        if self._mirror.version == self._mirrored and not self._overdue.has_new(self.horizon):
-            return
-        heads = [*self._mirror.heads.values()]
+        is_new_list = not was_in_step or self._mirror.listings != listings
+        is_whole = is_new_list or self._overdue.has_new(self.horizon)
+        if is_whole or self._mirror.changed:
+            self._take_heads(client, is_whole=is_whole)
+        self._is_in_step = True
+
+    def _take_heads(self, client: RelaySyncClient, *, is_whole: bool) -> None:
+        """Bring `heads` up to date with all of the mirror's, or with those that have changed."""
+        mirrored, swap = self._mirror.heads, self._aliases.swap
+        lanes = dict.fromkeys([*map(swap, self._mirror.changed), *self._overdue.lanes])
+        real = mirrored if is_whole else map(swap, lanes)
+        heads = [mirrored[lane] for lane in real if lane in mirrored]
         if self._aliases:
-            heads = [replace(x, namespace_id=self._aliases.swap(x.namespace_id)) for x in heads]
+            heads = [replace(x, namespace_id=swap(x.namespace_id)) for x in heads]
         if self._options.token_file or self._options.token_variable:
-            heads = self._overdue.as_deleted(client, heads, self.horizon)
+            heads = self._overdue.as_deleted(client, heads, self.horizon, is_whole=is_whole)
         for head in heads:
             if head.earliest_seq and head.contiguous_seq - head.earliest_seq > LEAP_MAX:
                 _verify_head(client, self._relay, head)
-        self.heads, self.version, self._mirrored = heads, self.version + 1, self._mirror.version
+        new: dict[bytes, PeerHead] = {head.namespace_id: head for head in heads}
+        if is_whole:
+            self.heads = new
+            self._changed = None
+        else:
+            for lane in lanes.keys() - new.keys():
+                self.heads.pop(lane, None)
+            self.heads |= new
+            if self._changed is not None:
+                self._changed += lanes
+        self.version += 1
         if self._options.needs_names:
-            self.unnamed = {bytes(head.parent_id) for head in heads} - (self._named or set())
+            # Only all heads show whether an unnamed topic has gone.
+            examined = self.heads.values() if self.unnamed else heads
+            self.unnamed = {bytes(head.parent_id) for head in examined} - (self._named or set())
 
     def _with_aliases(self, horizon: HorizonFields | None) -> HorizonFields | None:
         if not (horizon and self._aliases):
@@ -146,7 +176,7 @@ class Listing:
             self._names_cursor, self.knows_names = page.next_cursor, True
             if not page.has_more:
                 self._named = named
-                self.unnamed = {bytes(head.parent_id) for head in self.heads} - named
+                self.unnamed = {bytes(head.parent_id) for head in self.heads.values()} - named
                 return
             room -= max(len(page.topics), _PAGE_COST)
         what = f"the relay lists more than {NAMESPACES_MAX} topics"

@@ -5,7 +5,7 @@ served them, so no signed message shows that such a lane exists. A position whos
 lane meanwhile would take its later deletion for that of messages which it had read.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from luxrelay.spark.source.relays.headers import firsts_since
@@ -15,26 +15,38 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 
 
 class OverdueLanes:
-    """Those of one relay; it keeps nothing but for the heads that it was last given."""
+    """Those of one relay; it keeps nothing of the lanes that are not overdue."""
 
     def __init__(self) -> None:
         self._is_served: dict[tuple[bytes, int], bool] = {}
         """By lane and date. A token with the scope ``admin`` is served expired messages."""
         self._oldest_ms: dict[bytes, int] = {}
-        """By topic, the date of the lane that the horizon will pass next."""
+        """By topic, a date that no stored lane above the horizon precedes."""
+
+    @property
+    def lanes(self) -> Collection[bytes]:
+        """The overdue ones, whose heads `as_deleted` needs each time."""
+        return [lane for lane, _ in self._is_served]
 
     def has_new(self, horizon: HorizonFields | None) -> bool:
-        """Return whether a horizon has passed further lanes."""
+        """Return whether a horizon may have passed further lanes."""
         return any(_has_passed(horizon, *each) for each in self._oldest_ms.items())
 
     def as_deleted(
-        self, client: RelaySyncClient, heads: Sequence[PeerHead], horizon: HorizonFields | None
+        self,
+        client: RelaySyncClient,
+        heads: Sequence[PeerHead],
+        horizon: HorizonFields | None,
+        *,
+        is_whole: bool,
     ) -> list[PeerHead]:
         """Return the heads as a deletion cycle will leave those of them that are not served.
 
+        Unless ``is_whole``, they are only the changed ones and those of `lanes`.
         Raises as `firsts_since`.
         """
-        overdue, oldest_ms = dict[tuple[bytes, int], PeerHead](), dict[bytes, int]()
+        overdue: dict[tuple[bytes, int], PeerHead] = {}
+        oldest_ms = {} if is_whole else self._oldest_ms
         for head in (each for each in heads if each.earliest_seq):
             topic, date_ms = head.parent_id, head.newest_ms
             if _has_passed(horizon, topic, date_ms):

@@ -27,8 +27,11 @@ from luxrelay.sync.heads import PeerHead
 
 AWAKE_MAX: Final = 500
 """With so few lanes a planning is cheap, and the offset stays readable."""
+_RESTING_PER_AWAKE: Final = 50
+"""So many resting lanes cost `RestingLanes.rest` less than an awake one costs a planning."""
 
 _Heads = Mapping[str, Sequence[PeerHead]]
+_Listings = Mapping[str, Mapping[bytes, PeerHead]]
 
 
 class LanesWoken(Exception):  # noqa: N818  it is no error
@@ -42,6 +45,8 @@ class RestingLanes:
         self._texts: dict[bytes, str] = {}
         self._woken: list[str] = []
         self._heads: dict[str, dict[bytes, PeerHead]] = {}
+        self._recent: dict[bytes, None] | None = None
+        """The awake lanes, and those that rest since the last review; None before the first."""
         self._by_topic: dict[bytes, list[tuple[int, bytes]]] = {}
         """Dates and lanes, ascending; some of these may have woken."""
         self._shown: set[bytes] = set()
@@ -65,7 +70,8 @@ class RestingLanes:
     def is_due(self, position: Position) -> bool:
         """Count a micro-batch; return whether the awake lanes have cost as much as `rest` will."""
         self._work += len(position.lasts)
-        return len(position.lasts) > AWAKE_MAX and self._work >= len(self)
+        has_many = len(position.lasts) + len(self) > AWAKE_MAX
+        return has_many and self._work * _RESTING_PER_AWAKE >= len(self)
 
     def rest(
         self,
@@ -114,7 +120,10 @@ class RestingLanes:
             self.version += 1
             for each in self._heads.values():
                 del each[lane]
+            if self._recent is not None:
+                self._recent[lane] = None
         if not self._texts:
+            self._recent = None
             self._by_topic.clear()
             self._shown.clear()
 
@@ -131,29 +140,39 @@ class RestingLanes:
             lanes=position.lanes and position.lanes.union(lasts),
         )
 
-    def review(self, heads: _Heads, topics: Iterable[bytes]) -> None:
-        """Wake what a survey needs, given all relays' heads and further topics that it shows."""
+    def review(
+        self, heads: _Listings, changed: Sequence[Iterable[bytes] | None], topics: Iterable[bytes]
+    ) -> None:
+        """Wake what a survey needs, given all relays' heads and further topics that it shows.
+
+        ``changed`` has the `Listing.take_changed` of each relay.
+        """
+        if self._recent is None or None in changed:
+            lanes = dict.fromkeys(chain(self._texts, *heads.values()))
+        else:
+            lanes = dict.fromkeys(chain(self._recent, *filter(None, changed)))
+        awake_lanes = (x for x in lanes if x not in self._texts)
+        self._recent = {x: None for x in awake_lanes if any(x in y for y in heads.values())}
         for relay, held in heads.items():
             known = self._heads.get(relay, {})
             # A listing keeps the object of a head for as long as that does not change.
-            same = [x.namespace_id for x in held if known.get(x.namespace_id) is x]
-            if len(same) < len(known):
-                self.wake(known.keys() - same)
+            self.wake(x for x in lanes if x in known and known[x] is not held.get(x))
         dates = _stored_by_all(awake := self.awake(heads))
         shown = (head.parent_id for held in awake.values() for head in held)
         for topic in {*shown, *topics, *self._shown}:
-            lanes = self._by_topic.get(topic, [])
-            while lanes and lanes[-1][1] not in self._texts:
-                lanes.pop()
-            if lanes and lanes[-1][0] > dates.get(topic, 0):
-                self.wake([lanes.pop()[1]])
+            dated = self._by_topic.get(topic, [])
+            while dated and dated[-1][1] not in self._texts:
+                dated.pop()
+            if dated and dated[-1][0] > dates.get(topic, 0):
+                self.wake([dated.pop()[1]])
             elif topic in self._shown and topic not in dates:
                 self.wake()
 
-    def awake(self, heads: _Heads) -> dict[str, list[PeerHead]]:
-        """Return the heads of the other lanes."""
-        texts = self._texts
-        return {x: [y for y in held if y.namespace_id not in texts] for x, held in heads.items()}
+    def awake(self, heads: _Listings) -> dict[str, list[PeerHead]]:
+        """Return the heads of the other lanes, as of the last `review`."""
+        if (lanes := self._recent) is None:
+            return {relay: [*held.values()] for relay, held in heads.items()}
+        return {relay: [held[x] for x in lanes if x in held] for relay, held in heads.items()}
 
 
 def _with_more(position: Position) -> set[str]:

@@ -306,6 +306,7 @@ class Surveyor:
 
     def _review_resting(self, outcomes: dict[str, LuxRelayError | None]) -> None:
         resting, listings = self._resting, self._listings
+        changed = [each.take_changed() for each in listings.values()]
         if self.faults or self.denied or len(outcomes) < len(listings):
             resting.wake()
         elif resting:
@@ -314,7 +315,8 @@ class Surveyor:
             state = [each.version for each in listings.values()], forgotten, resting.version
             if state != self._reviewed:
                 resting.wake(forgotten)
-                resting.review({x: each.heads for x, each in listings.items()}, forgotten.values())
+                heads = {relay: each.heads for relay, each in listings.items()}
+                resting.review(heads, changed, forgotten.values())
                 self._reviewed = *state[:-1], resting.version
         if resting.has_woken:
             self._unused = outcomes  # or a busy stream would never get to plan
