@@ -54,6 +54,7 @@ PARTS = {
     "channel": ("protocols.channel", "protocols.channel_relays"),
     "spark-reads": ("spark.spark_reads",),
     "pipeline": ("spark.pipeline",),
+    "beside-kafka": ("spark.beside_kafka",),
     "archive-spark": ("spark.archive_spark",),
     "archive-growth": ("spark.archive_growth",),
     "archive-stream": ("spark.archive_stream",),
@@ -62,6 +63,7 @@ PARTS = {
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "footprint", "large-store",
     "spark-reads", "pipeline", "records", "release", "speedups", "store-size", "whole",
+    "beside-kafka",
 }  # fmt: skip
 """Parts that are measured only when they are named: each takes about ten minutes or more."""
 TIMEOUT_S = 5_400

@@ -38,6 +38,7 @@ from luxrelay.client import LaneSigner
 from luxrelay.node.folder import read_runtime
 
 BACKLOG = 2_000_000
+UNPACKED = 30_000
 PEER = "Kafka's connector"
 RECORDS_PER_S = 10
 SETTLING_BATCHES = 4
@@ -66,6 +67,22 @@ class Bench:
         """Return the format and the options with which Spark reads a topic of the relays."""
         return "luxrelay", {"relays": ",".join(self.syncs), "subscribe": f"/bench/1/{topic}"}
 
+    def send(self, topic: str, records: list[bytes], **options: Any) -> None:
+        """Store records at the relays."""
+        with Client(self.relays.addresses, self.relays.token, **options) as client:
+            for record in records:
+                client.send(f"/bench/1/{topic}", record)
+            client.flush()
+
+    def ingest_rate(self, topic: str, records: int) -> float:
+        """Return the records a second of one whole run of ``ingest`` into a new archive."""
+        session, selected = ArchiveSession.attach(self.spark), f"topic:/bench/1/{topic}"
+        with tempfile.TemporaryDirectory() as out:
+            done = ingest(session, relays=self.syncs, out=Path(out), namespaces=selected)
+        if done.records != records:
+            raise RuntimeError("the archive lacks records")
+        return records / done.seconds
+
     def in_both_orders(
         self, name: str, ours: Callable[[], float], theirs: Callable[[], float]
     ) -> list[Pair]:
@@ -86,10 +103,7 @@ class Bench:
             records = orders(math.ceil(self.scale * BACKLOG))
             peers_kafka.create_topic(self.brokers, "bulk")
             kafka.send("bulk", records)
-            with Client(self.relays.addresses, self.relays.token) as client:
-                for record in records:
-                    client.send("/bench/1/bulk", record)
-                client.flush()
+            self.send("bulk", records)
             self.backlog = len(records)
         theirs = partial(delta_rate, self.spark, kafka.source("bulk"), self.backlog)
         return median_compared(name, self.in_both_orders(name, ours, theirs), PEER, aim)
@@ -104,18 +118,16 @@ def append(bench: Bench) -> Row:
 
 
 def archive(bench: Bench) -> Row:
-    """One whole run of ``ingest`` reads the same backlog into a new archive."""
-    session = ArchiveSession.attach(bench.spark)
+    """The archive takes the same backlog."""
+    return bench.beside_append("archive", lambda: bench.ingest_rate("bulk", bench.backlog), 2)
 
-    def rate() -> float:
-        with tempfile.TemporaryDirectory() as out:
-            topic = "topic:/bench/1/bulk"
-            done = ingest(session, relays=bench.syncs, out=Path(out), namespaces=topic)
-        if done.records != bench.backlog:
-            raise RuntimeError("the archive lacks records")
-        return done.records / done.seconds
 
-    return bench.beside_append("archive", rate, 2)
+def unpacked(bench: Bench) -> Row:
+    """The archive takes records that have a signature each."""
+    bench.send("large", records := orders(math.ceil(bench.scale * UNPACKED)), pack=False)
+    _cold, *rates = (bench.ingest_rate("large", len(records)) for _ in range(bench.rounds + 1))
+    row = {"name": "archive, without packs", "value": two_digits(median(rates))}
+    return row | {"unit": "records/s", "against": "", "ratio": None} | spread(rates)
 
 
 def _now() -> bytes:
@@ -221,6 +233,7 @@ def freshness(topic: str, lanes: int, bench: Bench) -> Row:
 SHAPES: dict[str, Callable[[Bench], Row]] = {
     "append": append,
     "archive": archive,
+    "unpacked": unpacked,
     "few-lanes": partial(freshness, "hop", 10),
     "many-lanes": partial(freshness, "senders", 20_000),
 }
@@ -243,7 +256,8 @@ def main() -> None:
     options = parse_options("Spark's source and the archive beside Kafka's connector", SHAPES)
     with started(options.rounds, options.scale) as bench:
         for name in options.shapes:
-            print(json.dumps({"part": "beside-kafka", **SHAPES[name](bench)}), flush=True)
+            row = {"part": "beside-kafka", **SHAPES[name](bench)}
+            print(json.dumps(row), flush=True)
 
 
 if __name__ == "__main__":
