@@ -752,7 +752,7 @@ class History:
             self._arm()
             law.will_plan()
             is_planned = query.plan()
-            law.has_planned_again()
+            law.has_planned_again(query.away)
             if is_planned:
                 self._planned_with = law.job
                 law.planned()

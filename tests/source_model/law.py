@@ -136,7 +136,7 @@ class Law:
         self._wiped_ms, self._is_in_batch = 0, False
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
-        self._last_lax_rows, self._may_miss = [], set()
+        self._unchecked, self._may_miss = [], set()
         self._gone_before = []
         """What was erased or had lost its payload when its topic was selected."""
         self._owing = set()
@@ -182,9 +182,9 @@ class Law:
         """Note a run; ``is_new`` if it has no checkpoint, so that its starting options count."""
         if is_new and job != self._first_job:
             self._selected_until = {}
-        for record in self._dropped_by_tasks:
-            self._excuses({"a loss in the last batch of a lax run": record.due_from})
-            record.due_from.clear()
+        for record in (x for x in self._dropped_by_tasks if x.due_from):
+            if self._excuses({"the last lax batch beside an older part": self._has_older_part()}):
+                record.due_from.clear()
         self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
         self._ever_unlisted.update(x for x in self._world.relays if x not in job.relays)
@@ -209,10 +209,16 @@ class Law:
     def _is_at_all_relays(self, message):
         return len(self.holders(message, self.job)) == len(self.job.relays)
 
-    def has_planned_again(self):
-        if any(not self.holders(x, self.job) for x in self._last_lax_rows):
-            self._may_miss.add("rows that go after their lax task")
-        self._dropped_by_tasks, self._last_lax_rows = [], []
+    def has_planned_again(self, away):
+        """Note which rows of lax batches a planning can have seen, without the relays ``away``."""
+        unchecked = []
+        for message in self._unchecked:
+            holders = self.holders(message, self.job)
+            if not holders or message.topic not in self.job.topics:
+                self._may_miss.add("rows of a lax batch went before the next planning")
+            elif all(x.address in away for x in holders):
+                unchecked.append(message)
+        self._dropped_by_tasks, self._unchecked = [], unchecked
 
     def planned(self):
         if self.job.is_denied:
@@ -257,7 +263,7 @@ class Law:
             is_early = message.header.timestamp < self._first_job.starting_ms
             if is_early or message.topic not in self._selected_until:
                 raise Violation("foreign row", f"no options have selected {message}")
-        self._last_lax_rows = [] if self.job.strict else messages
+        self._unchecked += () if self.job.strict else messages
         self.seen["rows"] += len(rows)
         self._count(self._pairs(job) & self._pairs(self.job))
         if status.lost < self.lost:

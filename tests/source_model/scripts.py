@@ -4,6 +4,7 @@ Each has honest relays and messages of one topic, and ends as every history does
 """
 
 from dataclasses import replace
+from functools import partial
 
 from luxrelay.bus.erasure.orders import OrderScope
 
@@ -19,6 +20,8 @@ class Script(History):
         super().__init__(0, world, folder, verbose=verbose)
         self._plot, self.kind, self.has, self._is_calm = SCRIPTS[name], "faulty", set(), True
         self.ttl_ms = 4 * MINUTE_MS
+        self.before_tasks = None
+        """What happens before the next task, once."""
 
     def play(self):
         self._plot(self)
@@ -38,6 +41,11 @@ class Script(History):
 
     def _draw_run(self):
         return False, False
+
+    def _between(self, step):
+        if step == "a task" and (action := self.before_tasks):
+            self.before_tasks = None
+            action()
 
     def hold_back(self, lane, count):
         """Return messages that are signed, and not sent."""
@@ -270,6 +278,35 @@ def _lane_of_a_wiped_store(history):
     history.law.wiped(relay)
 
 
+def _gone_in_the_last_lax_batch(history):
+    """Planned messages expire before their task, and the run ends with that batch."""
+    lane = history.set_up(strict=False)
+    history.send(lane, 1)
+    history.catch_up()
+    history.send_late(history.hold_back(lane, 3))
+    history.before_tasks = partial(history.wait, history.ttl_ms + 5_000)
+    history.trigger()
+    history.stop()
+    history.job = replace(history.job, strict=True)
+
+
+def _erased_in_a_lax_batch_at_an_absent_relay(history):
+    """Only one relay has had the message, and it is away for the next two runs."""
+    lane = history.set_up(*[Setting(history.ttl_ms)] * 2, strict=False, heads="latest")
+    history.send(lane, 1)
+    history.catch_up()
+    history.send_late(messages := history.hold_back(lane, 1))
+    erasure = OrderScope.MESSAGE, messages[0].content_id, messages[0], messages
+    history.before_tasks = partial(history.enforce, *erasure)
+    history.trigger()
+    history.world.relays[0].fault = "cut off"
+    for _ in range(2):
+        history.stop()
+        history.send_late(history.hold_back(history.new_lane(), 1), relay=1)
+        history.trigger()
+    history.world.relays[0].fault = ""
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -291,5 +328,7 @@ SCRIPTS = {
         _expired_before_a_coming_start,
         _expired_before_the_start_at_an_absent_relay,
         _lane_of_a_wiped_store,
+        _gone_in_the_last_lax_batch,
+        _erased_in_a_lax_batch_at_an_absent_relay,
     )
 }

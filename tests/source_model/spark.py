@@ -85,6 +85,12 @@ class Query:
         found = stream_status({"sources": [{"endOffset": self.committed}]})
         return found and replace(found, lost=found.lost + self._lost_before)
 
+    @property
+    def away(self):
+        """The relays that the last planning has gone without, as far as an offset says."""
+        found = stream_status({"sources": [{"endOffset": self.logged or self.committed}]})
+        return found.away if found else {}
+
     def begin_again(self):
         """Delete the checkpoint, and return its offset; `status` goes on counting its losses."""
         self._lost_before, offset = self.status.lost, self.committed

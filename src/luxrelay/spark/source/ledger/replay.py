@@ -3,8 +3,8 @@
 The batch's end is in the checkpoint by then and cannot change. So the next batch records them.
 """
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
@@ -51,28 +51,58 @@ def stored_count(start: Position, end: Position, facts: Facts) -> int:
     return sum(span.size for span in beside(spans, lost_spans(spans, facts.reach)))
 
 
-def deleted_since(read: Sequence[Span], planned: Facts, facts: Facts) -> list[Span]:
-    """Return what of the last batch's ranges the relays have deleted since its planning.
+@dataclass(frozen=True, slots=True)
+class UncheckedRows:
+    """Planned messages that no planning has seen at a relay since their tasks got them.
 
-    With ``failOnDataLoss=false`` a task goes on without such messages, and cannot say that it has.
+    With ``failOnDataLoss=false`` a task goes on without deleted messages, and cannot report that.
     """
-    heads = [head for span in read for head in facts.heads.get(span.namespace.hex(), {}).values()]
-    erased = [Span(x.namespace_id, *y) for x in heads for y in x.erased]
-    erased += beside(_partly_erased(read, facts), _partly_erased(read, planned))
-    gone = lost_spans(read, facts.reach)
-    if facts.silent or facts.denying:  # a task fails if it needs such a relay
-        gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
-    # A task needs no relay for what has expired, although one may not have deleted it yet.
-    gone += (
-        x for x in read if x.size > 0 and _expiry_ms(planned, x.namespace.hex()) <= facts.now_ms
-    )
-    return joined([*gone, *overlap(read, () if facts.pass_erasures else erased)])
+
+    spans: Sequence[Span] = ()
+    cut: Sequence[Span] = ()
+    """The packs that were partly erased at their planning."""
+    expiry_ms: Mapping[str, int] = field(default_factory=dict)
+    """By lane, from when its tasks needed no relay for it."""
+    period: tuple[int, int] = (MAX_I64, 0)
+    """In which the messages have arrived."""
+
+    def only(self, spans: Sequence[Span]) -> UncheckedRows:
+        """Return some of them."""
+        if not spans:
+            return UncheckedRows()
+        lanes = {span.namespace.hex() for span in spans}
+        expiry_ms = {lane: time_ms for lane, time_ms in self.expiry_ms.items() if lane in lanes}
+        return UncheckedRows(spans, overlap(self.cut, spans), expiry_ms, self.period)
+
+    def including(self, read: Sequence[Span], planned: Facts) -> UncheckedRows:
+        """Return them with the ranges of a further batch."""
+        times = ((x, _expiry_ms(planned, x)) for x in {span.namespace.hex() for span in read})
+        since_ms = min(each.horizon_ms for each in planned.relays.values())
+        return UncheckedRows(
+            joined([*self.spans, *read]),
+            joined([*self.cut, *_partly_erased(read, planned)]),
+            {lane: time_ms for lane, time_ms in times if time_ms < MAX_I64} | {**self.expiry_ms},
+            (min(self.period[0], since_ms), max(self.period[1], planned.now_ms + SKEW_MS)),
+        )
+
+    def deleted(self, facts: Facts) -> list[Span]:
+        """Return those that the relays have deleted."""
+        read = self.spans
+        heads = [x for span in read for x in facts.heads.get(span.namespace.hex(), {}).values()]
+        erased = [Span(x.namespace_id, *y) for x in heads for y in x.erased]
+        erased += beside(_partly_erased(read, facts), self.cut)
+        gone = lost_spans(read, facts.reach)
+        if facts.silent or facts.denying:  # such a relay may still have the others
+            gone = overlap(gone, (Span(head.namespace_id, 1, deleted_upto(head)) for head in heads))
+        # A task needs no relay for what has expired, although one may not have deleted it yet.
+        gone += (x for x in read if self.expiry_ms.get(x.namespace.hex(), MAX_I64) <= facts.now_ms)
+        return joined([*gone, *overlap(read, () if facts.pass_erasures else erased)])
 
 
 def given_up_ms(planned: Facts, lane: str) -> int:
     """Return from when a task that may lose messages goes on without those of a lane.
 
-    `deleted_since` reports them a little earlier, since the executors' clocks may be ahead.
+    `UncheckedRows.deleted` reports them a little earlier, since the executors' clocks may be ahead.
     """
     return _expiry_ms(planned, lane) + planned.grace_ms // 4
 

@@ -1,8 +1,9 @@
 """`StreamExecution`: the state of a streaming query, from its start until it stops. Pure."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from luxrelay.spark.source.ledger.replay import UncheckedRows
 from luxrelay.spark.source.planning.stream_tasks import JudgedBatch
 from luxrelay.spark.source.relays.survey import Survey
 
@@ -25,6 +26,8 @@ class StreamExecution:
     """The heads at which a run under ``availableNow`` ends."""
     running: Running | None = None
     """The batch that has run since the last planning."""
+    unchecked: UncheckedRows = field(default_factory=UncheckedRows)
+    """Of the batches before this planning, also those of an earlier run."""
     has_planned: bool = False
     """Spark has asked for the end of a batch."""
     has_batch: bool = False

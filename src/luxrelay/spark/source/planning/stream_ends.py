@@ -7,7 +7,7 @@ payload, for ``holePatienceMs``, while the others go on (`batch_end`).
 """
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -27,11 +27,19 @@ from luxrelay.spark.source.ledger.forgetting import (
     missed_until,
     with_lanes_dropped,
 )
-from luxrelay.spark.source.ledger.replay import deleted_since
+from luxrelay.spark.source.ledger.replay import UncheckedRows
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import SourceLedger, Step, with_missed
 from luxrelay.spark.source.losses import missed_text, refuse_loss, warn_of
-from luxrelay.spark.source.offsets import Offsets, described, end_offsets, spans_between
+from luxrelay.spark.source.offsets import (
+    Offsets,
+    Span,
+    described,
+    end_offsets,
+    joined,
+    lost_spans,
+    spans_between,
+)
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.planning.batch_end import BatchEnd
 from luxrelay.spark.source.planning.bounds import require_known
@@ -63,7 +71,6 @@ from luxrelay.spark.source.relays.forks import forks_of
 from luxrelay.spark.source.relays.restarts import View, current, view_of
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.tasks.late_contents import with_contests
-from luxrelay.spark.source.tasks.reading import CHUNK_SEQUENCES
 
 _LOG: Final = logging.getLogger("luxrelay.archive")
 _SLOW_BATCH_S: Final = 1.0
@@ -108,6 +115,10 @@ class Planning(NamedTuple):
     behind: int = 0
     left_out: Collection[str] = ()
     """The relays that it has gone without."""
+    deleted: Sequence[Span] = ()
+    """The unchecked rows that are gone; its end reports them."""
+    unseen: Sequence[Span] = ()
+    """Those that no answering relay has."""
 
 
 class EndPlanner:
@@ -301,13 +312,17 @@ class EndPlanner:
         # No pause while late messages come: the limits may have left some for the next batch.
         if retry and took_s > _QUICK_S and not planner.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
+        unchecked = execution.unchecked
+        if deleted := self._deleted(unchecked, survey, facts):
+            step = step._replace(end=with_missed(step.end, *unchecked.period))
         batch = self._finished(
             start, JudgedBatch(begin, step, facts, survey, finder.copies), execution
         )
         end = batch.step.end if batch else None
         self._count_backlog(end or start, survey, finder.faults)
         behind = self._behind(begin, end or start, facts, execution)
-        planning = Planning(end, survey, batch, target, behind, [*finder.faults, *survey.down])
+        left_out, unseen = [*finder.faults, *survey.down], lost_spans(unchecked.spans, facts.reach)
+        planning = Planning(end, survey, batch, target, behind, left_out, deleted, unseen)
         is_idle = batch is None and not spans_between(start.lasts, target)
         is_idle &= not start.owed or (retry and _heads_will_show(step, proposal.findings))
         retention_ms = facts.now_ms - facts.latest_horizon_ms
@@ -372,8 +387,7 @@ class EndPlanner:
         """Return a batch with its complete offset, checked; None if that is not worth saving."""
         options, view = self._options, self._view
         begin, step, facts, survey, *_ = batch
-        end = self._after_last_batch(step.end, survey, facts, execution)
-        end = self._with_contests(start, end, survey, execution)
+        end = self._with_contests(start, step.end, survey, execution)
         end, now_ms = self._with_unseen_lanes(begin, end, facts, execution)
         has_news = end != start or end.status.disputed != start.status.disputed
         retention_ms = facts.now_ms - facts.latest_horizon_ms
@@ -395,33 +409,18 @@ class EndPlanner:
         end = replace(end, policies=view.policies(start, end, survey))
         return batch._replace(step=step._replace(end=end))
 
-    def _after_last_batch(
-        self, end: Position, survey: Survey, facts: Facts, execution: StreamExecution
-    ) -> Position:
-        """Return an end with a missed period if the last batch's tasks may have lacked rows."""
-        options, ran = self._options, execution.running and execution.running.batch
-        if not ran or options.fail_on_data_loss or options.deliver != "rows":
-            return end
-        # A task gets its first chunk at once, so what that lacks precedes the first row.
-        read = [
-            x._replace(first=x.first + CHUNK_SEQUENCES)
-            if x.namespace.hex() in ran.facts.added
-            else x
-            for x in ran.step.spans(RangeVerdict.READ)
-        ]
-        gone = deleted_since(read, ran.facts, facts)
-        if facts.reader is ReadKind.STREAM:
+    def _deleted(self, unchecked: UncheckedRows, survey: Survey, facts: Facts) -> list[Span]:
+        """Return the rows of earlier batches that their tasks may have lacked."""
+        gone = unchecked.deleted(facts)
+        if unchecked.spans and facts.reader is ReadKind.STREAM:
             # Heads do not show a deleted payload, or an expired message that a token cannot get.
-            firsts = {x.namespace: x._replace(last=x.first) for x in reversed(read) if x.size > 0}
-            found = ArrivalFinder(options, survey.heads).arrivals([*firsts.values()])
+            firsts = {x.namespace: x._replace(last=x.first) for x in reversed(unchecked.spans)}
+            found = ArrivalFinder(self._options, survey.heads).arrivals([*firsts.values()])
             gone += [x.span for x in found if not x.whole and any(x.deleted.values())]
-        if not gone:
-            return end
-        _LOG.warning(
-            "source luxrelay: deleted while their batch ran, or soon after: %s", described(gone)
-        )
-        since_ms = min(each.horizon_ms for each in ran.facts.relays.values())
-        return with_missed(end, since_ms, ran.facts.now_ms + SKEW_MS)
+        if gone := joined(gone):
+            text = "source luxrelay: deleted while their batch ran, or before the next one: %s"
+            _LOG.warning(text, described(gone))
+        return gone
 
     def _with_unseen_lanes(
         self, start: Position, end: Position, facts: Facts, execution: StreamExecution

@@ -33,11 +33,12 @@ from luxrelay.spark.source.losses import held_back
 from luxrelay.spark.source.offsets import (
     Offsets,
     beside,
+    joined,
 )
 from luxrelay.spark.source.options import OUTAGE_MS, SourceOptions
 from luxrelay.spark.source.outage import Outage
 from luxrelay.spark.source.planning.bounds import LATEST
-from luxrelay.spark.source.planning.corrections import Corrections
+from luxrelay.spark.source.planning.corrections import Corrections, UncheckedFile
 from luxrelay.spark.source.planning.evidence import stream_reader
 from luxrelay.spark.source.planning.execution import Running, StreamExecution
 from luxrelay.spark.source.planning.lag import backlog
@@ -54,6 +55,7 @@ from luxrelay.spark.source.tasks.columns import offered_columns
 from luxrelay.spark.source.tasks.partitions import (
     read_partition,
 )
+from luxrelay.spark.source.tasks.reading import CHUNK_SEQUENCES
 from luxrelay.spark.source.tasks.task_reader import TaskReader
 
 
@@ -86,6 +88,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._resting = RestingLanes()
         self._make_planners()
         self._corrections = Corrections(options.relays)
+        self._unchecked = UncheckedFile()
         self._initial: Offsets | None = None
         self._start = self._end = _Proposed({}, Position())  # of the newest planning
         self._planned_from: Position | None = None
@@ -144,6 +147,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start != self._start.offset:
             self._start = _Proposed(dict(start), self._position(start))
             self._rest_lanes()
+        self._execution = replace(self._execution, unchecked=self._unchecked.load(start))
         end, batch = self._with_woken_lanes(limit)
         self._execution = replace(self._execution, has_planned=True)
         saved: Offsets = {}
@@ -176,12 +180,13 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if survey and survey.tell_horizons and not (survey.down or position.status.away):
             # The next planning looks for what has gone from the last batch.
             entries = execution.running.batch.step.entries if execution.running else ()
+            unchecked = self._unchecked.load(self._start.offset)
             position = self._resting.rest(
                 options,
                 position,
                 survey.stated,
                 survey.topics,
-                {each.span.namespace for each in entries},
+                {x.namespace for x in (*(each.span for each in entries), *unchecked.spans)},
                 # Otherwise it would ask whether the token still allows each hidden topic.
                 shows_all_topics=bool(relays_with_token(options)) and not options.scope,
             )
@@ -257,7 +262,12 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start is not self._planned_from:
             self._use_forks(start.forks)
         self._planned_from, self._last = start, self._with_forks(attempt)
-        self._execution = replace(self._execution, running=None)
+        # The deleted rows stay until Spark has logged the end that reports them.
+        unchecked = self._execution.unchecked.only(
+            joined([*self._last.unseen, *self._last.deleted])
+        )
+        self._unchecked.save(self._start.offset, unchecked)
+        self._execution = replace(self._execution, running=None, unchecked=unchecked)
         return self._last
 
     def _with_forks(self, plan: Callable[[], Planning]) -> Planning:
@@ -383,6 +393,8 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         else:
             before = logged if start == LATEST else self._position(start)
         if not self._tasks.has_tasks(before, logged, self._execution.first):
+            if start != end:
+                self._hand_over(start, end, None)
             return []
         if batch is None and self._resting:  # judging it again takes a survey
             self._wake_all()
@@ -390,9 +402,28 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if batch is None:
             again = partial(self._again, before, end, logged, saved or SavedStart())
             batch = self._view.outlast(again)
+        self._hand_over(start, end, batch)
         since = self._execution.running.since if self._execution.running else _monotonic()
         self._execution = replace(self._execution, has_read=True, running=Running(batch, since))
         return self._view.outlast(partial(self._tasks.tasks, before, batch, self._execution.first))
+
+    def _hand_over(self, start: Offsets, end: Offsets, batch: JudgedBatch | None) -> None:
+        """Save the unchecked rows under a batch's end, with those that its tasks may go without."""
+        options, rows = self._options, self._unchecked.load(end, start)
+        if self._last and self._last.end and end == self._end.offset:
+            rows = rows.only(beside(rows.spans, self._last.deleted))
+        if batch:  # if it runs again, the ledger has judged it again
+            rows = rows.only(beside(rows.spans, joined(x.span for x in batch.step.entries)))
+        if batch and options.deliver == "rows" and not options.fail_on_data_loss:
+            # A task gets its first chunk at once, so what that lacks precedes the first row.
+            read = (
+                x._replace(
+                    first=x.first + CHUNK_SEQUENCES * (x.namespace.hex() in batch.facts.added)
+                )
+                for x in batch.step.spans(RangeVerdict.READ)
+            )
+            rows = rows.including([span for span in read if span.size > 0], batch.facts)
+        self._unchecked.save(end, rows)
 
     def _again(
         self, start: Position, offset: Offsets, logged: Position, saved: SavedStart
