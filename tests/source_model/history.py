@@ -177,6 +177,7 @@ class History:
             self.has.add(rng.choice(["stops", "stops", "slow_tasks"]))
         self.has |= {"packs"} if seed % 2 else set()
         self.has |= {"resting"} if seed % 4 > 1 else set()
+        self.has |= {"absent_at_start"} if seed % 11 in {8, 9} else set()
         self.ttl_ms = rng.choice([40_000, 4 * MINUTE_MS, 4 * MINUTE_MS, 10 * MINUTE_MS])
         self.token_file = folder / "token"
         self.token_file.write_text("token")
@@ -301,6 +302,9 @@ class History:
         }
         start["starting_ms"] = start["starting_ms"] and start["starting_ms"] - START_MS
         self.tell(f"options: {self.job.more | {x: y for x, y in start.items() if y}}")
+        if "absent_at_start" in self.has and len(self.job.relays) > 1:
+            time_ms = 8_000 if self.kind == "healthy" else rng.choice([8_000, 2 * self.ttl_ms])
+            self._impair(rng.choice(self.job.relays), "cut off", time_ms)
         steps = {
             self.publish: 6,
             self.trigger: 5,
@@ -634,15 +638,17 @@ class History:
         )
         self.enforce(scope, target, message, covered)
 
-    def enforce(self, scope, target, message, covered):
+    def enforce(self, scope, target, message, covered, *, is_dated=True):
         """Erase a message, its lane or its topic at all relays."""
         until_ms = max(each.header.timestamp for each in covered)
         self.tell(f"the {scope} of {message} is erased")
         for relay in self.world.relays:
             relay.store.eraser.enforce([Order(scope, target, until_ms)])
-            relay.store.eraser.sweep([Order(scope, target, until_ms)])
+            clock_ms = relay.clock_ms if is_dated else lambda: 0
+            relay.store.eraser.sweep([Order(scope, target, until_ms)], clock_ms=clock_ms)
         for each in covered:
-            self.law.records[each].erased = True
+            record = self.law.records[each]
+            record.erased = record.erased or self.world.now_ms
 
     def lie(self, lies=None):
         for relay in (each for each in self.world.relays if each.setting.lying):

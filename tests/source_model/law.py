@@ -7,7 +7,9 @@ micro-batch is not due, and an added relay counts only for what is still within 
 1. Conservation. Once faults end, the committed batches have each due message once, or a reported
    loss covers it: `lost` counts it, it lies in `missed`, or `disputed_losses` names its relay.
 2. Loudness. A strict stream fails before it commits past a loss that no relay contradicts. A relay
-   that lacked a message no longer does so once the stream has seen it arrive there.
+   that lacked a message no longer does so once the stream has seen it arrive there. A contradicted
+   loss only shows, as does one in an unnamed topic that some relay cannot confirm: a liar or a
+   sender that skips a number could otherwise stop the query.
 3. No false alarm. A query fails only for a fault of an honest relay, or for a message that one of
    them had and none has any more; so no liar or sender can stop it. `lost` counts nothing else
    than unread sequences. A healthy history reports nothing, and `missing` returns to 0.
@@ -15,49 +17,49 @@ micro-batch is not due, and an added relay counts only for what is still within 
    above them, or has heads=latest.
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
    own topic's retention and margin.
+5. Doubt. `missed` says that the stream cannot know, so a healthy history may have it only if:
+   - rows of a lax batch were gone before a planning saw them at a relay, since Spark gives a task
+     no way to report; or
+   - a relay was away when the query or topic began, or was added later, and a message from before
+     had lost its payload or was evicted, which no relay dates, or was erased within a minute of
+     that start, which the clocks cannot order.
 
-The exceptions, by what no reader can know; a run counts how often most apply.
+The exceptions; a run counts how often most apply.
 
-Spark gives a task no way to report to the planner:
-
-- With failOnDataLoss=false, what goes while a run's last micro-batch is under way leaves no trace,
-  and rows that go between their task and the next planning may show as `missed`.
-
-A relay dates only the newest message that it has deleted of a lane, and no erasure:
-
-- The count of a lane that has returned is an upper bound, since law 4 drops its last sequence.
-- So is that of a lane whose deleted messages lie on both sides of startingTimestamp.
-- `missed` may be a false alarm for an erasure or a deleted payload from before the start, if a
-  relay was away when the query or topic began, or was added later. It fails nothing.
-- A header that has expired unseen may fail a strict query, even if it never had a payload.
-- A message that a relay evicts and then gets again may lie in a reported loss.
-
-The relays have no record:
+The information is destroyed:
 
 - A wiped store's unseen messages leave no trace.
+- A header that has expired unseen may fail a strict query, even if it never had a payload.
 - Beside a relay that cannot say what it has forgotten, `missed` may be a false alarm, and so may
-  `missing` for a lane that has returned. If that is a basic relay, a loss fails nothing, and may
-  stay `missing`.
+  `missing` for a lane that has returned.
+- The count of a lane that has returned is an upper bound if no listed relay has its pause.
 - An added relay's old message repeats, with a warning, if no other relay remembers its lane.
 
-The offset has too little:
+A relay or a checkpoint is of an older release, or a relay is basic:
 
-- It has no message by which to tell two numberings apart. So a strict query refuses to go on at
-  another cluster alone; with failOnDataLoss=false it warns, and may skip or repeat there.
+- It dates no erasure and no pause, so `missed` and `lost` are as without that record.
+- Beside a basic relay a loss fails nothing, and may stay `missing`. What a lax run's last batch
+  lacks leaves no trace, since offsets without a time cannot name a file.
+
+A relay lies:
+
+- A read fails if the liar is slow or away while the honest relays have nothing to read.
+- It may fail a strict query in a topic of which no honest relay lists a lane, or by withholding
+  a planned message that only it had.
+- It can raise `lost` and `missing`, lower a lane's count to 1, and keep a lane in the offset.
+- A message that only it still has repeats, if it has hidden the lane and lied about its retention.
+
+The offset has too little. Honest users can reach these, and none hides a loss:
+
+- It has one numbering for each lane of its listed relays. So a lax query that moves to another
+  cluster alone, and later returns, repeats rows with a warning. A strict one refuses to move.
+- It does not date the start of an owed range. So `lost` is an upper bound if such a range lies on
+  both sides of startingTimestamp.
+- A message that a relay evicts and then gets again may lie in a reported loss.
 - It has a lane's topic only if that had a shorter retention than others, and only with the longest
   that a relay has stated. So the lanes of a removed relay may stay for the longest retention, as
   may those of a wiped one in an older checkpoint.
 - A lane with missing messages stays until those cannot come, counted from when it passed them.
-
-An honest relay and a liar, or a sender that skips a number, look the same:
-
-- A loss only shows, and fails nothing, if a listed relay of its topic lacked the message, or if the
-  topic is not named and some relay cannot confirm it.
-- A read fails if the liar is slow or away while the honest relays have nothing to read.
-- A liar may fail a strict query in a topic of which no honest relay lists a lane, or by withholding
-  a planned message that only it had.
-- It can raise `lost` and `missing`, lower a lane's count to 1, and keep a lane in the offset.
-- A message that only it still has repeats, if it has hidden the lane and lied about its retention.
 """
 
 import json
@@ -74,6 +76,8 @@ ACKNOWLEDGED_MS = 30_000
 """A relay acknowledges a message only this soon after its date."""
 _SLACK_MS = 60_000
 """By which the clocks may differ."""
+_SKEW_MS = 4_000
+"""By which those of the model's relays do."""
 _MARGIN_MAX_MS = 3_600_000
 
 
@@ -99,8 +103,9 @@ class Record:
     is_unused: bool = False
     """The running query has seen that its sender has begun above it."""
     is_renumbered: bool = False
-    """A run with failOnDataLoss=false has continued its lane at another cluster alone."""
-    erased: bool = False
+    """It was read, and then a lax run has continued its lane at another cluster alone."""
+    erased: int = 0
+    """When."""
     delivered: int = 0
     gone_ms: int = 0
     """When it was first found unread, and at no listed honest relay."""
@@ -108,6 +113,8 @@ class Record:
     """Why that was so, for the story."""
     is_contradicted: bool = False
     """A listed relay that carries its topic never had it, or lacked it when it was `missing`."""
+    was_awaited: bool = False
+    """It was gone while a relay was away, so the query has passed it before it could count it."""
     accepted: bool = False
     """Since then the query has failed for a loss, or has run with failOnDataLoss=false."""
     disputed: bool = False
@@ -137,8 +144,8 @@ class Law:
         self.old_checkpoint, self.last_lie_ms = "", 0
         self._planned_ms, self._dropped_by_tasks = 0, []
         self._unchecked, self._may_miss = [], set()
-        self._gone_before = []
-        """What was erased or had lost its payload when its topic was selected."""
+        self._undated = set()
+        """Why the relays cannot show that a message was gone when its topic was selected."""
         self._owing = set()
         """The lanes for which the stream has asked since it passed them."""
         self._waiting = set()
@@ -183,7 +190,7 @@ class Law:
         if is_new and job != self._first_job:
             self._selected_until = {}
         for record in (x for x in self._dropped_by_tasks if x.due_from):
-            if self._excuses({"the last lax batch beside an older part": self._has_older_part()}):
+            if self._excuses({"the last lax batch beside a basic relay": self._has_no_horizon()}):
                 record.due_from.clear()
         self.job, self._first_job = job, job if is_new else self._first_job
         self._ever_listed.update(job.relays)
@@ -198,9 +205,23 @@ class Law:
                     is_there or is_given or not record.had
                 )
                 has_header = any(x.store.has(message.content_id) for x in job.relays)
-                if not is_there and (record.erased or has_header):
-                    self._gone_before.append(message)
+                if not is_there:
+                    self._undated.update(self._why_undated(message, record, has_header=has_header))
         self._selected_until |= dict.fromkeys(self._selected_until.keys() | job.topics)
+
+    def _why_undated(self, message, record, *, has_header):
+        if not record.erased:
+            age_ms = self._world.now_ms - message.header.timestamp
+            if has_header:
+                yield "a payload deleted before the start"
+            if any(
+                x.setting.quota_bytes and age_ms < x.ttl_ms_of(message.topic) for x in record.had
+            ):
+                yield "an eviction before the start"
+        elif self._has_older_part() or self._has_liar():
+            yield "an erasure that a relay does not date"
+        elif self._world.now_ms - record.erased <= _SLACK_MS + _SKEW_MS:
+            yield "an erasure within a minute of the start"
 
     def will_plan(self):
         unread = (x for x, record in self.records.items() if not record.delivered)
@@ -225,8 +246,8 @@ class Law:
             raise Violation("silent loss", "it goes on without a topic that its only relay denies")
         self._is_in_batch, self._planned_ms = True, self._world.now_ms
         has_new_relay = self._saved_job and not {*self.job.relays} <= {*self._saved_job.relays}
-        if self._gone_before and (self.was_impaired or has_new_relay):
-            self._may_miss.add("an undated deletion")
+        if self.was_impaired or has_new_relay:
+            self._may_miss.update(self._undated)
         if self._saved_job and not self.job.strict:
             self._note_other_cluster()
         self._saved_job = self.job
@@ -234,7 +255,7 @@ class Law:
             self._latest_ms = self._world.now_ms
 
     def _note_other_cluster(self):
-        """Excuse the lanes that a lax run continues in another cluster's numbering."""
+        """Note the rows whose position a lax run replaces with one in another numbering."""
         before, now = ({x.setting.cluster for x in y.relays} for y in (self._saved_job, self.job))
         if not before.isdisjoint(now):
             return
@@ -243,7 +264,7 @@ class Law:
         }
         both = {x.lane.id for x in self.records if x.lane.cluster in now} & read
         for message, record in self.records.items():
-            if message.lane.id in both:
+            if message.lane.id in both and record.delivered:
                 record.is_renumbered = True
 
     def committed(self, job, rows, status):
@@ -279,6 +300,7 @@ class Law:
                 record.is_contradicted |= any(relay.offers(message.topic) for relay in relays)
         for message, record in self.gone():
             record.is_contradicted |= self._is_unconfirmed(message)
+            record.was_awaited |= bool(status.away)
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
         if not self.job.strict:
@@ -601,7 +623,7 @@ class Law:
         unread = []
         for message, record in self.records.items():
             holders = record.due_from.intersection(self.holders(message, self.job))
-            if holders and not (record.delivered or record.gone_ms or record.is_renumbered):
+            if holders and not (record.delivered or record.gone_ms):
                 lane, seq = message.header.namespace_id, message.header.seq
                 if any(seq > relay.store.head(lane).floor for relay in holders):
                     unread.append(message)
@@ -637,6 +659,16 @@ class Law:
         """Return how often a sender has paused for longer than the retention."""
         pauses = (y.sent_ms - x.sent_ms for x, y in pairwise(lane.messages))
         return sum(each > self._ttls_ms(lane.topic)[0] for each in pauses)
+
+    def _unrecorded_returns(self, lane):
+        """Return the same for the pauses of which no listed relay can have a record."""
+        if self._may_not_know() or self._has_older_part():
+            return self._returns(lane)
+        return sum(
+            not (self.records[x].had_header & self.records[y].had_header & {*self.job.relays})
+            for x, y in pairwise(lane.messages)
+            if y.sent_ms - x.sent_ms > self._ttls_ms(lane.topic)[0]
+        )
 
     def check_size(self, offset, status, lanes):
         """Check an offset that was written while all relays answered honestly."""
@@ -712,7 +744,7 @@ class Law:
     def _check_conservation(self, status):
         uncounted, quiet = [], []
         for message, record in self.records.items():
-            is_excused = record.is_renumbered or (record.erased and self.job.passes_erasures)
+            is_excused = record.erased and self.job.passes_erasures
             if record.delivered or not record.due_from or is_excused:
                 continue
             self.seen["losses"] += 1
@@ -747,15 +779,17 @@ class Law:
             seen = [x for x, y in zip(records, read, strict=True) if y or x.concerns_query]
             unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
             exact += unread
-            if self._first_job.starting_ms and unread:
+            is_disputed = any(x.is_contradicted or x.was_awaited for x in records)
+            if self._first_job.starting_ms and unread and is_disputed:
                 earlier = sum(not x.delivered or x.gone_ms > 0 for x in records) - unread
                 older += earlier
                 unread += earlier
-            returned += unread and self._returns(lane) * len(records)
+            returned += unread and self._unrecorded_returns(lane) * len(records)
         bounds = {
             "the count beside a liar": self._has_liar(),
-            "the count of a lane that has returned": self.lost <= exact + returned,
-            "the count of messages before startingTimestamp": self.lost <= exact + returned + older,
+            "the count of a lane whose pause no relay records": self.lost <= exact + returned,
+            "the count of an owed range across startingTimestamp": self.lost
+            <= exact + returned + older,
         }
         if self.lost > exact and not self._excuses(bounds):
             raise Violation("false alarm", f"lost is {self.lost}, of {exact} unread sequences")

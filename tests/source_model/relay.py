@@ -105,6 +105,9 @@ class Relay:
     def now_ms(self):
         return self.world.now_ms + self.setting.skew_ms
 
+    def clock_ms(self):
+        return self.now_ms
+
     @property
     def is_impaired(self):
         return bool(self.fault or self.narrowed or self.narrowed_in_tasks)
@@ -117,7 +120,7 @@ class Relay:
             SyncServerConfig(
                 window_ms=config.unnamed_ttl_ms(), namespace_windows=config.namespace_ttls
             ),
-            clock_ms=lambda: self.now_ms,
+            clock_ms=self.clock_ms,
             directory=self._names,
             resolver=_Resolver(self) if self.setting.cluster else None,
         )

@@ -10,7 +10,7 @@ from luxrelay.bus.erasure.orders import OrderScope
 
 from .history import MINUTE_MS, A, B, History, Job
 from .relay import Relay, Setting
-from .world import Violation, listed
+from .world import Lane, Violation, listed
 
 
 class Script(History):
@@ -79,18 +79,18 @@ def _payloads_gone_before_the_start(history):
     history.send(lane, 2)
 
 
-def _erased_before_the_start(history):
+def _erased_before_the_start(history, *, is_dated=True):
     """The same for an erased message."""
     lane = history.set_up(maxRowsPerTrigger=3)
     history.send(lane, 8)
     message = lane.messages[6]
-    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message])
+    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message], is_dated=is_dated)
     history.wait(120_000)
 
 
 def _erased_before_an_older_checkpoint(history):
-    """An offset of version 1 has not noted that erasure."""
-    _erased_before_the_start(history)
+    """An offset of version 1 has not noted that erasure, nor has a relay of 0.8.0 dated it."""
+    _erased_before_the_start(history, is_dated=False)
     history.trigger()
     history.stop()
     offset = history.query.committed.items()
@@ -307,6 +307,94 @@ def _erased_in_a_lax_batch_at_an_absent_relay(history):
     history.world.relays[0].fault = ""
 
 
+def _erased_at_an_absent_relay(history):
+    """Only a relay that is away at the start has had a message, which was erased before."""
+    lane = history.set_up(*[Setting(10 * history.ttl_ms)] * 2)
+    history.send(lane, 1)
+    history.send_late(messages := history.hold_back(lane, 3), relay=1)
+    history.enforce(OrderScope.MESSAGE, messages[1].content_id, messages[1], messages[1:2])
+    history.wait(120_000)
+    history.world.relays[1].fault = "cut off"
+    history.catch_up()
+    history.world.relays[1].fault = ""
+
+
+def _expired_at_an_absent_relay(history, *, is_erased=False):
+    """Only a relay that is away at the start has a lane, which expires before it is back."""
+    lane = history.set_up(*[Setting(history.ttl_ms)] * 2)
+    history.send_late(messages := history.hold_back(lane, 3), relay=1)
+    history.wait(100_000)
+    history.send(history.new_lane(), 1)
+    history.world.relays[1].fault = "cut off"
+    history.catch_up()
+    history.wait(80_000 if is_erased else history.ttl_ms)
+    if is_erased:
+        history.enforce(OrderScope.MESSAGE, messages[1].content_id, messages[1], messages[1:2])
+    history.world.relays[1].fault = ""
+
+
+def _erased_later_at_an_absent_relay(history):
+    """The same where one of its messages is erased meanwhile."""
+    _expired_at_an_absent_relay(history, is_erased=True)
+
+
+def _erased_in_the_backlog(history):
+    """A relay is away at the start, and a message of the backlog is erased later."""
+    lane = history.set_up(*[Setting(10 * history.ttl_ms)] * 2, maxRowsPerTrigger=3)
+    history.send(lane, 8)
+    history.wait(120_000)
+    history.world.relays[1].fault = "cut off"
+    history.trigger()
+    history.world.relays[1].fault = ""
+    history.wait(120_000)
+    message = lane.messages[6]
+    history.enforce(OrderScope.MESSAGE, message.content_id, message, [message])
+
+
+def _returns_and_expires(history, **setting):
+    """The offset has dropped a lane, which returns twice while the query is stopped."""
+    lane = history.set_up(Setting(history.ttl_ms, **setting))
+    history.send(lane, 8)
+    history.idle()
+    history.stop()
+    for _ in range(2):
+        history.send(lane, 2)
+        history.wait(1_000)
+        history.send(history.new_lane(), 1)
+        history.wait(3 * history.ttl_ms)
+    history.world.relays[0].restart()
+
+
+def _returns_and_is_forgotten(history):
+    """The same where the relay no longer lists the lane."""
+    _returns_and_expires(history, lasting_heads_max=1)
+
+
+def _expired_across_a_coming_start(history):
+    """Messages from both sides of startingTimestamp expire unread."""
+    lane = history.set_up()
+    history.job = replace(history.job, starting_ms=history.world.now_ms + 50_000)
+    history.catch_up()
+    history.stop()
+    for _ in range(2):
+        history.send(lane, 3)
+        history.wait(60_000)
+    history.wait(history.ttl_ms)
+
+
+def _moves_to_another_cluster(history):
+    """A lax run goes on at a cluster at which the sender has numbered older messages."""
+    settings = (Setting(history.ttl_ms, cluster=number) for number in (1, 2))
+    history.set_up(*settings, strict=False)
+    history.lanes = [Lane(A, 1, cluster=number) for number in (2, 1)]
+    for lane in history.lanes:
+        history.send(lane, 4)
+    for relay in history.world.relays:
+        history.stop()
+        history.job = replace(history.job, relays=(relay,))
+        history.catch_up()
+
+
 SCRIPTS = {
     plot.__name__.removeprefix("_"): plot
     for plot in (
@@ -329,6 +417,14 @@ SCRIPTS = {
         _expired_before_the_start_at_an_absent_relay,
         _lane_of_a_wiped_store,
         _gone_in_the_last_lax_batch,
+        _erased_at_an_absent_relay,
+        _expired_at_an_absent_relay,
+        _erased_later_at_an_absent_relay,
+        _erased_in_the_backlog,
+        _returns_and_expires,
+        _returns_and_is_forgotten,
+        _expired_across_a_coming_start,
+        _moves_to_another_cluster,
         _erased_in_a_lax_batch_at_an_absent_relay,
     )
 }

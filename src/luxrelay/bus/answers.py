@@ -17,6 +17,8 @@ from luxrelay.bus.header import NamespaceId
 
 ERASED_RANGES_MAX: Final = 1024
 """Of one lane's head. Lower ones stay erased, but readers learn only that they were deleted."""
+PAUSES_MAX: Final = 16
+"""Of one lane's head; it has the latest."""
 
 
 class SeqRange(NamedTuple):
@@ -74,6 +76,10 @@ class Head:
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """Those of packs of which only some records were erased; the relay serves the others."""
+    erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
+    """On the sync port: the first sequence, last sequence and time of erasures, oldest first."""
+    pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """On the sync port: the last sequence and newest timestamp before each long pause."""
 
     @property
     def newest_ms(self) -> int:

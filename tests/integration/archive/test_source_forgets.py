@@ -478,13 +478,13 @@ def test_a_loss_in_a_named_topic_fails_every_start_until_it_is_accepted(relay, s
     lose(relay, 4, 5)
 
     for _ in range(2):
-        with pytest.raises(ArchiveError, match=r"sequences . to 5") as caught:
+        with pytest.raises(ArchiveError, match=r"sequences 4 to 5") as caught:
             stream.run()
         assert (caught.value.code, A in caught.value.where) == ("archive.data_loss", True)
         relay.reopen()
 
     stream.options["failOnDataLoss"] = "false"
-    assert (stream.run(), stream.status.lost >= 2) == ([], True)
+    assert (stream.run(), stream.status.lost) == ([], 2)
     del stream.options["failOnDataLoss"]
     relay.publish([A], 6)
     assert stream.run() == said("hello", 6)

@@ -20,6 +20,7 @@ from luxrelay.bus.records.packer import Packer
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.spark.source import LuxRelaySource
+from luxrelay.spark.source.ledger.facts import SKEW_MS
 
 ROOM = "/chat/1/room"
 LANE = lane_of(ROOM)
@@ -55,9 +56,9 @@ class Topic:
             target, more = id_of(message), {}
         orders = [Order(OrderScope.MESSAGE, target, self.relay.signed_ms, **more)]
 
-        def erase():
+        def erase(at_ms=0):
             self.relay.store.eraser.enforce(orders)
-            self.relay.store.eraser.sweep(orders)
+            self.relay.store.eraser.sweep(orders, clock_ms=lambda: at_ms)
 
         return erase
 
@@ -203,16 +204,30 @@ def test_an_erasure_in_a_streams_backlog_is_a_loss_only_after_its_start(topic, p
 
 
 @PACKED
-def test_an_offset_of_version_1_passes_an_erasure_that_may_be_older(topic, packed):
+@pytest.mark.parametrize(
+    ("after_ms", "lost", "is_missed"),
+    [(-AGE_MS // 2, 0, False), (0, 0, True), (AGE_MS // 2, 1, False), (None, 0, True)],
+    ids=["before the start", "at the start", "after the start", "undated"],
+)
+def test_an_offset_of_version_1_judges_an_erasure_by_its_date(
+    topic, packed, after_ms, lost, is_missed
+):
     topic.fill(4)
-    topic.send_secret(packed)()
+    erase = topic.send_secret(packed)
     topic.relay.wait(AGE_MS)
     stream = PlannedStream(topic.options | {"maxRowsPerTrigger": "2"})
     step(stream, stream.reader())
-    kept = (x for x in stream.offset if not x.startswith(("before:", "cut:", "start")))
+    start_ms = stream.offset[f"relay:{topic.relay.address}"] + SKEW_MS
+    erase(0 if after_ms is None else start_ms + after_ms)
+    kept = (x for x in stream.offset if not x.startswith("start"))
     stream.offset = {key: stream.offset[key] for key in kept} | {"version": 1}
 
+    if lost:
+        with pytest.raises(ArchiveError, match="1 were erased"):
+            stream.run()
+        stream.options["failOnDataLoss"] = "false"
     assert texts(stream.run()) == "xxab"
+    assert (stream.status.lost, bool(stream.status.missed)) == (lost, is_missed)
 
 
 def test_the_lag_is_the_number_of_unread_records(topic):

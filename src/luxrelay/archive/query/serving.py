@@ -70,6 +70,8 @@ class ArchiveHead:
     evicted_seq: int = 0
     erased: tuple[tuple[int, int], ...] = ()
     partly_erased: tuple[tuple[int, int], ...] = ()
+    erasures: tuple[tuple[int, int, int], ...] = ()
+    pauses: tuple[tuple[int, int], ...] = ()
 
 
 _TIMED_ROWS: Final = 1_000

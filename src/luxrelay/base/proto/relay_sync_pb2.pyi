@@ -521,6 +521,8 @@ class NamespaceHeadResponse(_message.Message):
     EVICTED_SEQ_FIELD_NUMBER: _builtins.int
     ERASED_FIELD_NUMBER: _builtins.int
     PARTLY_ERASED_FIELD_NUMBER: _builtins.int
+    ERASURES_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
     earliest_seq: _builtins.int
     """0 when nothing is held"""
     contiguous_seq: _builtins.int
@@ -565,6 +567,14 @@ class NamespaceHeadResponse(_message.Message):
     def partly_erased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """since 0.8.0: those of them that are packs with an excerpt"""
 
+    @_builtins.property
+    def erasures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Since 0.9.0. First sequence, last sequence and the relay's time of each erasure, oldest first."""
+
+    @_builtins.property
+    def pauses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Since 0.9.0. Last sequence and newest timestamp before each pause of a time to live or longer."""
+
     def __init__(
         self,
         *,
@@ -589,10 +599,12 @@ class NamespaceHeadResponse(_message.Message):
         evicted_seq: _builtins.int = ...,
         erased: _abc.Iterable[_builtins.int] | None = ...,
         partly_erased: _abc.Iterable[_builtins.int] | None = ...,
+        erasures: _abc.Iterable[_builtins.int] | None = ...,
+        pauses: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "watermark", b"watermark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "erased", b"erased", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "partly_erased", b"partly_erased", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_watermark", b"_watermark", "batch", b"batch", "contiguous_seq", b"contiguous_seq", "earliest_seq", b"earliest_seq", "erased", b"erased", "erasures", b"erasures", "evicted_seq", b"evicted_seq", "finalized_seq", b"finalized_seq", "floor_ms", b"floor_ms", "floor_seq", b"floor_seq", "latest_header_hash", b"latest_header_hash", "latest_seq", b"latest_seq", "latest_timestamp", b"latest_timestamp", "messages", b"messages", "namespace_id", b"namespace_id", "network", b"network", "newest_timestamp", b"newest_timestamp", "next_cursor", b"next_cursor", "parent_id", b"parent_id", "partly_erased", b"partly_erased", "pauses", b"pauses", "size_bytes", b"size_bytes", "watermark", b"watermark", "window_start_ms", b"window_start_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__watermark: _TypeAlias = _typing.Literal["watermark"]  # noqa: Y015
     _WhichOneofArgType__watermark: _TypeAlias = _typing.Literal["_watermark", b"_watermark"]  # noqa: Y015
@@ -784,6 +796,7 @@ class ForgottenLane(_message.Message):
     ARRIVED_MS_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
     HORIZON_MS_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.bytes
     namespace_id: _builtins.bytes
     last_seq: _builtins.int
@@ -794,6 +807,10 @@ class ForgottenLane(_message.Message):
     """since 0.7.0: the topic's name; empty if it is not known"""
     horizon_ms: _builtins.int
     """since 0.7.0: the topic's present horizon; 0 = none"""
+    @_builtins.property
+    def pauses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """since 0.9.0: as in its head"""
+
     def __init__(
         self,
         *,
@@ -804,10 +821,11 @@ class ForgottenLane(_message.Message):
         arrived_ms: _builtins.int = ...,
         topic: _builtins.str = ...,
         horizon_ms: _builtins.int = ...,
+        pauses: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "horizon_ms", b"horizon_ms", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "newest_timestamp", b"newest_timestamp", "parent_id", b"parent_id", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived_ms", b"arrived_ms", "horizon_ms", b"horizon_ms", "last_seq", b"last_seq", "namespace_id", b"namespace_id", "newest_timestamp", b"newest_timestamp", "parent_id", b"parent_id", "pauses", b"pauses", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

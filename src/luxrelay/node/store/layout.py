@@ -63,6 +63,10 @@ default               ``layout``                             version, u32
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased
                       ``excerpts/`` ‖ namespace (20)         the same for packs that have an excerpt
+                      ``erasures/`` ‖ namespace (20)         first sequence, last sequence and time
+                                                             (8 each) of the latest erasures
+                      ``pauses/`` ‖ namespace (20)           last sequence and newest timestamp
+                                                             (8 each) before each long pause
                       ``displaced``…                         see `store.displaced.rows`
 slice-indexed         no rows                                exists while the ``topics`` rows are
                                                              complete: `maintenance.topic_index`
@@ -153,6 +157,8 @@ ROUTES_PREFIX: Final = b"routes/"
 BROUGHT_PREFIX: Final = b"brought/"
 ERASED_PREFIX: Final = b"erased/"
 PARTLY_ERASED_PREFIX: Final = b"excerpts/"
+ERASURES_PREFIX: Final = b"erasures/"
+PAUSES_PREFIX: Final = b"pauses/"
 DELETED_PREFIX: Final = b"deleted/"
 
 SLOT_BYTES: Final = c.NAMESPACE_BYTES + 8
@@ -171,6 +177,7 @@ _PAST: Final = Struct(">QQQQQ")
 _CONTENT: Final = Struct(">28sQQ")
 _SHARE: Final = Struct(">QQQQB")
 _SPAN: Final = Struct(">QQ")
+_ERASURE: Final = Struct(">QQQ")
 
 
 class BlobLocation(IntEnum):
@@ -595,14 +602,14 @@ def decode_state(key: bytes, value: bytes, past: bytes | None = None) -> Namespa
 
 
 def checked_dates(value: bytes) -> bytes:
-    """Return a ``dates/`` or ``descents/`` row; raises `StoreError` (``store.corrupt``)."""
+    """Return a ``dates/``, ``descents/`` or ``pauses/`` row; raises `StoreError` if corrupt."""
     if len(value) % ENTRY_BYTES:
         raise _corrupt("a row of dated sequences", value)
     return value
 
 
 def encodes(ranges: Iterable[tuple[int, int]]) -> bytes:
-    """Return the value of an ``erased/`` row."""
+    """Return the value of an ``erased/`` or ``pauses/`` row."""
     return b"".join(_SPAN.pack(*each) for each in ranges)
 
 
@@ -611,6 +618,18 @@ def decode_ranges(value: bytes) -> tuple[tuple[int, int], ...]:
     if len(value) % _SPAN.size:
         raise _corrupt("a row of erased ranges", value)
     return tuple(_SPAN.iter_unpack(value))
+
+
+def encode_erasures(erasures: Iterable[tuple[int, int, int]]) -> bytes:
+    """Return the value of an ``erasures/`` row."""
+    return b"".join(_ERASURE.pack(*each) for each in erasures)
+
+
+def decode_erasures(value: bytes) -> tuple[tuple[int, int, int], ...]:
+    """Return the entries of an ``erasures/`` row; raises `StoreError` (``store.corrupt``)."""
+    if len(value) % _ERASURE.size:
+        raise _corrupt("a row of erasures", value)
+    return tuple(_ERASURE.iter_unpack(value))
 
 
 def encode_share(share: SliceShare) -> bytes:

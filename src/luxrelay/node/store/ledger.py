@@ -17,6 +17,7 @@ from luxrelay.bus.proofs.merkle import MerkleTree
 from luxrelay.errors import StoreError
 from luxrelay.node.store import layout
 from luxrelay.node.store.config import RelayStoreConfig
+from luxrelay.node.store.dates import entries
 from luxrelay.node.store.deletions import Deletions
 from luxrelay.node.store.displaced.index import DisplacedIndex
 from luxrelay.node.store.handoff import Holds
@@ -389,6 +390,12 @@ def read_state(database: Database, namespace: bytes, value: bytes) -> NamespaceS
         state.erased = layout.decode_ranges(erased)
     if partly_erased := database.get(layout.META, layout.PARTLY_ERASED_PREFIX + namespace):
         state.partly_erased = layout.decode_ranges(partly_erased)
+    if (erased or partly_erased) and (
+        erasures := database.get(layout.META, layout.ERASURES_PREFIX + namespace)
+    ):
+        state.erasures = layout.decode_erasures(erasures)
+    if pauses := database.get(layout.META, layout.PAUSES_PREFIX + namespace):
+        state.pauses = tuple(entries(layout.checked_dates(pauses)))
     return state
 
 

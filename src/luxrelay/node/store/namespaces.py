@@ -25,7 +25,7 @@ from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
-from luxrelay.bus.answers import ERASED_RANGES_MAX, Gap, Head
+from luxrelay.bus.answers import ERASED_RANGES_MAX, PAUSES_MAX, Gap, Head
 from luxrelay.bus.seq_ranges import inside, minus, union, within, without
 from luxrelay.errors import StoreArgumentError
 from luxrelay.node.store.dates import entries, first_after, with_date, with_descent
@@ -71,6 +71,10 @@ class NamespaceHead:
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """Those of packs of which only some records were erased."""
+    erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
+    """The first sequence, last sequence and time of the latest erasures, oldest first."""
+    pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """The last sequence and the newest timestamp before each pause of a time to live or longer."""
     dates: bytes = field(default=b"", compare=False)
     """The messages with which the lane may have begun again, as a list of `_dates`."""
     descents: bytes = field(default=b"", compare=False)
@@ -150,6 +154,8 @@ class NamespaceState:
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The packs that have got an excerpt, as far as they are not `erased`."""
+    erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
+    pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     dates: bytes = field(default=b"", compare=False)
     descents: bytes = field(default=b"", compare=False)
     loaded_seq: int = field(default=0, compare=False)
@@ -189,6 +195,17 @@ class NamespaceState:
         self.partly_erased = tuple(union(self.partly_erased, [(seq, seq)])[-ERASED_RANGES_MAX:])
         if inside(self.erased, seq):
             self.erased = tuple(without(self.erased, seq))
+
+    def date_erasures(self, erasures: Iterable[tuple[int, int, int]]) -> None:
+        """Record when ranges were erased, wholly or partly; a reader compares that to its start."""
+        self.erasures = (*self.erasures, *erasures)[-ERASED_RANGES_MAX:]
+
+    def note_pause(self, seq: int, timestamp: int, ttl_ms: int) -> None:
+        """Record how far the lane went before a new message, if readers may have dropped it."""
+        if self.pauses and seq <= self.pauses[-1][0]:  # the sender uses its sequences again
+            self.pauses = tuple(x for x in self.pauses if x[0] < seq or x[1] >= timestamp)
+        if 0 < self.latest < seq and 0 < self.newest_ms <= timestamp - ttl_ms:
+            self.pauses = (*self.pauses, (self.latest, self.newest_ms))[-PAUSES_MAX:]
 
     def mark_restored(self, seq: int) -> None:
         """Record that a pack is whole again, because its orders were dropped."""
@@ -256,6 +273,7 @@ class NamespaceState:
         self.evicted, self.gone = min(self.evicted, self.floor), None
         self.erased = tuple(within(self.erased, 1, self.floor))
         self.partly_erased = tuple(within(self.partly_erased, 1, self.floor))
+        self.erasures = tuple(each for each in self.erasures if each[1] <= self.floor)
         if self.watermark is not None:
             self.watermark = min(self.watermark, self.floor)
         if not self.messages:
@@ -284,6 +302,8 @@ class NamespaceState:
             newest_ms=self.newest_ms,
             erased=self.erased,
             partly_erased=self.partly_erased,
+            erasures=self.erasures,
+            pauses=self.pauses,
             dates=self.dates,
             descents=self.descents,
         )

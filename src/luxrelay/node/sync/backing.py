@@ -195,6 +195,16 @@ class StoreHead(Protocol):
         """Those of packs that have an excerpt."""
         ...
 
+    @property
+    def erasures(self) -> Sequence[tuple[int, int, int]]:
+        """The first sequence, last sequence and time of each erasure."""
+        ...
+
+    @property
+    def pauses(self) -> Sequence[tuple[int, int]]:
+        """The last sequence and the newest timestamp before each long pause."""
+        ...
+
 
 class SyncStore(Protocol):
     """The store methods that RelaySync needs."""

@@ -153,4 +153,8 @@ class RequestedTopics:
             name = kept or self._name_of(lane.parent_id)
             ttl_ms = self._store.config.ttl_ms_of(NamespaceId(lane.parent_id), name)
             horizon_ms = max(0, now_ms - horizon_lag_ms(ttl_ms))
-            yield pb.ForgottenLane(**lane._asdict(), topic=name, horizon_ms=horizon_ms)
+            head = self._store.head(NamespaceId(lane.namespace_id))
+            pauses = [x for each in head.pauses if each[1] < lane.newest_timestamp for x in each]
+            yield pb.ForgottenLane(
+                **lane._asdict(), topic=name, horizon_ms=horizon_ms, pauses=pauses
+            )

@@ -451,6 +451,8 @@ class SyncServicer(RelaySyncServicer):
             evicted_seq=max([head.evicted_seq, *(last for _, last in head.erased)]),
             erased=erased,
             partly_erased=[seq for each in head.partly_erased for seq in each],
+            erasures=[number for each in head.erasures for number in each],
+            pauses=[number for each in head.pauses for number in each],
         )
 
     def _open_store(self, call: ServedCall) -> SyncStore:

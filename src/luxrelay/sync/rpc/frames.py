@@ -16,6 +16,7 @@ from typing import Any, Final
 from luxrelay.base.proto import relay_node_pb2 as node_pb
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import constants as c
+from luxrelay.bus.answers import ERASED_RANGES_MAX, PAUSES_MAX
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.seq_ranges import minus, union
 from luxrelay.sync.heads import PeerHead, SeqRange
@@ -408,7 +409,18 @@ def to_head(frame: pb.NamespaceHeadResponse, asked: bytes) -> PeerHead:
         evicted_seq=frame.evicted_seq,
         erased=tuple(minus(_ranges(frame.erased), partly_erased)) if frame.erased else (),
         partly_erased=partly_erased,
+        erasures=_erasures(frame.erasures) if frame.erasures else (),
+        pauses=decode_pauses(frame.pauses) if frame.pauses else (),
     )
+
+
+def decode_pauses(numbers: Sequence[int]) -> tuple[tuple[int, int], ...]:
+    """Return the pauses of a head or of a forgotten lane."""
+    return tuple(zip(numbers[::2], numbers[1::2], strict=False))[-PAUSES_MAX:]
+
+
+def _erasures(numbers: Sequence[int]) -> tuple[tuple[int, int, int], ...]:
+    return tuple(zip(numbers[::3], numbers[1::3], numbers[2::3], strict=False))[-ERASED_RANGES_MAX:]
 
 
 def _ranges(ends: Sequence[int]) -> tuple[tuple[int, int], ...]:

@@ -202,7 +202,7 @@ class Eraser:
             self.uncut.clear()
         if self._pending:
             self._store.eraser.enforce(self._pending)
-            count = self._store.eraser.sweep(self._pending, self.uncut.add)
+            count = self._store.eraser.sweep(self._pending, self.uncut.add, self.book.clock_ms)
             self._on_swept(self._pending)
             log(logging.INFO, "erased", orders=len(self._pending), messages=count)
             self._ahead = (self._dated_ahead(self._pending) + self._ahead)[:_AHEAD_MAX]

@@ -70,11 +70,14 @@ class StoreEraser:
         yield from search.displaced()
 
     def sweep(
-        self, orders: Iterable[Order], on_uncut: Callable[[ContentId], None] = lambda _: None
+        self,
+        orders: Iterable[Order],
+        on_uncut: Callable[[ContentId], None] = lambda _: None,
+        clock_ms: Callable[[], int] = lambda: 0,
     ) -> int:
         """Durably delete the messages of enforced orders, check that, and return their number.
 
-        ``on_uncut`` gets each pack that keeps a named record.
+        ``on_uncut`` gets each pack that keeps a named record. ``clock_ms`` dates the erasures.
         """
         (ledger, writer), erasures = self._parts(), Erasures(orders)
         with self._gate.passage(), self._require(writer).lock:
@@ -84,8 +87,8 @@ class StoreEraser:
             if not (page := [each for each in found if not each.is_uncut]):
                 continue
             with self._gate.passage():
-                self._require(writer).erase([x.key for x in page if x.rest is None])
-                writer.erase_records([x.key for x in page if x.rest is not None])
+                self._require(writer).erase([x.key for x in page if x.rest is None], clock_ms())
+                writer.erase_records([x.key for x in page if x.rest is not None], clock_ms())
             count += len(page)
         # After the log, from which a table may be reading.
         self._tables.erase(erasures)

@@ -85,6 +85,7 @@ class Append:
         self.changed[name], self._where = (state, part, header), where
         if timestamp < (before_ms := state.latest_timestamp if lane is None else lane[2].timestamp):
             state.note_descent(state.latest, before_ms)
+        state.note_pause(header.seq, timestamp, expires_at - timestamp)
         state.hold(header.seq)
         state.saw(header.seq, timestamp, message.received_at)
         state.messages += 1

@@ -410,6 +410,7 @@ class PendingWrite:
         if message.sidecar is not None:
             self._rows.add_sidecar(chosen, slot + content, message.sidecar)
         self._note_unwritten(row, message.blob, message.sidecar)
+        state.note_pause(header.seq, header.timestamp, expires_at - header.timestamp)
         if header.seq >= state.latest:
             set_head_content(state, rows, header)
         state.hold(header.seq)
@@ -494,6 +495,7 @@ class PendingWrite:
             state.floor_ms = old.floor_ms or state.newest_ms
         state.evicted = max(state.evicted, old.evicted)
         state.mark_erased(old.erased)
+        state.erasures, state.pauses = state.erasures or old.erasures, state.pauses or old.pauses
         state.finalized = max(state.finalized, old.finalized)
         if old.watermark is not None:
             state.watermark = max(old.watermark, state.watermark or 0)
@@ -582,6 +584,8 @@ class PendingWrite:
         self._batch.delete(layout.META, layout.DESCENTS_PREFIX + namespace)
         self._batch.delete(layout.META, layout.ERASED_PREFIX + namespace)
         self._batch.delete(layout.META, layout.PARTLY_ERASED_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.ERASURES_PREFIX + namespace)
+        self._batch.delete(layout.META, layout.PAUSES_PREFIX + namespace)
 
     def commit(self) -> bool:
         """Everything decided is in the database and in the ledger; False when it was nothing.

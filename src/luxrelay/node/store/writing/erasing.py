@@ -40,8 +40,8 @@ class EraseWrite(ReleaseWrite):
         lane, seq = slot
         self._runs.add_erased(topic, DatedErasure(lane, seq, seq, at_ms, at_ms), arrived_ms)
 
-    def erase(self, keys: Sequence[bytes]) -> None:
-        """Delete those of some messages that are still in their slots."""
+    def erase(self, keys: Sequence[bytes], now_ms: int = 0) -> None:
+        """Delete those of some messages that are still in their slots; 0 leaves that undated."""
         self.prefetch(keys)
         emptied: dict[NamespaceId, list[ReleasedRange]] = {}
         for key in keys:
@@ -58,14 +58,14 @@ class EraseWrite(ReleaseWrite):
                 if not rows:
                     emptied.setdefault(lane, []).append(ReleasedRange(seq, seq, timestamp))
         for lane, ranges in emptied.items():
-            self._record_erased(lane, ranges)
+            self._record_erased(lane, ranges, now_ms)
 
-    def erase_records(self, keys: Sequence[bytes]) -> None:
+    def erase_records(self, keys: Sequence[bytes], now_ms: int) -> None:
         """Take the records that orders name out of some packs, and delete the emptied ones."""
         self.prefetch(keys)
-        self.erase([key for key in keys if not self._keep_rest(key)])
+        self.erase([key for key in keys if not self._keep_rest(key, now_ms)], now_ms)
 
-    def _keep_rest(self, key: bytes) -> bool:
+    def _keep_rest(self, key: bytes, now_ms: int) -> bool:
         """Replace a pack with its excerpt; return False if the whole message must go."""
         slot, content = key[: layout.SLOT_BYTES], ContentId(key[layout.SLOT_BYTES :])
         if content not in (rows := self._touched.rows[slot]):
@@ -83,6 +83,7 @@ class EraseWrite(ReleaseWrite):
         self._rows.drop_blob(where, key, held)
         state = self._known(header.namespace_id)
         state.mark_partly_erased(header.seq)
+        state.date_erasures([(header.seq, header.seq, now_ms)])
         self._change(state)
         self._count(state, 0, growth)
         return True
@@ -121,6 +122,7 @@ class EraseWrite(ReleaseWrite):
             state = self._state(header.namespace_id, message.parent)
             if self._touched.rows[slot] or state.holds(seq):
                 continue
+            state.note_pause(seq, header.timestamp, self._config.ttl_ms_of(state.parent))
             if seq > state.latest:
                 state.latest, state.latest_hash = seq, header.header_hash
                 state.latest_timestamp = header.timestamp
@@ -139,7 +141,9 @@ class EraseWrite(ReleaseWrite):
                 self._record_erased(lane, [ReleasedRange(*each, 0) for each in closed])
                 self._runs.add_erased_unseen(state, closed)
 
-    def _record_erased(self, lane: NamespaceId, ranges: Iterable[ReleasedRange]) -> None:
+    def _record_erased(
+        self, lane: NamespaceId, ranges: Iterable[ReleasedRange], now_ms: int = 0
+    ) -> None:
         joined: list[ReleasedRange] = []
         for span in sorted(ranges):
             before = joined.pop() if joined and joined[-1].last + 1 >= span.first else span
@@ -147,4 +151,5 @@ class EraseWrite(ReleaseWrite):
                 ReleasedRange(before.first, span.last, max(before.newest_ms, span.newest_ms))
             )
         self._known(lane).mark_erased(span[:2] for span in joined)
+        self._known(lane).date_erasures((x.first, x.last, now_ms) for x in joined)
         self.record(lane, joined)

@@ -134,6 +134,11 @@ def stage_state(batch: RowBatch, state: NamespaceState, before: NamespaceState |
     if state.partly_erased != (() if before is None else before.partly_erased):
         ranges = layout.encodes(state.partly_erased)
         batch.put(layout.META, layout.PARTLY_ERASED_PREFIX + name, ranges)
+    if state.erasures != (() if before is None else before.erasures):
+        erasures = layout.encode_erasures(state.erasures)
+        batch.put(layout.META, layout.ERASURES_PREFIX + name, erasures)
+    if state.pauses != (() if before is None else before.pauses):
+        batch.put(layout.META, layout.PAUSES_PREFIX + name, layout.encodes(state.pauses))
 
 
 class Rows:

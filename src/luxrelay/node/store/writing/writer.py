@@ -521,18 +521,18 @@ class StoreWriter:
                 pending.record(lane, runs)
                 self._commit(pending)
 
-    def erase(self, keys: Sequence[bytes]) -> None:
+    def erase(self, keys: Sequence[bytes], now_ms: int = 0) -> None:
         """Delete up to PIECE_MAX erased messages; not yet durable."""
         with self.lock:
             pending = self._begin_erase()
-            pending.erase(keys)
+            pending.erase(keys, now_ms)
             self._commit(pending)
 
-    def erase_records(self, keys: Sequence[bytes]) -> None:
+    def erase_records(self, keys: Sequence[bytes], now_ms: int) -> None:
         """Take the erased records out of up to PIECE_MAX packs; not yet durable."""
         with self.lock:
             pending = self._begin_erase()
-            pending.erase_records(keys)
+            pending.erase_records(keys, now_ms)
             self._commit(pending)
 
     def erase_displaced(self, content_ids: Sequence[ContentId]) -> None:

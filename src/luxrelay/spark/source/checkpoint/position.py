@@ -22,7 +22,7 @@ other keys are there only when needed:
     began:<namespace>                   owed sequences up to this one are excused or counted already
     unused:<namespace>                  owed sequences up to this one seem unsent, or long deleted
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
-    before:<namespace>:<first>          last of an unpassed range that was deleted before the start
+    before:<namespace>:<first>          last of an unpassed range whose deletion is no loss
     cut:<namespace>:<seq>               records of an unpassed pack that were erased by then
     passed:<namespace>                  no owed or gone message of the lane is dated later
     relay:<address>                     what only this relay has deleted counts from this date
@@ -133,7 +133,8 @@ class Position:
     """Up to where some relays say that they have deleted a lane, above its last signed message.
     Such a claim moves no lane; what the lane has not passed when it is dropped counts as lost."""
     before: tuple[Span, ...] = ()
-    """What was deleted above a lane's last sequence when its query, topic or relay was added."""
+    """What was deleted above a lane's last sequence when its query, topic or relay was added, or
+    what a claim in `gone` has of the time before the horizon."""
     cut: Mapping[tuple[bytes, int], int] = field(default_factory=dict)
     """By lane and sequence, how many records such a pack had lost by then."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from luxrelay.errors import ArchiveError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
-from luxrelay.spark.source.ledger.rules import COUNTED, EXPECTED
+from luxrelay.spark.source.ledger.rules import EXPECTED
 from luxrelay.spark.source.ledger.steps import Step
 from luxrelay.spark.source.offsets import Span, beside, described, joined, spans_between
 
@@ -54,7 +54,9 @@ def _faults(start: Position, step: Step) -> Iterator[str]:
     yield from (f"{what} {described(spans)}" for what, spans in wrong.items() if spans)
     if sum(each.span.size for each in step.entries) != sum(span.size for span in entered):
         yield "a sequence has two entries"
-    count = sum(x.span.size for x in (*step.entries, *step.claims) if x.verdict in COUNTED)
+    count = sum(each.lost for each in (*step.entries, *step.claims))
+    if not end.missed and any(0 < each.lost < each.span.size for each in step.entries):
+        yield "it counts a part of a loss, and has no missed period"
     count += sum(each.lost for each in step.records)
     if end.lost != min(start.lost + count, MAX_I64):
         yield f"lost goes from {start.lost} to {end.lost}, but {count} sequences were lost"

@@ -10,7 +10,14 @@ from luxrelay.bus.answers import Head
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
-from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
+from luxrelay.spark.source.ledger.erasures import by_erasure_date
+from luxrelay.spark.source.ledger.facts import (
+    SKEW_MS,
+    Facts,
+    PageFindings,
+    ReadKind,
+    time_to_live_ms,
+)
 from luxrelay.spark.source.ledger.rules import RangeCase, RangeVerdict
 from luxrelay.spark.source.offsets import Span, deleted_upto, head_seq, joined
 
@@ -68,6 +75,9 @@ class Cases:
             yield from (first - 1, last)
         for head in heads:
             yield from (deleted_upto(head), head_seq(head))
+            yield from (seq for seq, _ in head.pauses if seq < deleted_upto(head))
+            for first, last, _ in head.erasures if "deletions" in self._start.unknown else ():
+                yield from (first - 1, last)
         yield from (self._start.began.get(lane, 0), facts.repeats.get(lane, 0))
         if reach := facts.reach.get(lane):
             yield from (reach.earliest - 1, reach.last)
@@ -141,7 +151,11 @@ class Cases:
                 for head in deleted.values()
             )
         else:
-            is_before_start = lane not in start.lasts and deleted_ms <= since_ms
+            # A relay does not date an eviction, so one that was absent may have made it before.
+            absent = self._absent(deleted, since_ms)
+            is_evicted = all(x in absent and y.evicted_seq >= last for x, y in deleted.items())
+            is_old = deleted_ms <= since_ms + self._grace_ms * is_evicted
+            is_before_start = lane not in start.lasts and is_old
         # Beside a relay that may yet get them, the dates of a known lane's messages prove nothing.
         if start.from_ms and deleted and not (case.may_come and start.lasts.get(lane)):
             is_before_start |= all(_deleted_ms([x], last) < start.from_ms for x in deleted.values())
@@ -159,12 +173,48 @@ class Cases:
             case, is_accepted = case._replace(is_attested=False), False
         is_unnoted = "deletions" in start.unknown or facts.reader is ReadKind.ARCHIVE
         may_be_old = (is_erased and is_unnoted) or case.is_bare
+        is_undated = may_be_old and not case.was and dated_ms <= since_ms
+        if is_undated and is_gone and facts.reader is not ReadKind.ARCHIVE:
+            verdict = by_erasure_date(deleted.values(), first, since_ms, facts)
+            is_before_start |= verdict is RangeVerdict.BEFORE_START
+            is_undated = verdict is RangeVerdict.MISSED
         return case._replace(
             is_settled=is_repeat or deleted_ms <= self._settled_ms(lane, case),
             is_before_start=is_before_start,
             is_erased=is_accepted,
-            is_undated=may_be_old and not case.was and dated_ms <= since_ms,
+            is_undated=is_undated,
+            is_unseen=is_before_start and self._is_unseen(case.span, deleted, since_ms),
+            may_precede=not case.was and self._earliest_ms(lane) < start.from_ms,
         )
+
+    def _absent(self, relays: Iterable[str], since_ms: int) -> set[str]:
+        """Return those of some relays that answer for the first time since the start."""
+        away = self._start.status.away if "deletions" in self._start.unknown else {}
+        return {x for x in relays if away.get(x, MAX_I64) <= since_ms + 2 * self._grace_ms}
+
+    def _is_unseen(self, span: Span, deleted: Mapping[str, Head], since_ms: int) -> bool:
+        """Return whether a relay that is away since the start may still have had a range then."""
+        facts, start_ms = self._facts, since_ms + self._grace_ms
+        absent = self._absent(deleted, since_ms)
+        for relay in absent:
+            head = deleted[relay]
+            date_ms = _deleted_ms([head], span.last)
+            ttl_ms = time_to_live_ms(facts.relays[relay].lag_ms(head.parent_id))
+            if date_ms + ttl_ms <= start_ms or date_ms < self._start.from_ms:
+                continue
+            if inside(head.erased, span.first):
+                verdict = by_erasure_date([head], span.first, since_ms, facts)
+                if verdict is RangeVerdict.BEFORE_START:
+                    continue
+            # The other relays had deleted it by the start, or the position would have its lane.
+            if head.evicted_seq < span.last or deleted.keys() <= absent:
+                return True
+        return False
+
+    def _earliest_ms(self, lane: str) -> int:
+        """Return a date that the messages above a lane's position do not precede."""
+        start = self._start
+        return max(start.dates.get(lane, 0), start.horizon_of(self._facts.topics.get(lane, lane)))
 
     def _state(self, lane: str, seq: int) -> RangeVerdict | None:
         if not inside(self._owed.get(lane, ()), seq):
@@ -216,16 +266,18 @@ class Cases:
 def _deleted_ms(heads: Iterable[Head], last: int) -> int:
     """Return a date that no message exceeds of a deleted range that ends at ``last``.
 
-    Each relay dates only the newest message that it has deleted. If that is the range's last one,
-    the date is exact, and the newest such date counts, so that no relay can hide a loss. Any other
-    date is only an upper bound.
+    A relay dates the newest message that it has deleted, and the last before each long pause. If
+    that is the range's last one, the date is exact, and the newest such date counts, so that no
+    relay can hide a loss. Any other date is only an upper bound.
     """
     exact, bounds = list[int](), [MAX_I64]
     for head in heads:
-        if head.floor_ms and head.floor_seq >= last:
-            (exact if head.floor_seq == last else bounds).append(head.floor_ms)
-        elif head.newest_ms:
-            (exact if head_seq(head) == last else bounds).append(head.newest_ms)
+        dates = *head.pauses, (head.floor_seq, head.floor_ms)
+        seq, date_ms = next(
+            (x for x in dates if x[0] >= last and x[1]), (head_seq(head), head.newest_ms)
+        )
+        if date_ms:
+            (exact if seq == last else bounds).append(date_ms)
     return max(exact, default=min(bounds))
 
 

@@ -1,15 +1,16 @@
 """What the relays have erased, and which of it a read has to account for. Pure.
 
-Relays say what they have erased, but not when. So the step that adds a lane notes in the position
-what is erased of it already. Any other erasure of an unread message or record is a loss.
+The step that adds a lane notes in the position what is erased of it already. Any other erasure of
+an unread message or record is a loss. If a relay was away then, or is added later, those notes may
+lack some, and the relays' dates of the erasure decide (`by_erasure_date`).
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from luxrelay.bus.answers import Head
-from luxrelay.bus.seq_ranges import minus, union
+from luxrelay.bus.seq_ranges import inside, minus, union
 from luxrelay.spark.source.checkpoint.position import Position, ahead_of
 from luxrelay.spark.source.ledger.facts import CutPack, Facts, PageFindings, ReadKind
 from luxrelay.spark.source.ledger.rules import RangeVerdict
@@ -47,12 +48,33 @@ def judged_records(
         lane = pack.lane.hex()
         count = pack.erased - start.cut.get((pack.lane, pack.seq), 0)
         may_be_old = "deletions" in start.unknown and pack.signed_ms <= since_ms(start, facts, lane)
-        if lane in facts.added or count <= 0 or may_be_old:
-            yield RecordsEntry(pack, RangeVerdict.BEFORE_START)
-        elif facts.pass_erasures:
-            yield RecordsEntry(pack, RangeVerdict.ERASED)
-        else:
-            yield RecordsEntry(pack, RangeVerdict.LOST, count)
+        verdict = RangeVerdict.LOST
+        if lane in facts.added or count <= 0:
+            verdict = RangeVerdict.BEFORE_START
+        elif may_be_old:
+            heads = (
+                x for x in facts.heads.get(lane, {}).values() if inside(x.partly_erased, pack.seq)
+            )
+            verdict = by_erasure_date(heads, pack.seq, since_ms(start, facts, lane), facts)
+        if facts.pass_erasures and verdict is not RangeVerdict.BEFORE_START:
+            verdict = RangeVerdict.ERASED
+        yield RecordsEntry(pack, verdict, count if verdict is RangeVerdict.LOST else 0)
+
+
+def by_erasure_date(heads: Iterable[Head], seq: int, since_ms: int, facts: Facts) -> RangeVerdict:
+    """Return whether an erasure is before the start or a loss; `MISSED` unless all heads agree.
+
+    ``since_ms`` lies one `Facts.grace_ms` before the start. Clocks may differ by that much.
+    """
+    dates = [
+        next((time_ms for first, last, time_ms in reversed(x.erasures) if first <= seq <= last), 0)
+        for x in heads
+    ]
+    if not (dates and all(dates)):
+        return RangeVerdict.MISSED
+    if max(dates) <= since_ms:
+        return RangeVerdict.BEFORE_START
+    return RangeVerdict.LOST if min(dates) > since_ms + 2 * facts.grace_ms else RangeVerdict.MISSED
 
 
 def since_ms(position: Position, facts: Facts, lane: str) -> int:

@@ -137,11 +137,13 @@ def with_lanes_dropped(
         newest_ms = max(facts.dates.values(), default=0)
         horizon_ms = max([end.horizon_ms, *(end.dates.get(name, newest_ms) for name in oldest)])
         end, over = replace(end, horizon_ms=horizon_ms), over.union(oldest)
-    lost = spans_between(end.lasts, {lane: end.gone[lane] for lane in over & end.gone.keys()})
+    gone = spans_between(end.lasts, {lane: end.gone[lane] for lane in over & end.gone.keys()})
+    lost = beside(gone, end.before)
     claims = [
         each for each in step.claims if each.span.namespace.hex() not in over or not each.case
     ]
     claims += (RangeEntry(span, RangeVerdict.GIVEN_UP) for span in lost)
+    claims += (RangeEntry(span, RangeVerdict.SETTLED) for span in beside(gone, lost))
     end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
     return step._replace(end=end.without(over) if over else end, claims=claims)
 

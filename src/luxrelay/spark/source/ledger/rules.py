@@ -98,6 +98,10 @@ class RangeCase(NamedTuple):
     """A relay has erased it, and the options accept that."""
     is_undated: bool = False
     """It is from before the start, and was erased or has lost its payload at an unknown time."""
+    is_unseen: bool = False
+    """It is older than the start, and a relay that was away then may have deleted it only since."""
+    may_precede: bool = False
+    """Some of its messages may have been signed before ``startingTimestamp``."""
     is_overdue: bool = False
     """It is too old for any relay to acknowledge it now."""
     is_attested: bool = True
@@ -112,6 +116,13 @@ class RangeEntry(NamedTuple):
     is_kept: bool = False
     """The position owes it, and so reads it if it comes."""
     case: RangeCase | None = None
+
+    @property
+    def lost(self) -> int:
+        """How many of its messages are lost for certain."""
+        if self.verdict not in COUNTED:
+            return 0
+        return 1 if self.case and self.case.may_precede else self.span.size
 
 
 def _has_no_later_chance(case: RangeCase) -> bool:

@@ -20,7 +20,12 @@ from typing import NamedTuple
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import OWED_MAX, Position, Restart
 from luxrelay.spark.source.ledger.cases import Cases
-from luxrelay.spark.source.ledger.erasures import RecordsEntry, judged_records, with_old_deletions
+from luxrelay.spark.source.ledger.erasures import (
+    RecordsEntry,
+    judged_records,
+    since_ms,
+    with_old_deletions,
+)
 from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
 from luxrelay.spark.source.ledger.rules import (
     COUNTED,
@@ -85,9 +90,10 @@ class SourceLedger:
         for span in self._unserved_starts():
             lane = span.namespace.hex()
             for case in cases.of(span):
-                if not self._may_skip(lane, judge(case)):
+                if self._may_skip(lane, entry := judge(case)):
+                    found[lane] = case.span.last
+                elif entry.verdict not in PAST or entry.is_kept:  # a loss may follow a lane's past
                     break
-                found[lane] = case.span.last
         return found
 
     def _unserved_starts(self) -> Iterator[Span]:
@@ -149,16 +155,22 @@ class SourceLedger:
         end = _with_owed(replace(start, lasts=lasts), entries, judged, cases)
         # A sender that has restarted its sequence will never fill the holes of the earlier one.
         void = beside(self._saved.owed, [*start.owed, *self._saved.accounted()])
-        void += spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
+        claimed = spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
+        void += beside(claimed, self._saved.before)
         claims = [RangeEntry(span, RangeVerdict.GIVEN_UP) for span in void]
         if not self._is_end_given:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
             end = self._with_before(end, lasts, findings)
+            end = self._with_unseen_deletions(end, cases)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
-        count = sum(each.span.size for each in (*entries, *claims) if each.verdict in COUNTED)
+        count = sum(each.lost for each in (*entries, *claims))
         records = [*judged_records(start, facts, findings.cut, read)]
         count += sum(each.lost for each in records)
+        for lane in {x.span.namespace.hex() for x in entries if 0 < x.lost < x.span.size}:
+            end = with_missed(end, start.from_ms, cases.date_ms(lane) + SKEW_MS)
+        for pack in (each.pack for each in records if each.verdict is RangeVerdict.MISSED):
+            end = with_missed(end, pack.signed_ms - SKEW_MS, pack.signed_ms + SKEW_MS)
         for lane in {x.span.namespace.hex() for x in entries if x.verdict is RangeVerdict.MISSED}:
             # The missed period begins one retention before the lane's date, because relays accept a
             # message for that long after it was signed.
@@ -179,19 +191,35 @@ class SourceLedger:
                 last := max(lasts.get(lane, 0), self._proven(lane))
             ):
                 for case in cases.of(Span(bytes.fromhex(lane), last + 1, top)):
-                    if judge(case).verdict not in {*PAST, RangeVerdict.ERASED}:
+                    if (verdict := judge(case).verdict) in PAST:
+                        yield RangeEntry(case.span, RangeVerdict.SETTLED, case=case)
+                    elif verdict is not RangeVerdict.ERASED:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
     def _with_before(self, end: Position, lasts: Offsets, findings: PageFindings) -> Position:
         """Return an end with what relays have deleted of the lanes that are added."""
-        facts, found = self._facts, [*self.start.before]
+        facts, found = self._facts, [*end.before]
         for lane in facts.added & facts.heads.keys():
             top = max(map(deleted_upto, facts.heads[lane].values()))
             found.append(Span(bytes.fromhex(lane), self._proven(lane) + 1, top))
         # A lane with stored messages enters the position even if this batch has no room for it.
         waiting = {x: 0 for x in facts.added if x in facts.reach and facts.reach[x].held}
         end = replace(end, before=tuple(found))
+        waiting |= dict.fromkeys(end.gone, 0)
         return with_old_deletions(self._saved, end, facts, findings, {**waiting, **lasts})
+
+    def _with_unseen_deletions(self, end: Position, cases: Cases) -> Position:
+        """Return an end with a missed period for what relays have deleted before they answered."""
+        start, facts = self.start, self._facts
+        if "deletions" not in start.unknown or start.status.away.keys().isdisjoint(facts.relays):
+            return end
+        for lane in facts.heads.keys() - start.lasts.keys() - facts.added:
+            top = max(map(head_seq, facts.heads[lane].values()))
+            if any(case.is_unseen for case in cases.of(Span(bytes.fromhex(lane), 1, top))):
+                until_ms = since_ms(start, facts, lane) + SKEW_MS
+                lag_ms = facts.lag_ms(facts.topics[lane])
+                end = with_missed(end, max(0, until_ms - SKEW_MS - lag_ms), until_ms)
+        return end
 
     def _stands(self, lane: str) -> bool:
         """Return whether to keep a claimed deletion that no relay reports any more.
@@ -203,7 +231,7 @@ class SourceLedger:
         others = (y for x, y in facts.relays.items() if x not in facts.heads.get(lane, ()))
         return bool(facts.silent) or any(x.blind_ms > max(0, date_ms - SKEW_MS) for x in others)
 
-    def _with_claims(self, end: Position, claims: Iterable[RangeEntry], cases: Cases) -> Position:
+    def _with_claims(self, end: Position, claims: Sequence[RangeEntry], cases: Cases) -> Position:
         """Return a position that remembers the claims, since their relays may forget the lanes."""
         gone = {
             x.span.namespace.hex(): x.span.last for x in claims if x.verdict is RangeVerdict.CLAIMED
@@ -221,7 +249,12 @@ class SourceLedger:
         owing = {span.namespace.hex() for span in end.owed}
         passed = {x: y for x, y in end.passed.items() if x in owing} | passed
         end = end.without({x for x in withdrawn if not (end.lasts[x] or self._proven(x))})
-        return replace(end, lasts={**dict.fromkeys(gone, 0), **end.lasts}, gone=gone, passed=passed)
+        # A claim covers its whole lane, so the position must say which parts are not to be counted.
+        stated = [x for x in claims if x.case and x.case.deleted and x.span.namespace.hex() in gone]
+        before = beside(end.before, joined(x.span for x in stated))
+        before += (x.span for x in stated if x.verdict is RangeVerdict.SETTLED)
+        lasts = {**dict.fromkeys(gone, 0), **end.lasts}
+        return replace(end, lasts=lasts, gone=gone, passed=passed, before=tuple(joined(before)))
 
     def _stated_ms(self, lane: str) -> int:
         """Return the newest date that a relay states for a lane, as far as it is possible."""

@@ -29,9 +29,11 @@ from luxrelay.spark.source.planning.selection import added_relays
 from luxrelay.spark.source.relays.arrivals import ArrivalFinder, Arrivals
 from luxrelay.spark.source.relays.asking import ask_each
 from luxrelay.spark.source.relays.headers import firsts_since, head_of
+from luxrelay.spark.source.relays.overdue import emptied
 from luxrelay.spark.source.relays.remains import cut_packs, stripped_starts
 from luxrelay.spark.source.relays.restarts import is_current
 from luxrelay.spark.source.relays.survey import Survey, Surveyor
+from luxrelay.spark.source.relays.token_topics import relays_with_token
 from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.rpc.client import RelaySyncClient
 
@@ -50,6 +52,7 @@ def facts_of(
     options, names = surveyor.options, dict[bytes, str]()
     seen_ms = {x: min(known_ms, start.status.away.get(x, MAX_I64)) for x in options.relays}
     heads, relays = dict[str, dict[str, PeerHead]](), dict[str, RelayFacts]()
+    with_token = relays_with_token(options)
     for relay, believed in survey.heads.items():
         horizon = surveyor.horizons.get(relay)
         forgotten = [
@@ -63,6 +66,12 @@ def facts_of(
         # Prefer the believed head, which is corrected for restarts. In a doubted lane keep the
         # stated head, because the believed one lacks the sequences without a signature.
         own |= {x.namespace_id: x for x in believed if x.namespace_id.hex() not in survey.doubted}
+        # A token is not served expired messages, so their lane is doubted until they are deleted.
+        # By then the position would be complete beyond them, and not ask for the forgotten lane.
+        doubted = (x for x in own.values() if x.namespace_id.hex() in survey.doubted)
+        expired = (x for x in doubted if x.earliest_seq and 0 < x.newest_ms < x.window_start_ms)
+        if survey.doubted and relay in with_token:
+            own |= {x.namespace_id: emptied(x) for x in expired}
         for head in filter(head_seq, own.values()):
             lane = head.namespace_id.hex()
             # Pass on every head of a lane that has had no row, also an outdated one: the ledger

@@ -17,6 +17,7 @@ from pyspark.sql.streaming.datasource import ReadLimit, ReadMaxRows
 from luxrelay.errors import SyncUnreachableError
 from luxrelay.spark.jvm_errors import carried
 from luxrelay.spark.rows.schema import MAX_I64
+from luxrelay.spark.source.aliases import alias_of, forked_lanes
 from luxrelay.spark.source.checkpoint.position import Position, ahead_of
 from luxrelay.spark.source.ledger.balance import check_balance
 from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, PageFindings, ReadKind
@@ -34,6 +35,7 @@ from luxrelay.spark.source.losses import missed_text, refuse_loss, warn_of
 from luxrelay.spark.source.offsets import (
     Offsets,
     Span,
+    beside,
     described,
     end_offsets,
     joined,
@@ -53,6 +55,7 @@ from luxrelay.spark.source.planning.lag import LagCounter
 from luxrelay.spark.source.planning.selection import (
     has_other_relays,
     refuse_other_source,
+    renumbered,
     warning_of_changes,
     warning_of_repeats,
     with_selection,
@@ -264,14 +267,8 @@ class EndPlanner:
         keeps_owed: bool,
     ) -> Planning:
         options, view, began = self._options, self._view, self._view.monotonic()
-        begin, survey = self._continued(start, view.survey() if execution.fixed else listed)
-        begin, survey, facts = view.facts(
-            start, begin, survey, self._known_ms(start), execution.first
-        )
-        if execution.first is None and options.deliver == "rows":
-            is_moved = has_other_relays(options, start)
-            is_renumbered = is_moved and view.forks.is_other_numbering(start, survey)
-            refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
+        survey = view.survey() if execution.fixed else listed
+        begin, survey, facts = self._start_of(start, survey, execution)
         ledger = SourceLedger(start, begin, facts)
         begin, target = ledger.start, end_offsets(survey.reach, ledger.start.lasts)
         # What came later, or is only at a relay that is down, waits for a later run.
@@ -312,7 +309,7 @@ class EndPlanner:
         # No pause while late messages come: the limits may have left some for the next batch.
         if retry and took_s > _QUICK_S and not planner.has_late:
             self._retry_at = began + min(REST_TIMES * took_s, _RETRY_MAX_S)
-        unchecked = execution.unchecked
+        unchecked = self._unchecked(start, facts, execution)
         if deleted := self._deleted(unchecked, survey, facts):
             step = step._replace(end=with_missed(step.end, *unchecked.period))
         batch = self._finished(
@@ -332,6 +329,23 @@ class EndPlanner:
         self._idle = idle if is_idle and survey.down == listed.down else None
         self._available = target
         return planning
+
+    def _start_of(
+        self, start: Position, survey: Survey, execution: StreamExecution
+    ) -> tuple[Position, Survey, Facts]:
+        """Return `StreamView.facts` for the next batch; refuse another source's checkpoint."""
+        options, view = self._options, self._view
+        is_resumed = execution.first is None and options.deliver == "rows"
+        is_moved = is_resumed and has_other_relays(options, start)
+        is_renumbered = is_moved and view.forks.is_other_numbering(start, survey)
+        begin = renumbered(start, survey.reach) if is_renumbered else start
+        begin, survey = self._continued(begin, survey)
+        begin, survey, facts = view.facts(
+            start, begin, survey, self._known_ms(start), execution.first
+        )
+        if is_resumed:
+            refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
+        return begin, survey, facts
 
     def _continued(self, start: Position, survey: Survey) -> View:
         """Return where each lane continues, and the heads that apply to it."""
@@ -408,6 +422,17 @@ class EndPlanner:
         end = self._with_lanes(step.end, survey)
         end = replace(end, policies=view.policies(start, end, survey))
         return batch._replace(step=step._replace(end=end))
+
+    def _unchecked(
+        self, start: Position, facts: Facts, execution: StreamExecution
+    ) -> UncheckedRows:
+        """Return the unchecked rows, without those that are stored in a newly found numbering."""
+        rows, moved = execution.unchecked, list[Span]()
+        for key, lane, _, number in forked_lanes(self._options.forks):
+            reach = facts.reach.get(alias_of(lane, number).hex())
+            if key not in start.forks and reach and reach.held:
+                moved.append(Span(lane, reach.earliest, reach.last))
+        return rows.only(beside(rows.spans, joined(moved))) if moved else rows
 
     def _deleted(self, unchecked: UncheckedRows, survey: Survey, facts: Facts) -> list[Span]:
         """Return the rows of earlier batches that their tasks may have lacked."""

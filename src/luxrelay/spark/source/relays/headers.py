@@ -14,6 +14,7 @@ from luxrelay.sync.heads import PeerHead
 from luxrelay.sync.messages import LaneRange, PageFlow, SyncPage, WireMessage
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import LANES_MAX
+from luxrelay.sync.rpc.frames import decode_pauses
 
 HEADERS_ONLY: Final = PageFlow(silence_s=10.0, blob_bytes=1)
 MARKS: Final = PageFlow(silence_s=10.0, blob_marks=True)
@@ -124,4 +125,5 @@ def head_of(lane: ForgottenLane) -> PeerHead:
         contiguous_seq=lane.last_seq,
         latest_seq=lane.last_seq,
         latest_timestamp=lane.newest_timestamp,
+        pauses=decode_pauses(lane.pauses),
     )

@@ -58,14 +58,15 @@ class OverdueLanes:
         self._is_served = {x: self._is_served.get(x, x[0].hex() in served) for x in overdue}
         self._oldest_ms = oldest_ms
         hidden = {lane for (lane, _), is_served in self._is_served.items() if not is_served}
-        return [_emptied(head) if head.namespace_id in hidden else head for head in heads]
+        return [emptied(head) if head.namespace_id in hidden else head for head in heads]
 
 
 def _has_passed(horizon: HorizonFields | None, topic: bytes, date_ms: int) -> bool:
     return horizon is not None and 0 < date_ms <= horizon.topics.get(topic, horizon.horizon_ms)
 
 
-def _emptied(head: PeerHead) -> PeerHead:
+def emptied(head: PeerHead) -> PeerHead:
+    """Return a head as the deletion of all its messages will leave it."""
     last = head.latest_seq
     return replace(
         head, earliest_seq=0, contiguous_seq=last, floor_seq=last, floor_ms=head.newest_ms
