@@ -17,6 +17,7 @@ from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
+from luxrelay.bus.answers import Head
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import OWED_MAX, Position, Restart
 from luxrelay.spark.source.ledger.cases import Cases
@@ -162,7 +163,7 @@ class SourceLedger:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
             end = self._with_before(end, lasts, findings)
-            end = self._with_unseen_deletions(end, cases)
+            end = _with_disputed_restarts(start, self._with_unseen_deletions(end, cases), facts)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.lost for each in (*entries, *claims))
         records = [*judged_records(start, facts, findings.cut, read)]
@@ -327,16 +328,36 @@ def _with_deleted_restarts(start: Position, facts: Facts) -> Position:
     No signed message can show such a restart. It counts if no other relay knows the lane.
     """
     found = {}
+    for lane, heads in _deleted_restarts(start, facts):
+        others = facts.relays.keys() - heads.keys()
+        knowing = (x for x in others if facts.relays[x].blind_ms <= facts.seen_ms.get(x, 0))
+        if not any(facts.relays[relay].carries(heads.values()) for relay in knowing):
+            found[lane] = Restart(0, start.lasts[lane], start.dates[lane])
+    return start.restarted(found)
+
+
+def _with_disputed_restarts(start: Position, end: Position, facts: Facts) -> Position:
+    """Return an end with a missed period for the deleted restarts that another relay never had."""
+    for lane, heads in (
+        _deleted_restarts(start, facts) if facts.reader is not ReadKind.ARCHIVE else ()
+    ):
+        newest_ms = max(head.newest_ms for head in heads.values())
+        since_ms, until_ms = end.missed or (MAX_I64, 0)
+        # A liar may move its date at every planning, and each longer period makes a batch.
+        if start.dates[lane] < since_ms or newest_ms > until_ms:
+            end = with_missed(end, start.dates[lane], newest_ms + SKEW_MS)
+    return end
+
+
+def _deleted_restarts(start: Position, facts: Facts) -> Iterator[tuple[str, Mapping[str, Head]]]:
+    """Yield the lanes whose heads all show newer, deleted messages at or below their position."""
     for lane, heads in facts.heads.items() if not facts.silent else ():
         if lane in facts.reach or not (date_ms := start.dates.get(lane)):
             continue
-        last, others = start.lasts[lane], facts.relays.keys() - heads.keys()
+        last = start.lasts[lane]
         is_newer = all(date_ms < x.newest_ms <= facts.now_ms + SKEW_MS for x in heads.values())
         if is_newer and all(deleted_upto(x) == head_seq(x) <= last for x in heads.values()):
-            knowing = (x for x in others if facts.relays[x].blind_ms <= facts.seen_ms.get(x, 0))
-            if not any(facts.relays[relay].carries(heads.values()) for relay in knowing):
-                found[lane] = Restart(0, last, date_ms)
-    return start.restarted(found)
+            yield lane, heads
 
 
 def _within_bounds(
