@@ -11,6 +11,7 @@ valid signature. The first of those are fetched whole, checked, and kept for the
 relay that has shown them may not serve them again.
 """
 
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
@@ -92,8 +93,11 @@ class Arrivals:
 
     def note(self, messages: Iterable[WireMessage], patience_ms: int) -> None:
         """Record the messages that a relay served."""
+        latest_ms = time.time_ns() // 1_000_000 + SKEW_MS
         for message in messages:
             seq, due = message.seq, due_ms(message, patience_ms)
+            if message.received_at > latest_ms:  # the lane would wait while its messages expire
+                due = timestamp_of(message) + patience_ms
             self.due[seq] = min(due, self.due.get(seq, due))
             self.measures[seq] = Measures(
                 size_of(message), timestamp_of(message), message.received_at, records_of(message)
