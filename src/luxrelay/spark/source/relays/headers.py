@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.base.proto.relay_sync_pb2 import ForgottenLane
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.constants import SECONDS_LOOKALIKE_MAX
 from luxrelay.errors import SyncRemoteError
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.connection import CHUNK_ALONE, timestamp_of
@@ -83,9 +84,10 @@ def firsts_since(
     """
     earliest = {head.namespace_id: head.earliest_seq for head in heads}
     lanes = [LaneRange(namespace_id=x.namespace_id, to_seq=x.latest_seq) for x in heads]
-    empty = 0
+    # A false head can give a lane such a date, and relays refuse it as a number of seconds.
+    from_ms, empty = 0 if time_ms < SECONDS_LOOKALIKE_MAX else time_ms, 0
     while some := lanes[:LANES_MAX]:
-        pages = _pages(client, some, LANES_MAX if len(some) > 1 else 1, from_time=time_ms)
+        pages = _pages(client, some, LANES_MAX if len(some) > 1 else 1, from_time=from_ms)
         del lanes[: len(pages)]
         for lane, page in zip(some, pages, strict=False):
             name = lane.namespace_id
