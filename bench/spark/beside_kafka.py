@@ -217,7 +217,7 @@ def freshness(topic: str, lanes: int, bench: Bench) -> Row:
     with our_senders(bench.relays, topic, math.ceil(bench.scale * lanes)) as send:
         ours = partial(delay_ms, bench.spark, bench.our_source(topic), "payload", send)
         pairs = bench.in_both_orders(name, ours, theirs)
-    our_ms, their_ms = median_round(pairs)
+    their_ms, our_ms = median_round((y, x) for x, y in pairs)
     return {
         "name": name,
         "value": two_digits(our_ms),
