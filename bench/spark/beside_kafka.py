@@ -183,13 +183,13 @@ def our_senders(relays: Ours, topic: str, lanes: int) -> Iterator[Callable[[], N
     signers = [LaneSigner(SigningKey.generate(), parent) for _ in range(lanes)]
     with connect(relays.addresses[0], relays.token, timeout_s=WAIT_S).client() as client:
 
-        def send(senders: tuple[LaneSigner, ...]) -> None:
+        def send(senders: tuple[LaneSigner, ...], replicas: int | None = None) -> None:
             messages = [x.sign(_now(), time.time_ns() // 1_000_000) for x in senders]
-            if not all(each.stored for each in client.publish(messages)):
+            if not all(each.stored for each in client.publish(messages, replicas=replicas)):
                 raise RuntimeError("the relay has refused a message")
 
         for some in batched(signers, _REQUEST, strict=False):
-            send(some)
+            send(some, replicas=1)  # on a busy machine the peers may confirm too late
         for address in relays.addresses:
             with connect(address, relays.token, timeout_s=WAIT_S).client() as other:
                 while sum(x.latest_seq for x in other.heads(parent)) < lanes:
