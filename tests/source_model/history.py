@@ -374,7 +374,7 @@ class History:
         self._is_calm = was_calm
         is_sound = not any(x.lies or x.is_impaired for x in self.job.relays)
         if is_sound and not self.world.last_event_ms and self.query.committed != before:
-            self.law.check_size(unpacked(self.query.committed), self.query.status, self.lanes)
+            self.law.check_size(unpacked(self.query.committed), self.lanes)
 
     def stop(self):
         if self.query.reader:
@@ -773,6 +773,7 @@ class History:
             self._tell_batch(rows, is_new=is_new)
             law.seen["resting"] += any(key.startswith("lanes:") for key in query.committed)
             law.committed(self._planned_with, rows, query.status)
+            law.note_missing(query.committed, self.lanes)
         if away and not (has_batch or self._available_now):
             law.check_away(query.status, away)
         return has_batch

@@ -16,7 +16,10 @@ micro-batch is not due, and an added relay counts only for what is still within 
    Numbers that nobody has sent leave it healthy if the running stream has seen their sender begin
    above them, or has heads=latest.
 4. Size. While all relays answer honestly, an offset has only lanes that are stored, or within their
-   own topic's retention and margin.
+   own topic's retention and margin. Two things must outlast that, each counted from the lane's
+   newest message. A missing message may come to any listed relay, so in its topic a relay that
+   cannot state the topic's retention counts with its longest. What only a removed relay had must
+   not repeat, so that relay's retention counts, and the longest of a relay that was added.
 5. Doubt. `missed` says that the stream cannot know, so a healthy history may have it only if:
    - rows of a lax batch were gone before a planning saw them at a relay, since Spark gives a task
      no way to report; or
@@ -38,6 +41,7 @@ The information is destroyed:
 A relay or a checkpoint is of an older release, or a relay is basic:
 
 - It dates no erasure and no pause, so `missed` and `lost` are as without that record.
+- It names no lane's topic, so a lane that no relay knows stays for the longest retention.
 - Beside a basic relay a loss fails nothing, and may stay `missing`. What a lax run's last batch
   lacks leaves no trace, since offsets without a time cannot name a file.
 
@@ -48,18 +52,6 @@ A relay lies:
   a planned message that only it had.
 - It can raise `lost` and `missing`, lower a lane's count to 1, and keep a lane in the offset.
 - A message that only it still has repeats, if it has hidden the lane and lied about its retention.
-
-The offset has too little. Honest users can reach these, and none hides a loss:
-
-- It has one numbering for each lane of its listed relays. So a lax query that moves to another
-  cluster alone, and later returns, repeats rows with a warning. A strict one refuses to move.
-- It does not date the start of an owed range. So `lost` is an upper bound if such a range lies on
-  both sides of startingTimestamp.
-- A message that a relay evicts and then gets again may lie in a reported loss.
-- It has a lane's topic only if that had a shorter retention than others, and only with the longest
-  that a relay has stated. So the lanes of a removed relay may stay for the longest retention, as
-  may those of a wiped one in an older checkpoint.
-- A lane with missing messages stays until those cannot come, counted from when it passed them.
 """
 
 import json
@@ -102,8 +94,6 @@ class Record:
     """The query could have read it, or seen that it lacks it."""
     is_unused: bool = False
     """The running query has seen that its sender has begun above it."""
-    is_renumbered: bool = False
-    """It was read, and then a lax run has continued its lane at another cluster alone."""
     erased: int = 0
     """When."""
     delivered: int = 0
@@ -113,8 +103,6 @@ class Record:
     """Why that was so, for the story."""
     is_contradicted: bool = False
     """A listed relay that carries its topic never had it, or lacked it when it was `missing`."""
-    was_awaited: bool = False
-    """It was gone while a relay was away, so the query has passed it before it could count it."""
     accepted: bool = False
     """Since then the query has failed for a loss, or has run with failOnDataLoss=false."""
     disputed: bool = False
@@ -146,8 +134,8 @@ class Law:
         self._unchecked, self._may_miss = [], set()
         self._undated = set()
         """Why the relays cannot show that a message was gone when its topic was selected."""
-        self._owing = set()
-        """The lanes for which the stream has asked since it passed them."""
+        self._missing = set()
+        """The lanes of which a committed offset has expected a message."""
         self._waiting = set()
         """The unread messages that all listed relays had when the last planning began."""
         self._size = None
@@ -248,24 +236,9 @@ class Law:
         has_new_relay = self._saved_job and not {*self.job.relays} <= {*self._saved_job.relays}
         if self.was_impaired or has_new_relay:
             self._may_miss.update(self._undated)
-        if self._saved_job and not self.job.strict:
-            self._note_other_cluster()
         self._saved_job = self.job
         if self._first_job.starts_latest and self._latest_ms is None:
             self._latest_ms = self._world.now_ms
-
-    def _note_other_cluster(self):
-        """Note the rows whose position a lax run replaces with one in another numbering."""
-        before, now = ({x.setting.cluster for x in y.relays} for y in (self._saved_job, self.job))
-        if not before.isdisjoint(now):
-            return
-        read = {
-            x.lane.id for x, y in self.records.items() if y.delivered and x.lane.cluster in before
-        }
-        both = {x.lane.id for x in self.records if x.lane.cluster in now} & read
-        for message, record in self.records.items():
-            if message.lane.id in both and record.delivered:
-                record.is_renumbered = True
 
     def committed(self, job, rows, status):
         """Check a micro-batch that was planned with the options ``job``."""
@@ -275,10 +248,7 @@ class Law:
             record = self.records[message]
             record.delivered += 1
             if record.delivered > 1 and not self._excuses(
-                {
-                    "another numbering": record.is_renumbered,
-                    "a repeat of a forgotten lane": self._is_forgotten(message, job),
-                }
+                {"a repeat of a forgotten lane": self._is_forgotten(message, job)}
             ):
                 raise Violation("repeat", f"{message} is delivered again")
             is_early = message.header.timestamp < self._first_job.starting_ms
@@ -300,13 +270,20 @@ class Law:
                 record.is_contradicted |= any(relay.offers(message.topic) for relay in relays)
         for message, record in self.gone():
             record.is_contradicted |= self._is_unconfirmed(message)
-            record.was_awaited |= bool(status.away)
             record.accepted |= not (job.strict and self.job.strict)
             record.disputed |= any(relay.address in disputed for relay in record.had)
         if not self.job.strict:
             since_plan = (x for _, x in self.gone() if x.gone_ms >= self._planned_ms)
             self._dropped_by_tasks = [x for x in since_plan if x.cause.endswith("planning")]
         self._is_in_batch = False
+
+    def note_missing(self, offset, lanes):
+        kinds = "owed:", "open:", "gone:"
+        named = {key.split(":")[1] for key in offset if key.startswith(kinds)}
+        for lane in lanes:
+            is_unread = (not self.records[x].delivered for x in lane.messages)
+            if lane.id.hex() in named and any(is_unread):
+                self._missing.add(lane)
 
     def _note_late(self, job, messages):
         """Note that a batch which takes a part of a filled hole has seen the rest of it."""
@@ -624,12 +601,7 @@ class Law:
         for message, record in self.records.items():
             holders = record.due_from.intersection(self.holders(message, self.job))
             if holders and not (record.delivered or record.gone_ms):
-                lane, seq = message.header.namespace_id, message.header.seq
-                if any(seq > relay.store.head(lane).floor for relay in holders):
-                    unread.append(message)
-                else:  # the relays have reported it as deleted, and have got it again
-                    record.gone_ms, record.cause = self._world.now_ms, "below the floor"
-                    record.accepted = self._excuses({"a message below the floor": True})
+                unread.append(message)
         if unread:
             raise Violation("stored and unread", f"the stream does not deliver {listed(unread)}")
 
@@ -670,7 +642,7 @@ class Law:
             if y.sent_ms - x.sent_ms > self._ttls_ms(lane.topic)[0]
         )
 
-    def check_size(self, offset, status, lanes):
+    def check_size(self, offset, lanes):
         """Check an offset that was written while all relays answered honestly."""
         if self._has_no_horizon():
             return
@@ -680,22 +652,16 @@ class Law:
                 continue
             if lane.topic not in self.job.topics:
                 continue  # no listing shows when it ends
-            if f"owed:{lane.id.hex()}" in text or lane in self._owing:
-                self._owing.add(lane)
-                continue
-            ttl_ms = max(relay.ttl_ms_of(lane.topic) for relay in self.job.relays)
             newest = max(
                 (x.messages[-1] for x in lanes if x.id == lane.id), key=lambda x: x.sent_ms
             )
             is_unnamed = self.records[newest].had_header.isdisjoint(self.job.relays)
-            # A relay that does not know a topic would keep it for its longest retention.
+            ttl_ms = self._kept_ms(lane, is_unnamed=is_unnamed)
             longest_ms = max(ttl_ms, *(x.store.config.unnamed_ttl_ms() for x in self.job.relays))
             causes = {
                 "a lane that stays beside a liar": self.last_lie_ms >= lane.messages[0].sent_ms,
-                "a lane that stays beside missing messages": status.missing,
-                "a lane of a removed relay that stays": is_unnamed,
                 "a lane of an older checkpoint that stays": self.old_checkpoint
-                and self._wiped_ms >= lane.messages[0].sent_ms,
+                and (is_unnamed or self._wiped_ms >= lane.messages[0].sent_ms),
             }
             age_ms = now_ms - max(newest.header.timestamp, self.last_lie_ms)
             is_stored = any(relay.store.head(lane.id).messages for relay in self.job.relays)
@@ -706,6 +672,19 @@ class Law:
                 self._size = self._size or Violation("size", f"{text}, and still in the offset")
         if len(offset) > 16 + 8 * text.count("at:") + 5 * len(self._world.topics) + len(lanes):
             self._size = self._size or Violation("size", f"the offset has {len(offset)} keys")
+
+    def _kept_ms(self, lane, *, is_unnamed):
+        """Return the retention that counts for a lane; ``is_unnamed`` if no listed relay had it."""
+        listed, topic = self.job.relays, lane.topic
+        stating, others = [*listed], []
+        if is_unnamed:
+            stating += self._ever_listed
+            others += self._ever_unlisted.intersection(listed)
+        for each in (x for x in self._missing if x.topic == topic):
+            is_named = any(each.id in x.lanes_of(topic) for x in listed)
+            others += (x for x in listed if not (is_named and x.lanes_of(topic)))
+        longest = (x.store.config.unnamed_ttl_ms() for x in others)
+        return max([*(x.ttl_ms_of(topic) for x in stating), *longest])
 
     def check_end(self, status):
         """Check the account once all faults are over and everything has expired."""
@@ -772,24 +751,17 @@ class Law:
 
     def _check_count(self):
         """Check that `lost` is no more than the sequences that were not delivered."""
-        exact = returned = older = 0
+        exact = returned = 0
         for lane in {message.lane for message in self.records}:
             records = [self.records[message] for message in lane.messages]
             read = list(accumulate((x.delivered for x in records), max))
             seen = [x for x, y in zip(records, read, strict=True) if y or x.concerns_query]
             unread = sum(not x.delivered or x.gone_ms > 0 for x in seen)
             exact += unread
-            is_disputed = any(x.is_contradicted or x.was_awaited for x in records)
-            if self._first_job.starting_ms and unread and is_disputed:
-                earlier = sum(not x.delivered or x.gone_ms > 0 for x in records) - unread
-                older += earlier
-                unread += earlier
             returned += unread and self._unrecorded_returns(lane) * len(records)
         bounds = {
             "the count beside a liar": self._has_liar(),
             "the count of a lane whose pause no relay records": self.lost <= exact + returned,
-            "the count of an owed range across startingTimestamp": self.lost
-            <= exact + returned + older,
         }
         if self.lost > exact and not self._excuses(bounds):
             raise Violation("false alarm", f"lost is {self.lost}, of {exact} unread sequences")

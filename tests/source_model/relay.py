@@ -1,6 +1,7 @@
 """A relay of the model: the real store and sync service, with a token, fewer calls or lies."""
 
 import shutil
+import time
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
@@ -263,7 +264,7 @@ class Relay:
         call = Call.of(name, request, self)
         for lie in self.lies:
             try:
-                ALL_LIES[lie](call)
+                (ALL_LIES | _WRITTEN_LIES)[lie](call)
             except ValueError, AttributeError:  # an earlier lie has left nothing to build on
                 raise CallFault(_CODES.INTERNAL, "it will not") from None
         if call.stalls:
@@ -271,6 +272,15 @@ class Relay:
         if call.error:
             raise CallFault(call.error, "it will not")
         return call.answers
+
+
+def _just_arrived(call):
+    for message in call.rows():
+        message.received_at = time.time_ns() // 1_000_000 + 59_000
+
+
+_WRITTEN_LIES = {"just arrived": _just_arrived}
+"""Only for written histories: a further lie in `ALL_LIES` would change each seed's draws."""
 
 
 class _Resolver:

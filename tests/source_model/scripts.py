@@ -1,6 +1,6 @@
 """Written histories, for orders of events that the random ones hardly ever draw.
 
-Each has honest relays and messages of one topic, and ends as every history does.
+Each has messages of one topic, and ends as every history does.
 """
 
 from dataclasses import replace
@@ -382,17 +382,114 @@ def _expired_across_a_coming_start(history):
     history.wait(history.ttl_ms)
 
 
-def _moves_to_another_cluster(history):
-    """A lax run goes on at a cluster at which the sender has numbered older messages."""
+def _owed_across_a_coming_start(history, *, is_followed=True, **setting):
+    """The same where the other relay never had them, so the stream waits for them first."""
+    lane = history.set_up(Setting(history.ttl_ms, **setting), Setting(history.ttl_ms))
+    history.job = replace(history.job, starting_ms=history.world.now_ms + 50_000)
+    history.send(lane, 1)
+    history.catch_up()
+    history.stop()
+    for _ in range(2):
+        history.send_late(history.hold_back(lane, 3))
+        history.wait(60_000)
+    history.wait(history.ttl_ms - 50_000)
+    history.send(lane if is_followed else history.new_lane(), 1)
+    history.wait(2_000)
+    history.catch_up()
+
+
+def _claimed_across_a_coming_start(history):
+    """The same where no message follows them, and their relay forgets the lane meanwhile."""
+    _owed_across_a_coming_start(history, is_followed=False, lasting_heads_max=1, forgotten_max=2)
+    history.stop()
+    for _ in range(5):
+        history.send(history.new_lane(), 1, plain=True)
+        history.wait(1_000)
+    history.catch_up()
+    history.stop()
+    history.wait(2 * history.ttl_ms)
+
+
+def _evicted_and_sent_again(history):
+    """A sender repeats a message that its relay has evicted, and that the stream has counted."""
+    lane = history.set_up(Setting(history.ttl_ms, quota_bytes=4_000), strict=False)
+    history.send(lane, 1)
+    history.catch_up()
+    history.send(lane, 8)
+    history.wait(2_000)
+    history.trigger()
+    history.send_late(lane.messages[1:2])
+    history.catch_up()
+    if not history.law.records[lane.messages[1]].delivered:
+        raise Violation("stored and unread", "the relay has acknowledged it again")
+
+
+def _sent_late_below_an_eviction(history):
+    """An eviction closes a gap that the stream has passed, and then its message arrives."""
+    lane = history.set_up(Setting(history.ttl_ms, quota_bytes=4_000))
+    history.send(lane, 1)
+    history.catch_up()
+    late = history.hold_back(lane, 1)
+    for _ in range(5):
+        history.send(lane, 2)
+        history.wait(2_000)
+        history.trigger()
+    history.send_late(late)
+
+
+def _moves_to_another_cluster(history, clusters=(2, 1)):
+    """Lax runs go back and forth between two clusters, at which one key has numbered messages."""
     settings = (Setting(history.ttl_ms, cluster=number) for number in (1, 2))
     history.set_up(*settings, strict=False)
-    history.lanes = [Lane(A, 1, cluster=number) for number in (2, 1)]
+    history.lanes = [Lane(A, 1, cluster=number) for number in clusters]
     for lane in history.lanes:
         history.send(lane, 4)
-    for relay in history.world.relays:
+    relays = history.world.relays
+    for number, listed_now in enumerate([relays[:1], relays[1:]] * 2 + [relays]):
         history.stop()
-        history.job = replace(history.job, relays=(relay,))
+        history.job = replace(history.job, relays=(*listed_now,))
         history.catch_up()
+        for lane in history.lanes if number > 1 else ():
+            history.send(lane, 1)
+
+
+def _moves_to_a_newer_numbering(history):
+    """The same where the second cluster's messages look like a restart."""
+    _moves_to_another_cluster(history, clusters=(1, 2))
+
+
+def _lies_beside_a_narrow_token(history):
+    """A false head claims a deletion, while the token hides its topic at the honest relay."""
+    settings = Setting(history.ttl_ms, gateway=True), Setting(history.ttl_ms, lying=True)
+    lane = history.set_up(*settings, selection=("subscribePattern", "/shop/*"))
+    honest = history.world.relays[0]
+    history.send(lane, 2)
+    history.catch_up()
+    history.wait(history.ttl_ms + 5_000)
+    history.send(history.new_lane(), 1)
+    history.catch_up()
+    honest.narrowed = frozenset({A})
+    history.lie(["head ahead"])
+    for _ in range(2):
+        history.catch_up()
+    honest.narrowed = frozenset()
+
+
+def _gap_before_an_ever_new_copy(history):
+    """The first relay says at each planning that the message behind a gap has just arrived."""
+    lane = history.set_up(Setting(history.ttl_ms, lying=True), Setting(history.ttl_ms))
+    history.send(lane, 1)
+    history.catch_up()
+    history.lie(["just arrived"])
+    for relays in ((0, 1), (0,)):
+        history.hold_back(lane, 1)
+        behind = history.hold_back(lane, 1)
+        for relay in relays:
+            history.send_late(behind, relay)
+        history.send(lane, 1)
+        history.wait(2_000)
+        history.catch_up()
+        history.law.check_caught_up()
 
 
 SCRIPTS = {
@@ -424,7 +521,14 @@ SCRIPTS = {
         _returns_and_expires,
         _returns_and_is_forgotten,
         _expired_across_a_coming_start,
+        _owed_across_a_coming_start,
+        _claimed_across_a_coming_start,
+        _evicted_and_sent_again,
+        _sent_late_below_an_eviction,
         _moves_to_another_cluster,
+        _moves_to_a_newer_numbering,
+        _lies_beside_a_narrow_token,
+        _gap_before_an_ever_new_copy,
         _erased_in_a_lax_batch_at_an_absent_relay,
     )
 }

@@ -26,7 +26,8 @@ _KEYS: Final = (
     f"scope:{_ID}|pattern:(?s:.+)|since:(?s:.+)|relay:\\S+|rows:raw",
     "unknown:(rows|selection|deletions)",
     # Single lanes.
-    f"(at|began|unused|gone|passed|left|plain):{_ID}|lanes|again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
+    f"(at|began|unused|early|gone|passed|left|plain):{_ID}|lanes",
+    f"again:{_ID}:{_SEQ}:{_SEQ}|fork:{_ID}:\\S+",
     f"topic:{_ID}:([0-9a-f]{{{DIGITS}}})+",
     # Ranges and messages that are read out of turn.
     f"(owed|open):{_ID}:{_SEQ}|(late|read):{_ID}:{_SEQ}:[0-9a-f]{{64}}",

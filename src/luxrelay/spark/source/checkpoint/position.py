@@ -21,6 +21,7 @@ other keys are there only when needed:
     open:<namespace>:<first>            the same, if no relay lacked it: its deletion is a loss
     began:<namespace>                   owed sequences up to this one are excused or counted already
     unused:<namespace>                  owed sequences up to this one seem unsent, or long deleted
+    early:<namespace>                   owed sequences up to this one may be dated before ``from``
     gone:<namespace>                    unread sequences up to this one, which some relays deleted
     before:<namespace>:<first>          last of an unpassed range whose deletion is no loss
     cut:<namespace>:<seq>               records of an unpassed pack that were erased by then
@@ -71,6 +72,7 @@ _MARKS: Final = {
     "at": "dates",
     "began": "began",
     "unused": "unused",
+    "early": "early",
     "gone": "gone",
     "passed": "passed",
     "horizon": "horizons",
@@ -149,6 +151,8 @@ class Position:
     unused: Mapping[str, int] = field(default_factory=dict)
     """Owed sequences up to this one are not expected: they are overdue and no relay has had them,
     or they are settled, or the only relays of their topic deleted them before the start."""
+    early: Mapping[str, int] = field(default_factory=dict)
+    """Owed sequences up to this one may have been signed before `from_ms`."""
     passed: Mapping[str, int] = field(default_factory=dict)
     """By lane, a date that none of its owed or gone messages exceeds."""
     horizons: Mapping[str, int] = field(default_factory=dict)
@@ -219,6 +223,7 @@ class Position:
             gone=marks["gone"],
             began=marks["began"],
             unused=marks["unused"],
+            early=marks["early"],
             passed=marks["passed"],
             horizons=marks["horizon"],
             relays=marks["relay"],
@@ -300,6 +305,7 @@ class Position:
             before=tuple(x for x in self.before if x.namespace.hex() not in new),
             cut={slot: count for slot, count in self.cut.items() if slot[0].hex() not in new},
             unused={name: last for name, last in self.unused.items() if name not in new},
+            early={name: last for name, last in self.early.items() if name not in new},
         )
 
     def may_repeat(self, start: Position) -> bool:

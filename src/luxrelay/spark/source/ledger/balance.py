@@ -55,7 +55,7 @@ def _faults(start: Position, step: Step) -> Iterator[str]:
     if sum(each.span.size for each in step.entries) != sum(span.size for span in entered):
         yield "a sequence has two entries"
     count = sum(each.lost for each in (*step.entries, *step.claims))
-    if not end.missed and any(0 < each.lost < each.span.size for each in step.entries):
+    if not end.missed and any(each.is_undercounted for each in (*step.entries, *step.claims)):
         yield "it counts a part of a loss, and has no missed period"
     count += sum(each.lost for each in step.records)
     if end.lost != min(start.lost + count, MAX_I64):

@@ -79,6 +79,7 @@ class Cases:
             for first, last, _ in head.erasures if "deletions" in self._start.unknown else ():
                 yield from (first - 1, last)
         yield from (self._start.began.get(lane, 0), facts.repeats.get(lane, 0))
+        yield self._start.early.get(lane, 0)
         if reach := facts.reach.get(lane):
             yield from (reach.earliest - 1, reach.last)
 
@@ -96,7 +97,7 @@ class Cases:
         for relay in facts.relays.keys() - heads.keys() - silent:
             if len(facts.listed) > 1 and not self._is_blind(relay, date_ms):
                 has_topic = not heads or facts.relays[relay].carries(heads.values())
-                (lacking if has_topic else bystanders).add(relay)
+                (lacking if has_topic or self._is_disputed(lane) else bystanders).add(relay)
         # A relay whose head is below the batch's saved end has lost its store, or has lied.
         if is_planned:
             lacking = bystanders = set()
@@ -104,6 +105,11 @@ class Cases:
         is_over = date_ms <= facts.horizon_ms(lane) and not is_bare
         may_come = bool(silent or lacking) and not is_over
         is_young = date_ms + SKEW_MS > facts.now_ms and not is_over
+        # A relay still acknowledges a new message below what it has evicted.
+        evicting = (x for x in deleted.values() if not inside(x.erased, seq))
+        is_awaited = is_young and any(x.evicted_seq >= seq for x in evicting)
+        may_come |= is_awaited and was is RangeVerdict.OWED
+        is_open = len(deleted) < len(facts.listed) or is_awaited
         case = RangeCase(
             span,
             facts.reader,
@@ -113,7 +119,7 @@ class Cases:
             silent,
             may_come,
             may_return=may_come or (bool(bystanders) and not is_over),
-            may_be_in_flight=is_young and len(deleted) < len(facts.listed) and not is_planned,
+            may_be_in_flight=is_young and is_open and not is_planned,
             is_quiet=seq <= self._start.unused.get(lane, 0),
             is_held=inside(self._deferred.get(lane, ()), seq),
             is_bare=is_bare,
@@ -184,7 +190,7 @@ class Cases:
             is_erased=is_accepted,
             is_undated=is_undated,
             is_unseen=is_before_start and self._is_unseen(case.span, deleted, since_ms),
-            may_precede=not case.was and self._earliest_ms(lane) < start.from_ms,
+            may_precede=self._may_precede(lane, case),
         )
 
     def _absent(self, relays: Iterable[str], since_ms: int) -> set[str]:
@@ -211,10 +217,14 @@ class Cases:
                 return True
         return False
 
-    def _earliest_ms(self, lane: str) -> int:
-        """Return a date that the messages above a lane's position do not precede."""
-        start = self._start
-        return max(start.dates.get(lane, 0), start.horizon_of(self._facts.topics.get(lane, lane)))
+    def _may_precede(self, lane: str, case: RangeCase) -> bool:
+        """Return whether nothing shows that a range begins at ``startingTimestamp`` or later."""
+        start, first = self._start, case.span.first
+        if not start.from_ms or case.was:
+            return first <= start.early.get(lane, 0)
+        below, below_ms = self._findings.below_holes.get(lane, (0, 0))
+        horizon_ms = start.horizon_of(self._facts.topics.get(lane, lane))
+        return max(start.dates.get(lane, 0), horizon_ms, below_ms * (below < first)) < start.from_ms
 
     def _state(self, lane: str, seq: int) -> RangeVerdict | None:
         if not inside(self._owed.get(lane, ()), seq):
@@ -232,6 +242,12 @@ class Cases:
         """Return whether a relay may have had a message of this date that the stream never saw."""
         seen_ms = self._facts.seen_ms.get(relay, 0)
         return self._facts.relays[relay].blind_ms > max(seen_ms, date_ms - SKEW_MS)
+
+    def _is_disputed(self, lane: str) -> bool:
+        """Return whether a relay has contradicted a claim, in a topic that a token may hide."""
+        start, facts = self._start, self._facts
+        is_claimed = lane in start.gone and not facts.scope
+        return is_claimed and facts.heads[lane].keys() <= start.status.disputed.keys()
 
     def _is_attested(self, lane: str) -> bool:
         topic = self._facts.topics.get(lane, lane)

@@ -190,6 +190,8 @@ class PageFindings:
     """The relays that have listed heads, and then failed to serve pages."""
     dates: dict[str, int] = field(default_factory=dict)
     """By lane, the timestamp of the message after its newest hole."""
+    below_holes: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """By lane, the sequence and timestamp of the message before its first hole."""
     bare_ms: dict[tuple[bytes, int], int] = field(default_factory=dict)
     """The timestamp of each header in `bare`, by lane and sequence."""
     cut: Sequence[CutPack] = ()

@@ -18,9 +18,9 @@ from typing import Final
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.aliases import alias_of, forked_lanes
 from luxrelay.spark.source.checkpoint.position import ALL, Position
-from luxrelay.spark.source.ledger.facts import Facts, ReadKind
+from luxrelay.spark.source.ledger.facts import SKEW_MS, Facts, ReadKind
 from luxrelay.spark.source.ledger.rules import RangeEntry, RangeVerdict
-from luxrelay.spark.source.ledger.steps import Step
+from luxrelay.spark.source.ledger.steps import Step, given_up, with_missed
 from luxrelay.spark.source.offsets import NAMESPACES_MAX, beside, end_offsets, spans_between
 
 _IDLE_SHARE: Final = 8
@@ -142,9 +142,12 @@ def with_lanes_dropped(
     claims = [
         each for each in step.claims if each.span.namespace.hex() not in over or not each.case
     ]
-    claims += (RangeEntry(span, RangeVerdict.GIVEN_UP) for span in lost)
+    losses = [given_up(end, span) for span in lost]
+    for lane in {each.span.namespace.hex() for each in losses if each.is_undercounted}:
+        end = with_missed(end, end.from_ms, end.passed.get(lane, facts.now_ms) + SKEW_MS)
+    claims += losses
     claims += (RangeEntry(span, RangeVerdict.SETTLED) for span in beside(gone, lost))
-    end = replace(end, lost=min(end.lost + sum(span.size for span in lost), MAX_I64))
+    end = replace(end, lost=min(end.lost + sum(each.lost for each in losses), MAX_I64))
     return step._replace(end=end.without(over) if over else end, claims=claims)
 
 

@@ -116,13 +116,23 @@ class RangeEntry(NamedTuple):
     is_kept: bool = False
     """The position owes it, and so reads it if it comes."""
     case: RangeCase | None = None
+    may_precede: bool = False
+    """Some of its messages may have been signed before ``startingTimestamp``."""
+
+    @property
+    def is_undercounted(self) -> bool:
+        """Whether more of its messages may be lost than `lost` says."""
+        return self.verdict in COUNTED and self.lost < self.span.size
 
     @property
     def lost(self) -> int:
         """How many of its messages are lost for certain."""
         if self.verdict not in COUNTED:
             return 0
-        return 1 if self.case and self.case.may_precede else self.span.size
+        if not self.may_precede:
+            return self.span.size
+        # A relay dates the last message that it has deleted, and nothing dates a hole.
+        return 0 if self.case and self.case.was and not self.case.deleted else 1
 
 
 def _has_no_later_chance(case: RangeCase) -> bool:
@@ -194,4 +204,5 @@ def judge(case: RangeCase) -> RangeEntry:
     is_kept = case.may_come or case.may_be_in_flight or case.is_held
     if verdict is RangeVerdict.LOST or (verdict is RangeVerdict.ACCOUNTED and not case.is_quiet):
         is_kept |= case.may_return
-    return RangeEntry(case.span, verdict, is_kept and case.reader is ReadKind.STREAM, case)
+    is_kept = is_kept and case.reader is ReadKind.STREAM
+    return RangeEntry(case.span, verdict, is_kept, case, case.may_precede)

@@ -158,7 +158,7 @@ class SourceLedger:
         void = beside(self._saved.owed, [*start.owed, *self._saved.accounted()])
         claimed = spans_between(self._saved.lasts, _only_in(self._saved.gone, start.gone))
         void += beside(claimed, self._saved.before)
-        claims = [RangeEntry(span, RangeVerdict.GIVEN_UP) for span in void]
+        claims = [given_up(self._saved, span) for span in void]
         if not self._is_end_given:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
@@ -168,7 +168,7 @@ class SourceLedger:
         count = sum(each.lost for each in (*entries, *claims))
         records = [*judged_records(start, facts, findings.cut, read)]
         count += sum(each.lost for each in records)
-        for lane in {x.span.namespace.hex() for x in entries if 0 < x.lost < x.span.size}:
+        for lane in {x.span.namespace.hex() for x in (*entries, *claims) if x.is_undercounted}:
             end = with_missed(end, start.from_ms, cases.date_ms(lane) + SKEW_MS)
         for pack in (each.pack for each in records if each.verdict is RangeVerdict.MISSED):
             end = with_missed(end, pack.signed_ms - SKEW_MS, pack.signed_ms + SKEW_MS)
@@ -305,7 +305,7 @@ class SourceLedger:
     def _disputed(self, entries: Iterable[RangeEntry], *, is_whole: bool) -> Mapping[str, int]:
         """Return how many sequences each relay calls deleted against another relay's word."""
         found, before = Counter[str](), self._saved.status.disputed
-        for span, verdict, _, case in entries:
+        for span, verdict, _, case, _ in entries:
             if case and case.lacking and verdict in {*EXPECTED, RangeVerdict.WAIVED}:
                 # Relays stop expecting a hole at different times, which is no dispute.
                 relays = (
@@ -320,6 +320,15 @@ def with_missed(position: Position, since_ms: int, until_ms: int) -> Position:
     """Return a position with a further period in which messages may have been lost uncounted."""
     first_ms, last_ms = position.missed or (since_ms, until_ms)
     return replace(position, missed=(min(first_ms, since_ms), max(last_ms, until_ms)))
+
+
+def given_up(position: Position, span: Span) -> RangeEntry:
+    """Return the entry of an owed or claimed range that cannot come any more."""
+    lane = span.namespace.hex()
+    may_precede = span.first <= position.early.get(lane, 0)
+    if span.first > position.lasts.get(lane, 0):
+        may_precede = position.dates.get(lane, 0) < position.from_ms
+    return RangeEntry(span, RangeVerdict.GIVEN_UP, may_precede=may_precede)
 
 
 def _with_deleted_restarts(start: Position, facts: Facts) -> Position:
@@ -406,8 +415,11 @@ def _with_owed(
     dates = {x: (x not in new and position.passed.get(x)) or cases.date_ms(x) for x in lanes}
     unused = beside(spans_between({}, position.unused), judged)
     unused += (x.span for x in kept if is_unexpected(x))
+    early = beside(spans_between({}, position.early), judged)
+    early += (x.span for x in kept if x.may_precede)
     return replace(
         position,
+        early={x.namespace.hex(): x.last for x in overlap(joined(early), owed)},
         unused={x.namespace.hex(): x.last for x in overlap(unused, owed) if x.first == 1},
         owed=tuple(owed),
         unconfirmed=tuple(joined([*beside(position.unconfirmed, judged), *unconfirmed])),

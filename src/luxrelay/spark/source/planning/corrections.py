@@ -67,7 +67,7 @@ class UncheckedFile:
         self._rows: UncheckedRows | None = None
         self._logged: Offsets | None = None
         """The offset that names their file, if they have one."""
-        self._is_writable = True
+        self._has_failed = False
 
     def load(self, *logged: Offsets) -> UncheckedRows:
         """Return them; an earlier run has left them under one of some offsets."""
@@ -82,8 +82,10 @@ class UncheckedFile:
         if rows == self._rows and former in (None, logged):
             return
         self._rows, self._logged = rows, logged if rows.spans else None
-        if rows.spans and self._is_writable:
-            self._is_writable = _save(logged, _UNCHECKED, _rows_json(rows))
+        if rows.spans:
+            self._has_failed = not _save(
+                logged, _UNCHECKED, _rows_json(rows), is_quiet=self._has_failed
+            )
         if former not in (None, self._logged):
             with suppress(OSError):
                 _path_of(former, _UNCHECKED).unlink()
@@ -104,7 +106,9 @@ def _parse_rows(saved: Mapping[str, Any]) -> UncheckedRows:
     return UncheckedRows(spans, cut, expiry_ms, (since_ms, until_ms))
 
 
-def _save(logged: Offsets, suffix: str, value: Mapping[str, object]) -> bool:
+def _save(
+    logged: Offsets, suffix: str, value: Mapping[str, object], *, is_quiet: bool = False
+) -> bool:
     """Write a file of an offset; return False, with a warning, if the folder refuses it."""
     # A server of the base protocol states no time. Two queries could then have equal offsets,
     # and take each other's file.
@@ -114,7 +118,8 @@ def _save(logged: Offsets, suffix: str, value: Mapping[str, object]) -> bool:
         (path := _path_of(logged, suffix)).parent.mkdir(0o700, parents=True, exist_ok=True)
         write_whole(path, json.dumps(value).encode())
     except OSError as error:
-        _LOG.warning(
+        _LOG.log(
+            logging.DEBUG if is_quiet else logging.WARNING,
             "source luxrelay: if the query ends after this micro-batch, it forgets what the"
             " batch lacks: %s; set XDG_STATE_HOME to a writable folder",
             error,

@@ -53,6 +53,7 @@ def facts_of(
     seen_ms = {x: min(known_ms, start.status.away.get(x, MAX_I64)) for x in options.relays}
     heads, relays = dict[str, dict[str, PeerHead]](), dict[str, RelayFacts]()
     with_token = relays_with_token(options)
+    common = _common_topics(start, survey) if with_token and not options.scope else set()
     for relay, believed in survey.heads.items():
         horizon = surveyor.horizons.get(relay)
         forgotten = [
@@ -84,8 +85,10 @@ def facts_of(
         # the earlier messages to their end.
         hidden = (x for x in forgotten if not _continues(own[NamespaceId(x.namespace_id)], x))
         hidden_ms = max((each.arrived_ms for each in hidden), default=0)
-        served = (bytes.fromhex(x) for x, y in start.status.servers.items() if relay in y)
-        said = RelayFacts({x.parent_id for x in own.values() if head_seq(x)}, {*served})
+        served = {bytes.fromhex(x) for x, y in start.status.servers.items() if relay in y}
+        if relay in with_token and relay in start.relays:  # a narrower token may hide them now
+            served |= common
+        said = RelayFacts({x.parent_id for x in own.values() if head_seq(x)}, served)
         relays[relay] = (
             said._replace(
                 now_ms=horizon.now_ms,
@@ -114,6 +117,13 @@ def facts_of(
         scope=options.scope,
         pass_erasures=options.pass_erasures,
     )
+
+
+def _common_topics(start: Position, survey: Survey) -> set[bytes]:
+    """Return the topics that a stream has read while all relays had them (`absence`)."""
+    heads = chain.from_iterable(survey.stated.values())
+    read = {head.parent_id for head in heads if start.lasts.get(head.namespace_id.hex())}
+    return {topic for topic in read if topic.hex() not in start.status.servers}
 
 
 def _stated_firsts(survey: Survey, lanes: AbstractSet[str]) -> dict[str, int]:
@@ -237,6 +247,8 @@ def findings_of(
             whole.append(each.span)
             continue
         whole += (Span(name, *x) for x in of_seqs(each.whole))
+        if below := min((x for x in each.whole if x + 1 not in each.whole), default=0):
+            findings.below_holes.setdefault(name.hex(), (below, each.measures[below].signed_ms))
         headers = [seq for seq in each.due if seq <= last and seq not in each.whole]
         bare += (Span(name, *x) for x in of_seqs(headers))
         findings.bare_ms |= {(name, seq): each.measures[seq].signed_ms for seq in headers}

@@ -7,11 +7,11 @@ from dataclasses import replace
 from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 from luxrelay.spark.rows.schema import MAX_I64
-from luxrelay.spark.source.checkpoint.position import ALL, Position, Restart
+from luxrelay.spark.source.checkpoint.position import ALL, Position
 from luxrelay.spark.source.ledger.facts import Facts
 from luxrelay.spark.source.ledger.rules import RangeVerdict
 from luxrelay.spark.source.ledger.steps import Step
-from luxrelay.spark.source.offsets import Reach, described
+from luxrelay.spark.source.offsets import described
 from luxrelay.spark.source.options import SourceOptions
 
 
@@ -129,14 +129,6 @@ def since_by_topic(position: Position, facts: Facts) -> Mapping[str, int]:
 def has_other_relays(options: SourceOptions, start: Position) -> bool:
     """Return whether the options list none of a checkpoint's relays."""
     return bool(start.relays) and start.relays.keys().isdisjoint(options.relays)
-
-
-def renumbered(start: Position, reach: Mapping[str, Reach]) -> Position:
-    """Return a position that reads its lanes from their oldest messages at another cluster."""
-    lanes = {lane for lane in reach if start.lasts.get(lane)}
-    restarts = {lane: Restart(reach[lane].earliest - 1, start.lasts[lane]) for lane in lanes}
-    dates = {lane: date_ms for lane, date_ms in start.dates.items() if lane not in lanes}
-    return replace(start.restarted(restarts), dates=dates)
 
 
 def refuse_other_source(

@@ -55,7 +55,6 @@ from luxrelay.spark.source.planning.lag import LagCounter
 from luxrelay.spark.source.planning.selection import (
     has_other_relays,
     refuse_other_source,
-    renumbered,
     warning_of_changes,
     warning_of_repeats,
     with_selection,
@@ -70,7 +69,7 @@ from luxrelay.spark.source.planning.stream_tasks import JudgedBatch
 from luxrelay.spark.source.planning.stream_view import REST_TIMES, StreamView
 from luxrelay.spark.source.relays.arrivals import ArrivalFinder
 from luxrelay.spark.source.relays.coverage import require_refilled
-from luxrelay.spark.source.relays.forks import forks_of
+from luxrelay.spark.source.relays.forks import NewForks, forks_of
 from luxrelay.spark.source.relays.restarts import View, current, view_of
 from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.tasks.late_contents import with_contests
@@ -337,14 +336,15 @@ class EndPlanner:
         options, view = self._options, self._view
         is_resumed = execution.first is None and options.deliver == "rows"
         is_moved = is_resumed and has_other_relays(options, start)
-        is_renumbered = is_moved and view.forks.is_other_numbering(start, survey)
-        begin = renumbered(start, survey.reach) if is_renumbered else start
-        begin, survey = self._continued(begin, survey)
+        forks = view.forks.after_move(start, survey) if is_moved else {}
+        if forks and not options.fail_on_data_loss:
+            raise NewForks(forks)
+        begin, survey = self._continued(start, survey)
         begin, survey, facts = view.facts(
             start, begin, survey, self._known_ms(start), execution.first
         )
         if is_resumed:
-            refuse_other_source(options, start, facts, is_renumbered=is_renumbered)
+            refuse_other_source(options, start, facts, is_renumbered=bool(forks))
         return begin, survey, facts
 
     def _continued(self, start: Position, survey: Survey) -> View:

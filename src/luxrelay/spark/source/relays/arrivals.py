@@ -135,11 +135,13 @@ class Arrivals:
         """
         name, reached = self.span.namespace, self.span.first - 1
         holes, bare = [], []
+        # Any later message ends the wait, so one relay cannot prolong it by its times of arrival.
+        last_due = max((seq for seq, at_ms in self.due.items() if at_ms <= now_ms), default=0)
         for seq in sorted(self.due):
             if reached >= self.span.last:
                 break
             reached = max(reached, min(seq - 1, self.gone))
-            due = self.due[seq] <= now_ms
+            due = seq <= last_due
             if reached < seq - 1:
                 if not due:
                     break
@@ -412,6 +414,9 @@ class _RelayProbe:
         known, last = question.known.whole, question.arrivals.span.last
         behind = next((each.seq for each in messages if each.seq > last), last)
         new = [each for each in messages if each.seq not in known and each.seq <= behind]
+        due, patience_ms = question.known.due, self.options.hole_patience_ms
+        for each in (x for x in messages if x.seq in known):  # the earliest arrival counts
+            due[each.seq] = min(due[each.seq], due_ms(each, patience_ms))
         valid = self.verifier.valid(
             self.client.address, question.head.parent_id, new, payloads=whole
         )

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from typing import Final, NamedTuple
 
 from luxrelay.bus.model.resolution import Resolution
@@ -216,16 +217,41 @@ class ForkFinder:
                 stated[relay] = [*{head.namespace_id: head for head in heads}.values()]
         return survey._replace(stated=stated)
 
-    def is_other_numbering(self, position: Position, survey: Survey) -> bool:
-        """Return whether the relays contradict the date of a position's lane, and confirm none.
+    def after_move(self, position: Position, survey: Survey) -> dict[str, int]:
+        """Return the forks for relays that have replaced a position's, and contradict its dates.
+
+        The position keeps the former numbering, since the query may return to those relays.
 
         Raises:
             SyncUnreachableError: a relay fails.
 
         """
-        copies = (x for relay in survey.heads for x in _copies_at(survey, relay))
+        lanes: dict[bytes, list[_Copy]] = {}
+        for copy in (x for relay in survey.heads for x in _copies_at(survey, relay)):
+            if position.lasts.get(copy.head.namespace_id.hex()):
+                lanes.setdefault(copy.head.namespace_id, []).append(copy)
+        forks: dict[str, int] = {}
         with _Probe(self._surveyor) as probe:
-            return probe.contradict_dates(copies, position)
+            is_other = probe.contradict_dates(chain(*lanes.values()), position)
+            for lane in lanes.keys() - self.lanes.keys():
+                # What looked like a restart at the former relays may have been their numbering.
+                if is_other or (
+                    _read_until_ms(position, lane.hex())
+                    and probe.contradict_dates(lanes[lane], position)
+                ):
+                    number = self._number_of(lanes[lane], position, probe)
+                    forks |= {fork_key(lane, relay): number for relay in self._options.relays}
+        return {key: number for key, number in forks.items() if key not in self._options.forks}
+
+    def _number_of(self, copies: Sequence[_Copy], position: Position, probe: _Probe) -> int:
+        """Return the number of the alias whose date some copies of a lane have, or a new one."""
+        lane = copies[0].head.namespace_id
+        used = sorted({n for _, x, _, n in forked_lanes(self._options.forks) if x == lane})
+        for number in used:
+            date_ms = position.dates.get(alias_of(lane, number).hex())
+            if date_ms and any(probe.has_date(copy, date_ms) for copy in copies):
+                return number
+        return max(used, default=0) + 1
 
     def _require_comparable(self, position: Position, survey: Survey, due: Iterable[Span]) -> None:
         """Keep a lane from going on in another numbering while its own cluster is away.
@@ -330,12 +356,16 @@ class _Probe(ExitStack):
             return []
         # The lane's date is that of a message which the position has seen.
         date_ms = position.dates.get(lane, 0)
-        dated = (x for x in copies if date_ms and self._first_since(x, date_ms)[1] == date_ms)
+        dated = (x for x in copies if date_ms and self.has_date(x, date_ms))
         recent = [x for x in copies if x.head.newest_ms >= date_ms]
         known = (recent or copies) if lane in position.lasts else current
         main = next(dated, None) or max(known, key=lambda each: deleted_upto(each.head))
         rest = (x for x in current if x is not main)
         return [x for x in rest if _is_incomparable(x, main) or self._contradict(x, main)]
+
+    def has_date(self, copy: _Copy, date_ms: int) -> bool:
+        """Return whether a copy has a message of a date."""
+        return self._first_since(copy, date_ms)[1] == date_ms
 
     def contradict_dates(self, copies: Iterable[_Copy], position: Position) -> bool:
         """Return whether a copy has messages from before its lane's date, and none one of it."""
@@ -348,7 +378,9 @@ class _Probe(ExitStack):
             seq, next_ms = self._first_since(copy, date_ms)
             if next_ms == date_ms:
                 return False
-            has_older |= 0 < copy.head.earliest_seq < seq
+            head, last = copy.head, position.lasts.get(copy.head.namespace_id.hex(), MAX_I64)
+            has_older |= 0 < head.earliest_seq < seq
+            has_older |= head.floor_seq >= last and 0 < head.floor_ms < date_ms
         return has_older
 
     def read_upto(self, own: _Copy, main: _Copy | None, position: Position, lane: str) -> int:
