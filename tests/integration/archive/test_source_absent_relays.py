@@ -15,6 +15,8 @@ from luxrelay.bus import SignatureScheme, SigningKey, topic_namespace
 from luxrelay.cli.archive.ingest import _input_of, register_ingest
 from luxrelay.errors import ArchiveArgumentError, ArchiveError, SyncUnreachableError
 from luxrelay.spark.source import outage
+from luxrelay.spark.source.ledger.replay import UncheckedRows
+from luxrelay.spark.source.offsets import Span
 from luxrelay.spark.source.planning import corrections as _corrections
 from luxrelay.spark.source.planning import stream_reader
 
@@ -210,6 +212,20 @@ def test_the_state_folder_stops_no_replay(world, corrections, monkeypatch, caplo
 
     assert (stream.replay(end), stream.status.missing) == (said(A, 2), 1)
     assert file.exists() == ("XDG_STATE_HOME" in caplog.text) == (folder == "unusable")
+
+
+def test_a_run_warns_once_of_the_state_folder_and_uses_it_when_it_works(corrections, caplog):
+    caplog.set_level("WARNING")
+    corrections.parent.mkdir()
+    corrections.touch()
+    file, unchecked = _corrections.UncheckedFile(), UncheckedRows([Span(bytes(20), 1, 2)])
+    for time_ms in (1, 2):
+        file.save({"complete": time_ms}, unchecked)
+    corrections.unlink()
+    file.save({"complete": 3}, unchecked)
+
+    assert caplog.text.count("XDG_STATE_HOME") == 1
+    assert _corrections.UncheckedFile().load({"complete": 3}).spans == unchecked.spans
 
 
 def test_a_stream_still_waits_for_a_first_message_when_a_relay_dies(world):
