@@ -27,9 +27,9 @@ KEY = SigningKey.from_seed(SignatureScheme.ED25519, b"\x2a" * 32)
 SIGNED_MS = time.time_ns() // 1_000_000
 
 
-def header_of(lane, seq, payload, signed_ms=SIGNED_MS, key=KEY):
+def header_of(lane, seq, payload, signed_ms=SIGNED_MS, key=None):
     fields = {"blob_commitment": sha3_commitment(payload), "blob_len": len(payload)}
-    return key.sign_header(
+    return (key or KEY).sign_header(
         MsgHeader(namespace_id=lane, seq=seq, timestamp=signed_ms, policy_hash=b"p" * 32, **fields)
     )
 
