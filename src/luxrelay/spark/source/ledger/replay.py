@@ -14,7 +14,7 @@ from luxrelay.spark.source.ledger.steps import Step, with_missed
 from luxrelay.spark.source.offsets import Span, beside, deleted_upto, joined, lost_spans, overlap
 
 
-def corrected(start: Position, end: Position, again: Step) -> Position:
+def corrected(start: Position, end: Position, again: Step, *, is_strict: bool) -> Position:
     """Return the saved end of a batch as it should have been, given the step of its repetition."""
     kept = [each for each in again.entries if each.is_kept]
     # The saved end already counts a loss. Ranges that were deleted, owed or never there are
@@ -24,6 +24,13 @@ def corrected(start: Position, end: Position, again: Step) -> Position:
     # ``began`` is one number for each lane. So an excused or counted range can stay marked as such
     # only if its lane has no owed range that is still expected.
     plain = {span.namespace for span in beside(end.owed, end.accounted())}
+    # The count may be of those too. A strict query waits for the relay, which will show that.
+    may_be_counted = end.lost > start.lost and bool(kept) and not is_strict
+    if may_be_counted:
+        kept = [
+            x if x.span.namespace in plain else x._replace(verdict=RangeVerdict.ACCOUNTED)
+            for x in kept
+        ]
     accounted = [
         x.span for x in kept if x.verdict not in EXPECTED and x.span.namespace not in plain
     ]
@@ -39,7 +46,8 @@ def corrected(start: Position, end: Position, again: Step) -> Position:
         began=began,
         lost=max(end.lost, again.end.lost),
     )
-    if start.lost < min(end.lost, again.end.lost) and end.lost != again.end.lost:
+    differ = start.lost < min(end.lost, again.end.lost) and end.lost != again.end.lost
+    if differ or may_be_counted:
         # The two counts may be of different messages.
         right = with_missed(right, start.horizon_ms, end.complete_ms + SKEW_MS)
     return with_missed(right, *again.end.missed) if again.end.missed else right

@@ -89,11 +89,10 @@ def with_selection(
     since_ms = max(0, facts.now_ms - facts.grace_ms)
     selected = start.selecting(options.scope, options.pattern_texts, facts.reach.keys())
     selected = replace(selected, is_raw=options.gives_raw_rows)
-    if not (
-        any(x.horizon_ms for x in facts.relays.values()) or facts.heads.keys() - facts.reach.keys()
-    ):
-        # Relays without a horizon forget no lane, and none of them claims a deletion, so the
-        # position needs no dates.
+    # Relays without a horizon forget no lane, so the position needs no dates until one of them
+    # claims a deletion. A relay that is away at the start may have a horizon.
+    has_horizon = any(x.horizon_ms for x in facts.relays.values()) or (is_first and facts.silent)
+    if not (has_horizon or start.relays or facts.heads.keys() - facts.reach.keys()):
         return selected
     if is_first:
         return replace(selected, relays=dict.fromkeys(options.relays, since_ms))

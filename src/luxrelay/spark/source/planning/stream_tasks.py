@@ -112,7 +112,7 @@ class TaskPlanner:
         )
         refuse_loss(options, step, facts)
         warn_of(step, facts)
-        right = corrected(begin, end, step)
+        right = corrected(begin, end, step, is_strict=options.fail_on_data_loss)
         if saved.size and (count := saved.size - stored_count(begin, end, facts)) > 0:
             right = self._without(count, right, survey)
         step = step._replace(end=right)
