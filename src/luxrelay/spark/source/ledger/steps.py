@@ -162,7 +162,7 @@ class SourceLedger:
         if not self._is_end_given:
             claims += self._claims(lasts, cases) if facts.reader is not ReadKind.ARCHIVE else ()
             end = self._with_claims(end, claims, cases)
-            end = self._with_before(end, lasts, findings)
+            end = self._with_before(end, lasts, findings, claims)
             end = _with_disputed_restarts(start, self._with_unseen_deletions(end, cases), facts)
             end = self._with_dates(self._with_settled_starts(end, entries), entries)
         count = sum(each.lost for each in (*entries, *claims))
@@ -197,12 +197,19 @@ class SourceLedger:
                     elif verdict is not RangeVerdict.ERASED:
                         yield RangeEntry(case.span, RangeVerdict.CLAIMED, case=case)
 
-    def _with_before(self, end: Position, lasts: Offsets, findings: PageFindings) -> Position:
+    def _with_before(
+        self, end: Position, lasts: Offsets, findings: PageFindings, claims: Iterable[RangeEntry]
+    ) -> Position:
         """Return an end with what relays have deleted of the lanes that are added."""
         facts, found = self._facts, [*end.before]
         for lane in facts.added & facts.heads.keys():
             top = max(map(deleted_upto, facts.heads[lane].values()))
             found.append(Span(bytes.fromhex(lane), self._proven(lane) + 1, top))
+        # A deleted lane may enter the position with only the part that all relays have had.
+        for span in (each.span for each in claims if each.verdict is RangeVerdict.SETTLED):
+            reach = facts.reach.get(lane := span.namespace.hex())
+            if lane not in self._saved.lasts and reach and not reach.held:
+                found.append(span)
         # A lane with stored messages enters the position even if this batch has no room for it.
         waiting = {x: 0 for x in facts.added if x in facts.reach and facts.reach[x].held}
         end = replace(end, before=tuple(found))
