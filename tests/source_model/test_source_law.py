@@ -58,7 +58,7 @@ def test_the_law_holds_in_the_written_histories():
 @pytest.mark.slow
 @pytest.mark.regression
 def test_the_law_holds_in_the_histories_that_once_broke_it():
-    seeds = "10,49,122,133,151,188,192,262,284,313,347,356,383,551,674,711,793,831,844,867,978"
+    seeds = "10,49,122,133,151,188,192,262,284,313,347,356,383,551,674,711,793,831,844,867,978,987"
     ran = model("--seeds", seeds)
 
     assert ran.returncode == 0, ran.stdout + ran.stderr

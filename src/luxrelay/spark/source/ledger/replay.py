@@ -82,6 +82,12 @@ class UncheckedRows:
         expiry_ms = {lane: time_ms for lane, time_ms in self.expiry_ms.items() if lane in lanes}
         return UncheckedRows(spans, overlap(self.cut, spans), expiry_ms, self.period)
 
+    def after_planning(self, unseen: Sequence[Span], deleted: Sequence[Span]) -> UncheckedRows:
+        """Return those that stay; the deleted ones do until Spark has logged their report."""
+        # Their tasks have ended, so a later expiry cannot have made those go without any.
+        expiry_ms = self.only(deleted).expiry_ms
+        return replace(self.only(joined([*unseen, *deleted])), expiry_ms=expiry_ms)
+
     def including(self, read: Sequence[Span], planned: Facts) -> UncheckedRows:
         """Return them with the ranges of a further batch."""
         times = ((x, _expiry_ms(planned, x)) for x in {span.namespace.hex() for span in read})

@@ -262,10 +262,7 @@ class RelayStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if start is not self._planned_from:
             self._use_forks(start.forks)
         self._planned_from, self._last = start, self._with_forks(attempt)
-        # The deleted rows stay until Spark has logged the end that reports them.
-        unchecked = self._execution.unchecked.only(
-            joined([*self._last.unseen, *self._last.deleted])
-        )
+        unchecked = self._execution.unchecked.after_planning(self._last.unseen, self._last.deleted)
         self._unchecked.save(self._start.offset, unchecked)
         self._execution = replace(self._execution, running=None, unchecked=unchecked)
         return self._last
