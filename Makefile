@@ -3,7 +3,7 @@
 PYTHON ?= python$(shell cat .python-version)
 OUT ?= demo-out
 SEEDS ?= 1
-# Tests that run at a time. Those with processes and sockets wait much, so twice as many of them run.
+# Tests that run at a time. Those with processes, sockets and synced files wait much, so twice as many of them run.
 export JOBS ?= 2
 export WAITING_JOBS ?= $(shell expr $(JOBS) + $(JOBS))
 
@@ -49,7 +49,7 @@ lint: $(STAMPS)/packages  ## style, spelling, types, import layers and dependenc
 test-all: setup $(if $(RUST),$(STAMPS)/speedups) $(STAMPS)/promtool  ## after make test: the slow and the integration tests, and the alert rules
 	$(if $(RUST),$(BIN)/python -c 'import luxrelay_speedups')
 	LUXRELAY_SPEEDUPS=0 $(PYTEST) -n $(JOBS) $(SIGNATURE_TESTS) -m 'not slow and not spark'
-	$(PYTEST) -n $(JOBS) $(UNIT) -m 'slow and not spark and not long'
+	$(PYTEST) -n $(WAITING_JOBS) $(UNIT) -m 'slow and not spark and not long'
 	$(PYTEST) -n 0 $(MODEL_TEST)
 	$(PYTEST) -n $(WAITING_JOBS) $(INTEGRATION) -m 'not long and not spark'
 	cd deploy/prometheus && promtool check rules alerts.yml && promtool test rules alerts_test.yml

@@ -41,7 +41,7 @@ try {
   const all = readdirSync("test").flatMap((name) => (name.endsWith(".test.js") ? `test/${name}` : []));
   const chosen = process.argv.length > 2 ? process.argv.slice(2) : all;
   const env = { ...process.env, XDG_STATE_HOME: folder, TEST_RELAYS: JSON.stringify({ a, b, strict, jwtKey }) };
-  const options = ["--test", "--test-reporter=spec", "--test-timeout=180000", "--test-concurrency=2"];
+  const options = ["--test", "--test-reporter=spec", "--test-timeout=180000", "--test-concurrency=4"];
   [process.exitCode] = await once(spawn(process.execPath, [...options, ...chosen], { env, stdio: "inherit" }), "exit");
   process.exitCode ??= 1;
 } finally {

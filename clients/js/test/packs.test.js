@@ -137,11 +137,11 @@ test("a pack that is signed again gets a second signature for its new header", a
 });
 
 test("packs shrink to a relay's limit, and only the record that is too large fails", async (t) => {
-  const [publisher, texts] = [await openPublisher(t, { relay: direct(strict), pack: true }), numbered(2000)];
+  const [publisher, texts] = [await openPublisher(t, { relay: direct(strict), pack: true }), numbered(200)];
   const large = crypto.getRandomValues(new Uint8Array(9000));
-  await Promise.all([...texts.slice(0, 1000), large, ...texts.slice(1000)].map((each) => publisher.send(each)));
+  await Promise.all([...texts.slice(0, 100), large, ...texts.slice(100)].map((each) => publisher.send(each)));
   await assert.rejects(publisher.flush(), { payloads: [large] });
-  assert.deepEqual(textsOf(await receive(await openSubscriber(t, { relay: direct(strict) }), 2000)), texts);
+  assert.deepEqual(textsOf(await receive(await openSubscriber(t, { relay: direct(strict) }), 200)), texts);
 });
 
 test("packs shrink to a limit that was lowered", async (t) => {

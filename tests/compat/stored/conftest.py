@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tarfile
 import time
+from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,6 +21,20 @@ from .recorded import RELEASES
 
 HERE = Path(__file__).parent
 shifted_clocks = runpy.run_path(str(HERE / "clock" / "sitecustomize.py"))["shifted_clocks"]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """A relay takes seconds to start, so CI gives it only a test's first and last release."""
+    cases = defaultdict(list)
+    for item in items:
+        if item.path.parent == HERE and {"stored", "eventually"} <= set(item.fixturenames):
+            cases[item.function].append((RELEASES.index(item.callspec.params["stored"]), item))
+    for own in cases.values():
+        releases = [release for release, _ in own]
+        for release, item in own:
+            if min(releases) < release < max(releases):
+                item.add_marker(pytest.mark.long)
 
 
 def shift_clock(shift_ns, monkeypatch):
