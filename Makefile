@@ -3,9 +3,9 @@
 PYTHON ?= python$(shell cat .python-version)
 OUT ?= demo-out
 SEEDS ?= 1
-# Tests that run at a time. Those with processes, sockets and synced files wait much, so twice as many of them run.
+# Tests that run at a time. Three times as many run of those that wait for processes or the disk.
 export JOBS ?= 2
-export WAITING_JOBS ?= $(shell expr $(JOBS) + $(JOBS))
+export WAITING_JOBS ?= $(shell expr 3 \* $(JOBS))
 
 include tools/setup.mk
 

@@ -88,7 +88,7 @@ class Result:
 
 def environment() -> dict[str, str]:
     """Return the variables that every part gets."""
-    defaults = {"JOBS": "2", "WAITING_JOBS": "4", "DAY": f"{datetime.now(UTC):%y%m%d}"}
+    defaults = {"JOBS": "2", "WAITING_JOBS": "6", "DAY": f"{datetime.now(UTC):%y%m%d}"}
     # An inner make must not take this run's PART for its own.
     inherited = {x: y for x, y in os.environ.items() if x not in {"MAKEFLAGS", "PART"}}
     return {
