@@ -29,7 +29,7 @@ class Script(History):
 
     def set_up(self, *settings, strict=True, selection=("subscribe", A), **options):
         """Open the relays, and return a lane; the query starts with the first trigger."""
-        for name, setting in zip("AB", settings or [Setting(self.ttl_ms)], strict=False):
+        for name, setting in zip("ABC", settings or [Setting(self.ttl_ms)], strict=False):
             self.world.relays.append(Relay(self.world, name, setting, self._folder / name))
         self.world.wait(3 * self.ttl_ms)
         more = {"holePatienceMs": 1_000, "timeoutMs": 2_000, **options}
@@ -458,6 +458,36 @@ def _moves_to_a_newer_numbering(history):
     _moves_to_another_cluster(history, clusters=(1, 2))
 
 
+def _adds_a_relay_after_a_move(history):
+    """The second cluster's other relay has the same numbering as the first that was listed."""
+    settings = (Setting(history.ttl_ms, cluster=number) for number in (1, 2, 2))
+    history.set_up(*settings, strict=False)
+    history.lanes = [Lane(A, 1, cluster=number) for number in (2, 1)]
+    for lane in history.lanes:
+        history.send(lane, 4)
+    relays = history.world.relays
+    for listed_now in (relays[:1], relays[1:2], relays[1:]):
+        history.stop()
+        history.job = replace(history.job, relays=(*listed_now,), strict=len(listed_now) > 1)
+        history.catch_up()
+    history.send(history.lanes[0], 2)
+    history.wait(5_000)
+    history.catch_up()
+
+
+def _drops_a_topic_after_a_lax_batch(history):
+    """The run ends with that batch, and the next one sees no head of the topic."""
+    history.set_up(strict=False, selection=("subscribe", f"{A},{B}"))
+    history.catch_up()
+    history.send(history._new_lane(B), 2)
+    history.trigger()
+    history.stop()
+    history.job = replace(history.job, selection=("subscribe", A))
+    history.catch_up()
+    if periods := history.law._periods():
+        raise Violation("false alarm", f"nothing is gone, but missed is {periods}")
+
+
 def _lies_beside_a_narrow_token(history):
     """A false head claims a deletion, while the token hides its topic at the honest relay."""
     settings = Setting(history.ttl_ms, gateway=True), Setting(history.ttl_ms, lying=True)
@@ -527,6 +557,8 @@ SCRIPTS = {
         _sent_late_below_an_eviction,
         _moves_to_another_cluster,
         _moves_to_a_newer_numbering,
+        _adds_a_relay_after_a_move,
+        _drops_a_topic_after_a_lax_batch,
         _lies_beside_a_narrow_token,
         _gap_before_an_ever_new_copy,
         _erased_in_a_lax_batch_at_an_absent_relay,

@@ -56,6 +56,20 @@ def test_many_watermarks_take_one_sync_and_their_heads_come_in_pages(tmp_path):
             HeadMirror().refresh(small)
 
 
+def test_heads_with_many_erasures_come_in_smaller_pages(tmp_path):
+    """Together they are more than a gRPC client accepts."""
+    mirror = HeadMirror()
+    with bare_relay(tmp_path / "a") as relay, RelaySyncClient(relay.address) as client:
+        client.set_watermarks([Watermark(namespace_id=x, parent_id=x, seq=0) for x in LANES[:500]])
+        erasures = [(seq, seq, 1_800_000_000_000) for seq in range(1_000, 2_000)]
+        for state in relay.store._ledger.states.values():
+            state.date_erasures(erasures)
+
+        mirror.refresh(client)
+
+        assert [len(mirror.heads[lane].erasures) for lane in LANES[:500]] == [1_000] * 500
+
+
 def test_a_cursor_outlasts_compaction_but_not_the_loss_of_a_namespace():
     log = HeadLog()
     log.note(LANES)

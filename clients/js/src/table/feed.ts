@@ -69,11 +69,11 @@ export class Feed {
     const cursor = policy === this.#policy ? this.#cursor : ""; // refused records may count now
     const mayHold = browserIsOnline() === undefined || (held.get(gateway.http.state) ?? 0) < HELD_MAX;
     let page = await this.#page(cursor, this.isCurrent && mayHold);
+    this.#hasRestarted ||= page.restart;
     // Without its cursor the relay cannot say what it has withdrawn.
     if (cursor !== this.#cursor) page = { ...page, restart: true };
     const hasGrown = await reader.take(gateway, page);
     this.#policy = policy;
-    this.#hasRestarted ||= page.restart;
     // A lying relay could begin again and again, but has only so many signed records.
     if (hasGrown && !this.#hasRestarted) this.progressedAt = performance.now();
     this.isCurrent ||= !page.more;

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 # ruff: noqa: SLF001  the log of changes is no part of the store's public interface
 
+RANGES_MAX: Final = 65_536
+"""Of erased sequences in one page. Each takes up to 30 bytes, and a gRPC client accepts 4 MiB."""
 _NONCE_BYTES: Final = 12
 _Page = tuple[pb.ListChangedHeadsResponse, Sequence[StoreHead]]
 
@@ -40,12 +42,12 @@ class ChangedHeadsAnswers:
         store = cast("RelayStore", logging_store)  # no other keeps a log of changes
         wanted = request.horizon
         selection = RequestedTopics(store, self._directory, wanted)
-        if request.selected:
-            page, heads = self._selected(store, request, selection)
-        elif request.without_heads:
-            page, heads = pb.ListChangedHeadsResponse(), ()
-        else:
-            page, heads = self._all(store, request.cursor)
+        limit = self._heads_max
+        while True:
+            page, heads = self._heads(store, request, selection, limit)
+            if limit == 1 or sum(map(_count_ranges, heads)) <= RANGES_MAX:
+                break
+            limit //= 2
         # After the heads: the store records a lane as forgotten before it stops listing it.
         if (request.HasField("horizon") or request.without_heads) and not page.has_more:
             since_ms = wanted.recall_since_ms if wanted.HasField("recall_since_ms") else None
@@ -55,12 +57,20 @@ class ChangedHeadsAnswers:
                 page.horizon.CopyFrom(horizon)
         return page, heads
 
-    def _selected(
-        self, store: RelayStore, request: pb.ListChangedHeadsRequest, selection: RequestedTopics
+    def _heads(
+        self,
+        store: RelayStore,
+        request: pb.ListChangedHeadsRequest,
+        selection: RequestedTopics,
+        limit: int,
     ) -> _Page:
+        if not request.selected:
+            if request.without_heads:
+                return pb.ListChangedHeadsResponse(), ()
+            return self._all(store, request.cursor, limit)
         cursor = self._opened(request.cursor, b"heads", selection)
         changed, heads = store._following.changes(
-            cursor, self._heads_max, selection.has_head, complete=not request.without_heads
+            cursor, limit, selection.has_head, complete=not request.without_heads
         )
         return pb.ListChangedHeadsResponse(
             next_cursor=self._sealed(changed.cursor, b"heads", selection),
@@ -70,15 +80,15 @@ class ChangedHeadsAnswers:
             unlisted=sorted({*changed.names} - {head.namespace_id for head in heads}),
         ), heads
 
-    def _all(self, store: RelayStore, given: bytes) -> _Page:
+    def _all(self, store: RelayStore, given: bytes, limit: int) -> _Page:
         """Answer a request without ``selected``: the heads of all topics."""
         cursor = given.removeprefix(self._instance) if given.startswith(self._instance) else b""
         if (scope := TOPIC_SCOPE.get()) is None:
-            page = store._changed_heads(cursor, self._heads_max)
+            page = store._changed_heads(cursor, limit)
             heads: Sequence[StoreHead] = [store.head(name) for name in page.names]
             following, has_more, restarted = page.cursor, page.has_more, page.restarted
         else:  # a complete list each time
-            heads, following = scope.heads(cursor, self._heads_max)
+            heads, following = scope.heads(cursor, limit)
             has_more, restarted = bool(following), not cursor
         return pb.ListChangedHeadsResponse(
             next_cursor=self._instance + following, has_more=has_more, restarted=restarted
@@ -97,3 +107,8 @@ class ChangedHeadsAnswers:
             return cursor and self._cipher.decrypt(cursor, bound)[_NONCE_BYTES:]
         except InvalidTag:
             return b""
+
+
+def _count_ranges(head: StoreHead) -> int:
+    # A head lists its partly erased ranges among the erased ones too.
+    return len(head.erased) + 2 * len(head.partly_erased) + len(head.erasures)

@@ -151,6 +151,7 @@ class TableFollower:
         page = await relay.table_page(
             self.topic, cursor, all_senders=reader.is_selective, waits=feed.is_current
         )
+        feed.has_restarted |= page.restart
         if cursor != feed.cursor:  # without its cursor the relay cannot say what it has withdrawn
             page = replace(page, restart=True)
         if page.restart and reader.watch is not None:  # a new policy is the usual reason
@@ -177,7 +178,7 @@ class TableFollower:
         merge.answered(index, page.firm)
         if page.restart:
             merge.restart(index)
-            feed.ahead, feed.has_restarted = [], True
+            feed.ahead = []
         entries, feed.ahead = [*feed.ahead, *new], []
         for each in entries:
             if self._reader.is_ahead(each):

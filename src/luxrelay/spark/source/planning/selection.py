@@ -125,6 +125,13 @@ def since_by_topic(position: Position, facts: Facts) -> Mapping[str, int]:
     return {topic: since_ms(topic) for topic in {*facts.topics.values()}}
 
 
+def is_narrowed(options: SourceOptions, saved: Position) -> bool:
+    """Return whether the options may no longer select one of a position's lanes."""
+    if not (saved.scope or saved.patterns):
+        return bool(options.scope or options.patterns)
+    return not (saved.scope <= options.scope and saved.patterns <= options.pattern_texts)
+
+
 def has_other_relays(options: SourceOptions, start: Position) -> bool:
     """Return whether the options list none of a checkpoint's relays."""
     return bool(start.relays) and start.relays.keys().isdisjoint(options.relays)

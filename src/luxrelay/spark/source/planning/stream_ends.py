@@ -54,6 +54,7 @@ from luxrelay.spark.source.planning.execution import StreamExecution
 from luxrelay.spark.source.planning.lag import LagCounter
 from luxrelay.spark.source.planning.selection import (
     has_other_relays,
+    is_narrowed,
     refuse_other_source,
     warning_of_changes,
     warning_of_repeats,
@@ -428,6 +429,8 @@ class EndPlanner:
     ) -> UncheckedRows:
         """Return the unchecked rows, without those that are stored in a newly found numbering."""
         rows, moved = execution.unchecked, list[Span]()
+        if is_narrowed(self._options, start):  # a lane that is no longer selected has no head
+            rows = rows.only([x for x in rows.spans if x.namespace.hex() in facts.heads])
         for key, lane, _, number in forked_lanes(self._options.forks):
             reach = facts.reach.get(alias_of(lane, number).hex())
             if key not in start.forks and reach and reach.held:

@@ -42,6 +42,7 @@ from luxrelay.spark.source.planning.division import (
 )
 from luxrelay.spark.source.planning.evidence import findings_of
 from luxrelay.spark.source.planning.repeats import RepeatFinder
+from luxrelay.spark.source.planning.selection import is_narrowed
 from luxrelay.spark.source.planning.starts import (
     may_still_come,
     unseen_added,
@@ -97,9 +98,7 @@ class TaskPlanner:
         # The end may be the only record of a topic that the token now hides.
         view.reporter.unserved(end, survey)
         begin, survey, facts = view.facts(start, begin, survey, start.complete_ms, None)
-        is_narrowed = not (end.scope <= options.scope and end.patterns <= options.pattern_texts)
-        is_narrowed |= bool(options.scope or options.patterns) and not (end.scope or end.patterns)
-        facts = replace(facts, is_narrowed=is_narrowed)
+        facts = replace(facts, is_narrowed=is_narrowed(options, end))
         if saved.size:  # it began with whatever the relays still had
             facts = replace(facts, added=end.lasts.keys())
         finder, spans = view.finder(survey), [*new, *late]

@@ -176,7 +176,7 @@ class ForkFinder:
             self._confirmed.clear()
             return
         self._learn_clusters(survey)
-        if self.has_clusters and (new := self._joined() or self._found(position, survey)):
+        if new := self._joined(position) or (self.has_clusters and self._found(position, survey)):
             raise NewForks(new)
         self._require_comparable(position, survey, position.owed)
 
@@ -288,9 +288,13 @@ class ForkFinder:
         if is_due:
             self._ask_at = self._monotonic() + _ASK_AGAIN_S
 
-    def _joined(self) -> dict[str, int]:
-        """Return the forks for the relays that had not answered when their cluster got one."""
-        forks = self._options.forks
+    def _joined(self, position: Position) -> dict[str, int]:
+        """Return the forks for the relays that were away or unlisted when their cluster got one."""
+        forks, listed_ms = self._options.forks, position.relays
+        # Partners and the open network form one group, although their numberings may differ.
+        firms = {each and each.firm for each in self._said.values()}
+        if not self.has_clusters and (None in firms or len(firms) > 1):
+            return {}
         return {
             key: number
             for _, lane, relay, number in forked_lanes(forks)
@@ -298,6 +302,8 @@ class ForkFinder:
             if relay in cluster
             for other in cluster
             if (key := fork_key(lane, other)) not in forks
+            # Two clusters that were linked later keep their numberings.
+            and (self.has_clusters or listed_ms.get(other, MAX_I64) > listed_ms.get(relay, 0))
         }
 
     def _found(self, position: Position, survey: Survey) -> dict[str, int]:
