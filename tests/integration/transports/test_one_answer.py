@@ -460,7 +460,8 @@ def test_a_head_is_one_value_at_every_door(
     )
     shown += json.loads(capsys.readouterr().out)["largest"]
     names = json_names(Head, pb.NamespaceHeadResponse, "next_cursor", "network", "batch")
-    names -= {"floorMs", "evictedSeq", "erased"}  # for archives, on the sync port alone
+    # For archives and Spark, on the sync port alone.
+    names -= {"floorMs", "evictedSeq", "erased", "erasures", "pauses"}
     optional = {"ready", "newestTimestamp", "floorTimestamp", "partlyErased", "peerId"}
     assert [set(each) - optional for each in shown] == [names - optional] * len(shown)
     with RelayClient(relay.at.gateway) as client, RelaySyncClient(relay.at.sync) as rpc:

@@ -65,9 +65,8 @@ class Append:
         state = ledger.states.get(name) if lane is None else lane[0]
         if state is None or not state.messages or header.seq <= state.latest:
             return False
-        if parent != state.parent or message.sidecar is not None:
-            return False
-        if message.expires_at or message.excerpt:
+        is_special = message.sidecar is not None or message.expires_at or message.excerpt
+        if is_special or parent != state.parent:
             return False
         expires_at = expiry_of(self._config, parent, message.received_at, timestamp)
         where = self._where or ledger.slices.at(expires_at)
@@ -85,7 +84,9 @@ class Append:
         self.changed[name], self._where = (state, part, header), where
         if timestamp < (before_ms := state.latest_timestamp if lane is None else lane[2].timestamp):
             state.note_descent(state.latest, before_ms)
-        state.note_pause(header.seq, timestamp, expires_at - timestamp)
+        ttl_ms = expires_at - timestamp
+        if state.pauses or state.newest_ms <= timestamp - ttl_ms:  # spares most messages the call
+            state.note_pause(header.seq, timestamp, ttl_ms)
         state.hold(header.seq)
         state.saw(header.seq, timestamp, message.received_at)
         state.messages += 1
