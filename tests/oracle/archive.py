@@ -161,6 +161,8 @@ class ListStore:
             evicted_seq=0,
             erased=(),
             partly_erased=(),
+            erasures=(),
+            pauses=(),
         )
 
     def heads(self, parent: NamespaceId | None, cursor: bytes, limit: int) -> tuple[Any, bytes]:
