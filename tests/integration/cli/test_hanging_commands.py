@@ -81,7 +81,7 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
     of_topic = ["--topic", TOPIC]
     wait = ["--timeout-s", "1"]
     relay, gateway = ["--relay", address, *wait], ["--gateway", address, *wait]
-    once = ["--connect-s", "1"]
+    once, signed = ["--connect-s", "1"], ["--key", str(key), *gateway]
     spark = ["--relay", address, "--out", str(folder / "archive"), "--tasks", "1"]
     words = {
         ("query",): [*relay, *of_topic, "--lanes"],
@@ -103,6 +103,14 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("group", "dead-letters"): [TOPIC, *gateway],
         ("group", "retry"): [TOPIC, "--all", "--key", str(key), *gateway],
         ("group", "work"): [TOPIC, "billing", "true", *gateway, *once],
+        ("group", "skip"): [TOPIC, "--record-key", "order-17", *gateway],
+        ("table",): [TOPIC, *gateway, *once],
+        ("topic", "create"): [TOPIC, *signed],
+        ("topic", "set"): [TOPIC, "--retention", "30d", *signed],
+        ("topic", "delete"): [TOPIC, "--yes", *signed],
+        ("topic", "describe"): [TOPIC, *gateway],
+        ("token", "new"): ["app", "--scope", "read", *signed],
+        ("cluster", "adopt"): ["--yes", *signed],
         ("request",): [TOPIC, "hello", *gateway, *once],
         ("namespace", "follow"): [*gateway, *of_topic],
         ("namespace", "followed"): gateway,

@@ -99,7 +99,8 @@ def _run(arguments: argparse.Namespace) -> int:
         return _replace(arguments)
     except ClientUnreachableError as error:
         # Every step first looks at what the relays have, so none is done twice.
-        hint = "every relay must answer; give this command again when it does, and it continues"
+        again = "every relay must answer; give this command again when it does, and it continues"
+        hint = "; ".join(filter(None, (error.hint, again)))
         raise ClientUnreachableError(
             error.what, where=error.where, hint=hint, code=error.code
         ) from error
