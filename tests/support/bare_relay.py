@@ -57,7 +57,11 @@ class BareRelay:
         """Let it name its cluster, of which it is one."""
         said = Resolution(state="unknown", relay=self.address)
         peers = [relay.address for relay in cluster]
-        self._resolver = SimpleNamespace(sync_peers=peers, ask=lambda *_, **__: said)
+        self.answer_with(SimpleNamespace(sync_peers=peers, ask=lambda *_, **__: said))
+
+    def answer_with(self, resolver):
+        """Let it state resolved times."""
+        self._resolver = resolver
         self.stop()
         self.start()
 

@@ -5,7 +5,6 @@ import signal
 import threading
 import time
 from contextlib import closing, nullcontext
-from functools import partial
 from unittest.mock import Mock
 
 import bare_relay
@@ -29,7 +28,6 @@ from luxrelay.bus.model.resolution import PossibleLoss, Resolution
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.folder import read_runtime
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.spark.rows.schema import MS_PER_DAY
@@ -42,7 +40,6 @@ TODAY = bare_relay.SIGNED_MS // MS_PER_DAY * MS_PER_DAY
 
 def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, capsys):
     resolver, out = Mock(sync_peers=()), tmp_path / "archive"
-    monkeypatch.setattr(bare_relay, "RelaySyncServer", partial(RelaySyncServer, resolver=resolver))
     monkeypatch.setattr("luxrelay.cli.archive.audit.open_session", lambda _: nullcontext(spark))
     loss = PossibleLoss("carrier\x1b[2J", TOPIC, TODAY - 9, TODAY, "deleted")
 
@@ -75,6 +72,7 @@ def test_only_a_day_with_losses_fails_the_audit(spark, tmp_path, monkeypatch, ca
         return code, [(day["state"], day["late"], day["accepted"]) for day in known[:2]]
 
     with bare_relay.bare_relay(tmp_path / "relay", FOR_DAYS) as relay:
+        relay.answer_with(resolver)
         run(1, resolved_ms=TODAY - 10)
         assert days() == (3, [("complete", 0, False), ("open", 0, False)])
 
@@ -151,7 +149,7 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
     order_at(1, 2, days_ago=2)
     order_at(2, days_ago=1)
     cluster.start(1)
-    archive("ingest")
+    archive("ingest", "--allow-loss")  # else a first run waits until the relay has heard a peer
     assert audited(code=3)[1] == ["unknown", "open", "open"], saved_days(open_folder(out))
 
     cluster.start(2)
