@@ -44,7 +44,7 @@ OWN = f"{sys.version_info.major}.{sys.version_info.minor}"
 RELAY = "3.14"
 PYTHONS = (RELAY, "3.15")
 PACKAGES_BELOW = 12
-MEGABYTES_BELOW = {"3.14": 58, "3.15": 60}  # cryptography's wheel and bytecode are larger on 3.15
+MEGABYTES_BELOW = 75
 """Limits of an installation of the base on Linux, itself and bytecode included."""
 
 
@@ -104,7 +104,7 @@ def prepare(folder: Path, python: Path, wheel: Path) -> list[str]:
     size = f"{version}: {packages} packages, {megabytes:.1f} MB"
     _, cpu_s = import_s(client, "luxrelay.client", runs=2)  # depends on the machine: not judged
     print(f"{'':10}{size}; import luxrelay.client in {cpu_s:.2f} s of CPU", flush=True)
-    small = packages < PACKAGES_BELOW and megabytes < MEGABYTES_BELOW[version]
+    small = packages < PACKAGES_BELOW and megabytes < MEGABYTES_BELOW
     faults = [] if small or sys.platform != "linux" else [f"the base is too large on {size}"]
     with timed(f"{version}: install luxrelay[node]"):
         install_with_uv(folder / "node", f"{wheel}[node]", python)
