@@ -259,13 +259,15 @@ def eventually[Found](
     look: Callable[[], Found | None], seconds: float = 180.0, *, every_s: float = 0.02
 ) -> Found:
     """Return the first true value of ``look``; fail when none comes in time."""
-    deadline = time.monotonic() + seconds
+    began = time.monotonic()
     while True:
         found = look()
         if found:
             return found
-        assert time.monotonic() < deadline, f"not within {seconds} s"
-        time.sleep(every_s)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"not within {seconds} s"
+        # Most looks are requests, which take the cores from what is awaited.
+        time.sleep(max(every_s, min(waited / 10, 5 * every_s)))
 
 
 @pytest.fixture(name="eventually", scope="session")

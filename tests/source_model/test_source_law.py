@@ -79,6 +79,7 @@ def test_the_law_is_broken_without_a_rule_of_the_ledger(rule):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_determines_its_history():
     first, second = (model("--seeds", "0-8", "--verbose").stdout for _ in range(2))
 

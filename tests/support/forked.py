@@ -15,6 +15,7 @@ import gc
 import multiprocessing
 import multiprocessing.connection
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -60,6 +61,7 @@ class ForkedCommand:
         environment: All of its variables.
         errors: Takes its standard error in the place of ``log``.
         waits: Its standard input stays open and empty; else it is at its end.
+        customize: A ``sitecustomize.py``, which runs before the command but after the imports.
 
     """
 
@@ -71,13 +73,15 @@ class ForkedCommand:
         *,
         errors: Path | None = None,
         waits: bool = False,
+        customize: Path | None = None,
     ) -> None:
         self.args = ["luxrelay", *arguments]
         files = (log.absolute(), (errors or log).absolute())
         for file in files:
             file.touch()
-        given = (tuple(arguments), files, environment, Path.cwd(), waits)
-        self._process = _CONTEXT.Process(target=_run, args=given, daemon=True)
+        given = (tuple(arguments), files, environment, Path.cwd())
+        options = {"waits": waits, "customize": customize}
+        self._process = _CONTEXT.Process(target=_run, args=given, kwargs=options, daemon=True)
         with _LOCK:
             # Else it would import pytest first, which is the main module here.
             main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
@@ -147,7 +151,9 @@ def _run(
     files: tuple[Path, Path],
     environment: dict[str, str],
     folder: Path,
+    *,
     waits: bool,
+    customize: Path | None,
 ) -> None:
     """Be the command, from a fork on."""
     gc.freeze()  # a collection would write to every page that it shares with the server
@@ -161,6 +167,8 @@ def _run(
         os.close(source)
     sys.stdin = os.fdopen(0, closefd=False)
     sys.argv = ["luxrelay", *arguments]
+    if customize:
+        runpy.run_path(str(customize), run_name="sitecustomize")
     from luxrelay.cli.main import main
 
     sys.exit(main(arguments))

@@ -3,16 +3,16 @@
 import json
 import os
 import runpy
-import subprocess
-import sys
+import signal
 import tarfile
 import time
 from collections import defaultdict
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from forked import ForkedCommand
 
 from luxrelay.cli.main import main
 from luxrelay.node.folder import read_runtime
@@ -20,7 +20,8 @@ from luxrelay.node.folder import read_runtime
 from .recorded import RELEASES
 
 HERE = Path(__file__).parent
-shifted_clocks = runpy.run_path(str(HERE / "clock" / "sitecustomize.py"))["shifted_clocks"]
+CLOCK = HERE / "clock" / "sitecustomize.py"
+shifted_clocks = runpy.run_path(str(CLOCK))["shifted_clocks"]
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -75,7 +76,7 @@ class Stored:
     @property
     def environment(self):
         """That of a process with the same clock."""
-        paths = filter(None, (str(HERE / "clock"), os.environ.get("PYTHONPATH")))
+        paths = filter(None, (str(CLOCK.parent), os.environ.get("PYTHONPATH")))
         shift = str(self.shift_ns)
         return os.environ | {"PYTHONPATH": os.pathsep.join(paths), "FIXTURE_CLOCK_SHIFT_NS": shift}
 
@@ -83,17 +84,19 @@ class Stored:
     def running_relay(self, eventually, part="."):
         """Run today's relay on the release's configuration and data folder."""
         folder = self.folder / part
-        line = [sys.executable, "-m", "luxrelay", "node", "run", "--config", "relay.toml"]
-        with subprocess.Popen(line, cwd=folder, env=self.environment) as process:
+        words, log = ["node", "run", "--config", "relay.toml"], folder / "relay.log"
+        with chdir(folder):
+            process = ForkedCommand(words, log, self.environment, customize=CLOCK)
 
-            def started():
-                assert process.poll() is None
-                return read_runtime(folder / "data")
+        def started():
+            assert process.poll() is None, log.read_text()
+            return read_runtime(folder / "data")
 
-            try:
-                yield eventually(started)
-            finally:
-                process.terminate()
+        try:
+            yield eventually(started)
+        finally:
+            process.send_signal(signal.SIGTERM)
+            process.wait()
 
 
 @pytest.fixture(params=RELEASES)

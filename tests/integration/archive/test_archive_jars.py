@@ -76,6 +76,7 @@ def test_without_maven_the_folder_is_filled(environ: dict[str, str], tmp_path: P
     assert sorted(path.name for path in folder.iterdir()) == sorted(JAR_NAMES)
 
 
+@pytest.mark.long
 def test_without_a_folder_the_session_resolves_them(
     environ: dict[str, str], tmp_path: Path
 ) -> None:

@@ -90,7 +90,9 @@ def is_clean(stream):
     return not (position.owed or position.lost or position.missed or position.restarts)
 
 
-@pytest.mark.parametrize("liar_first", [True, False], ids=["first", "last"])
+@pytest.mark.parametrize(
+    "liar_first", [True, pytest.param(False, marks=pytest.mark.long)], ids=["first", "last"]
+)
 @pytest.mark.parametrize("lie", [*LIES, *(pytest.param(x, marks=pytest.mark.long) for x in STALLS)])
 def test_a_lie_neither_loses_nor_repeats_nor_fails(world, lie, liar_first, caplog):
     rng = Random(f"{lie} {liar_first}")
