@@ -34,7 +34,8 @@ def test_defence(name: str, tmp_path: Path) -> None:
     )
     (copy / "node_modules").symlink_to(CLIENT / "node_modules")
     compiler = [copy / "node_modules/.bin/esbuild", "--outdir=dist", "--log-level=error"]
-    subprocess.run([*compiler, *copy.glob("src/**/*.ts")], cwd=copy, check=True, timeout=120)
+    sources = [each for each in copy.glob("src/**/*.ts") if not each.name.endswith(".d.ts")]
+    subprocess.run([*compiler, *sources], cwd=copy, check=True, timeout=120)
     file, title = TESTS[name]
 
     done = subprocess.run(

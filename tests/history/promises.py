@@ -1,5 +1,6 @@
 """The promises to publishers and subscribers, checked against a history and the stores. Pure."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -107,18 +108,18 @@ class _Case:
 
     def ordered(self, reader: str, told: Sequence[Event]) -> Iterator[Finding]:
         """What is not marked late ascends in its lane, and in the order in which it was sent."""
-        seqs: dict[tuple[int, str], int] = {}
+        places: dict[tuple[int, str], tuple[int, float]] = {}
         numbers: dict[tuple[int, str], int] = {}
         early = []
         for each in of_kind(told, "delivered", "rewound"):
             lane = each.run, each["lane"]
             if each.kind == "rewound":
-                seqs[lane] = each["to"]
+                places[lane] = each["to"], math.inf
             elif not each["late"]:
                 process, _, number = each["word"].rpartition(".")
-                sender = each.run, process
-                if each["seq"] <= seqs.get(lane, 0) or int(number) < numbers.get(sender, 0):
+                sender, place = (each.run, process), (each["seq"], each.fields.get("index", 0))
+                if place <= places.get(lane, (0, 0)) or int(number) < numbers.get(sender, 0):
                     early.append(each["word"])
-                seqs[lane], numbers[sender] = each["seq"], int(number)
+                places[lane], numbers[sender] = place, int(number)
         promise = "a message is in order, or marked late"
         yield from self._finding(promise, f"were out of order at {reader}", early)

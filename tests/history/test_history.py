@@ -39,6 +39,11 @@ def delivered(number, *, run=1, late=False):
     return "reader", run, "delivered", {"word": f"w.1.{number}", "hash": "h", **place}
 
 
+def packed(number, index):
+    *told, fields = delivered(number)
+    return *told, fields | {"seq": 1, "index": index}
+
+
 def gap(seq, reason):
     return "reader", 1, "gap", {"lane": "a", "first": seq, "last": seq, "reason": reason}
 
@@ -62,6 +67,9 @@ def findings(told, second_store=STORE):
         ([*BOTH, gap(3, "expired")], None),
         ([delivered(1)], "reaches every subscriber"),
         ([delivered(2), delivered(1)], "in order, or marked late"),
+        ([packed(1, 0), packed(2, 1)], None),
+        ([packed(1, 1), packed(2, 0)], "in order, or marked late"),
+        ([packed(1, 0), packed(2, 0)], "in order, or marked late"),
         ([*BOTH, delivered(1, late=True)], "comes once"),
         ([*BOTH, delivered(1, run=2)], "comes once"),
         ([gap(1, "expired"), *BOTH], "reported loss is real"),

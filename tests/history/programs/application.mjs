@@ -55,8 +55,8 @@ async function sendBacklogs() {
 }
 
 async function read(subscriber, use) {
-  for await (const { header, payload, late } of subscriber) {
-    tell("delivered", { use, ...described(payload), lane: header.namespaceId, seq: header.seq, late, id: header.contentId });
+  for await (const { header, payload, late, index } of subscriber) {
+    tell("delivered", { use, ...described(payload), lane: header.namespaceId, seq: header.seq, index, late, id: header.contentId });
   }
 }
 

@@ -81,7 +81,7 @@ def read(subscriber, use):
     for message in subscriber:
         header = message.header
         place = {"lane": header.namespace_id.hex(), "seq": header.seq, "late": message.late}
-        place["id"] = header.content_id.hex()
+        place |= {"id": header.content_id.hex(), "index": message.index}
         tell("delivered", use=use, **described(message.payload), **place)
 
 

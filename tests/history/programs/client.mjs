@@ -72,9 +72,9 @@ async function subscribe() {
   };
   const subscriber = await new Client(options.relay).subscribe(pattern ? { pattern } : topic, { store: options.store, onEvent });
   tell("opened");
-  for await (const { header, payload, late } of subscriber) {
+  for await (const { header, payload, late, index } of subscriber) {
     const { namespaceId: lane, seq, contentId: id, timestamp: stamp } = header;
-    tell("delivered", { ...described(payload), lane, seq, late, id, stamp });
+    tell("delivered", { ...described(payload), lane, seq, index, late, id, stamp });
   }
 }
 

@@ -59,7 +59,7 @@ def main():
             header = message.header
             place = {"lane": header.namespace_id.hex(), "seq": header.seq, "late": message.late}
             place |= {"id": header.content_id.hex(), "stamp": header.timestamp}
-            tell("delivered", **described(message.payload), **place)
+            tell("delivered", **described(message.payload), **place, index=message.index)
 
 
 if __name__ == "__main__":
