@@ -156,7 +156,7 @@ def demonstrate(folder: Path, python: Path, extra: str, *, busy: int) -> list[st
     ]
     if (report["archive"] is not None) != bool(extra):
         faults.append(f"{folder.name}: the archive is {report['archive']}")
-    if not extra and "uv pip install '.[archive]'" not in told:
+    if not extra and "uv pip install -c constraints.txt '.[archive]'" not in told:
         faults.append(f"{folder.name}: nothing says how to get the archive")
     if not report["seconds"]["catch_up"]:
         faults.append(f"{folder.name}: catching up took no time at all")

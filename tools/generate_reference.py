@@ -108,7 +108,10 @@ def config_page() -> str:
         '`"64KiB"`, `"2GiB"` (powers of 1,024), `"500MB"` (of 1,000); `"8MiB/s"`.\n',
         "`node check`, `doctor` and the log warn of a key that another one limits or leaves",
         "without effect, and of a topic with a wildcard or a stray space. The node still starts.\n",
-        "A change needs a restart unless the key says that it is reloaded on SIGHUP.",
+        (
+            "SIGHUP applies `[[namespace]]` (except `headers_only`), `[[retention]]` and keys that "
+            "say so. Others need a restart."
+        ),
     ]
     lines += ["\n## Keys of further features\n", "Set these to use a feature."]
     lines += _key_sections([key for key in others if FEATURE_KEYS.fullmatch(key.key)], "")

@@ -494,7 +494,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "sim.plots",
         "Plots cannot be drawn here.",
-        "Install the extra: in a clone of LuxRelay, uv pip install '.[plots]'.",
+        "Install the extra: in a clone of LuxRelay, uv pip install -c constraints.txt '.[plots]'.",
     ),
     ErrorEntry(
         "cli.usage",
@@ -509,7 +509,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "cli.not_installed",
         "The command needs an extra that is not installed.",
-        "Install the relay: with Python 3.14, in a clone of LuxRelay, uv pip install '.[node]'.",
+        "With Python 3.14, in a clone, uv pip install -c constraints.txt '.[node]'.",
     ),
     ErrorEntry(
         "cli.demo",

@@ -59,7 +59,9 @@ def test_python_3_15_is_not_asked_for_rocksdict(metadata):
 
 def test_the_hint_names_uv_for_just_the_extras_with_libp2p(metadata):
     for extra in metadata.get_all("Provides-Extra"):
-        with_uv = install_command(f"luxrelay[{extra}]").endswith(f"uv pip install '.[{extra}]'")
+        with_uv = install_command(f"luxrelay[{extra}]").endswith(
+            f"uv pip install -c constraints.txt '.[{extra}]'"
+        )
         assert with_uv == ("libp2p" in required(metadata, extra)), extra
 
 

@@ -117,10 +117,11 @@ class ListStore:
         """Return how far an archive has read."""
         return self.watermarks.get(namespace_id)
 
-    def set_watermark(self, namespace_id: NamespaceId, parent: NamespaceId, seq: int) -> None:
+    def set_watermarks(self, marks: Sequence[tuple[NamespaceId, NamespaceId, int]]) -> None:
         """Note how far an archive has read."""
-        assert parent == self.parents.get(namespace_id, namespace_id)
-        self.watermarks[namespace_id] = max(seq, self.watermarks.get(namespace_id, 0))
+        for namespace_id, parent, seq in marks:
+            assert parent == self.parents.get(namespace_id, namespace_id)
+            self.watermarks[namespace_id] = max(seq, self.watermarks.get(namespace_id, 0))
 
     def set_holds(self, add: Any, _drop: Any, _now_ms: int) -> None:
         """Note what an archive asks to keep; nothing expires here."""

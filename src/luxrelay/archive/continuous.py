@@ -1,6 +1,6 @@
 """`follow`: repeats ingest runs until it is stopped.
 
-A run is a call of `ingest`, or a standing query that returns when it is to stop (`_service`). One
+A run is a call of `ingest`, or a standing query that returns when it is to stop (`service`). One
 that fails is followed by the next. Whatever is cut off is written by the next start, once.
 
 Source: decisions J8, P42: the relay window is the longest a run may be late.

@@ -3,12 +3,12 @@
 One streaming query with ``Trigger.AvailableNow`` reads up to the heads as of its start
 (`data_source`). Each micro-batch, which is bounded in rows and bytes, passes once through Python on
 the executors, which parse, hash and verify (`decode`), and Spark writes it (`batches`). After the
-last one the other tables get their rows (`_drain`), gaps are asked for again (`refetching`), and
+last one the other tables get their rows (`drain`), gaps are asked for again (`refetching`), and
 the derived tables are updated (`derived`).
 
 Exactly once: each batch has a number, and its range of sequences is on disk before it is read; the
 tables record the numbers that they contain, and a checkpoint that disagrees with them is replaced
-(`_resume`). `_service` does the same with a standing query. Changes here also concern
+(`resume`). `service` does the same with a standing query. Changes here also concern
 `schema` and `completeness`.
 
 Source: 21-51; decisions J11, P42.

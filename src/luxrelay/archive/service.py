@@ -1,6 +1,6 @@
 """`ingest --every`: one standing query, with periodic jobs and other writers between its batches.
 
-A batch takes a turn at the writer's lock (`_turns`) and commits only ``messages``. It reads again
+A batch takes a turn at the writer's lock (`turns`) and commits only ``messages``. It reads again
 what another writer may have changed in the meantime, such as who is erased. Timers end a *run*
 (staged rows, gaps, derived tables, finality, handoff, a row in ``runs``),
 merge small files and apply retention, each in a turn of its own.

@@ -481,7 +481,7 @@ def _require_own_spark() -> None:
 def _require_version() -> None:
     from luxrelay.spark.source.pyspark import require_spark  # noqa: PLC0415  # heavy
 
-    require_spark(hint=f"in the clone: uv pip install '{_EXTRA}' in an environment of its own")
+    require_spark(hint=f"{install_command(_EXTRA)} in an environment of its own")
 
 
 def _stop(context: SparkContext) -> None:

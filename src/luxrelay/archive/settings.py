@@ -52,7 +52,7 @@ TXN: Final = ("spark.databricks.delta.write.txnAppId", "spark.databricks.delta.w
 
 @contextmanager
 def configured(spark: SparkSession, settings: Mapping[str, str]) -> Iterator[None]:
-    """Apply settings for the block, to a session that no other thread uses (`_own_session`)."""
+    """Apply settings for the block, to a session that no other thread uses (`own_session`)."""
     kept = {name: spark.conf.get(name, None) for name in settings}
     for name, value in settings.items():
         spark.conf.set(name, value)

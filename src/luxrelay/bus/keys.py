@@ -12,7 +12,7 @@ What each scheme signs is the 32-byte header hash: Ed25519 and ML-DSA take it as
 (pure mode, ML-DSA with the empty context), ECDSA takes it as the digest, without a further hash.
 
 Parsed keys of secp256k1 and ML-DSA are kept in bounded caches, because parsing costs a sixth of
-a secp256k1 verification and a twentieth of an ML-DSA-65 one. Ed25519 is verified by `_ed25519`. The
+a secp256k1 verification and a twentieth of an ML-DSA-65 one. Ed25519 is verified by `ed25519`. The
 libraries only read a parsed key, so threads share it; they release the interpreter lock while they
 verify.
 

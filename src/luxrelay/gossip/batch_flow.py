@@ -1,7 +1,7 @@
 """The path of a batch through the router: one validation, and one frame for each peer.
 
 Ids, the seen set, the cache, scores and limits count messages, as for single envelopes. Because
-relays sign new envelopes (`_resign`), one message can arrive in many forms; it is known by its
+relays sign new envelopes (`resign`), one message can arrive in many forms; it is known by its
 `content_digest` once it is accepted, and by nothing but its envelope until then.
 
 A batch is forwarded as it came only if every entry was new here and accepted. Otherwise the

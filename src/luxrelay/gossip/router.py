@@ -13,7 +13,7 @@ from __future__ import annotations
 #   to `mesh` and `lazy`. The router collects what they put into the peers' outboxes. `score` counts
 #   the peers' behaviour.
 # Does not know: sockets, streams, clocks, stores. It asks the driver to `Validate` each message.
-#   Batches go through `_batch_flow`, which signs new envelopes with the given `EnvelopeSigner`.
+#   Batches go through `batch_flow`, which signs new envelopes with the given `EnvelopeSigner`.
 # States:
 #   a peer     unknown -> connected -> unknown; what it sends while unknown is counted and dropped.
 #   a message  unknown -> in validation -> accepted | failed -> unknown. An accepted message is in

@@ -41,7 +41,7 @@ arrived is stored and the lane continues after it.
 sequence as the new head. Here pages go on to the head (P24), the head moves contiguously (P25) and
 several peers take part (P26). Heads are compared, digests of ranges are not.
 
-*Related code*: ``rpc/catchup_driver.py`` (one branch for each action),
+*Related code*: ``node/sync/catchup_driver.py`` (one branch for each action),
 ``tests/property/test_catchup.py`` (the lying peers that it must survive).
 
 Source: LP-6421 §2.3; decisions P24, P25, P26, J6; 21-25 to 21-28.

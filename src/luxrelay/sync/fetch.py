@@ -42,7 +42,7 @@ that peer has the blob and begins, the first answer is cancelled. A blob moves o
 
 *Deviations from the specification*: LP-6421 §5.2 asks one peer after the other without limits.
 
-*Related code*: ``rpc/blob_driver.py``, ``net/blobs.py``.
+*Related code*: ``node/sync/blob_driver.py``, ``node/net/blobs``.
 
 Source: LP-6421 §5.2; decision P28; 21-37, 21-38.
 """

@@ -20,7 +20,7 @@ stored messages between two holes, and it starts the next listing during its las
 *Bounds*: `HandoverConfig`. A peer that keeps sending delays catch-up by ``drain_ms``, once each
 time that the node leaves the meshes.
 
-*Related code*: ``_mesh/catch_up/driver.py``, ``net/own_link.py``.
+*Related code*: ``node/mesh/catch_up/driver.py``, ``net/own_link.py``.
 
 Source: LP-6421 §2.3; decision G41.
 """

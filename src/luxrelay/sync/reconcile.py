@@ -23,7 +23,8 @@ fetches what it lacks when it is the initiator, through a sink that verifies wha
 *Not a proof*: an attacker who can choose ids can hide a difference of two; see
 `luxrelay.bus.proofs.merkle`.
 
-*Related code*: ``rpc/reconciling.py``; ``negentropy.py``, the other method with the same interface.
+*Related code*: ``node/sync/reconciling.py``; ``negentropy.py``, the other method with the same
+interface.
 
 Source: retention document, "Merkle Tree Implications" and "Sync Soft-Filter"; decisions J4, J11.
 """

@@ -150,7 +150,7 @@ def test_yesterday_is_complete_once_the_relay_with_its_last_order_is_back(
     order_at(2, days_ago=1)
     cluster.start(1)
     archive("ingest", "--allow-loss")  # else a first run waits until the relay has heard a peer
-    assert audited(code=3)[1] == ["unknown", "open", "open"], saved_days(open_folder(out))
+    assert audited(code=3)[1] == ["open", "open", "open"], saved_days(open_folder(out))
 
     cluster.start(2)
     threading.Thread(target=stop_when_closed, daemon=True).start()

@@ -139,7 +139,7 @@ def test_demo_without_the_extra_ends_before_the_archive(tmp_path: Path) -> None:
     assert report["ok"]
     assert report["archive"] is None
     assert "archive" not in report["seconds"]
-    how = "uv pip install '.[archive]'"
+    how = "uv pip install -c constraints.txt '.[archive]'"
     page = html.unescape((out / "report.html").read_text())
     assert all(how in told for told in (done.stdout, done.stderr, report["archive_hint"], page))
     assert not (out / "archive").exists()

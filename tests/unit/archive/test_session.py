@@ -76,7 +76,7 @@ def test_missing_package(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ArchiveError, match=f"{package} is not installed") as caught:
         ArchiveSession()
 
-    assert "uv pip install '.[archive]'" in str(caught.value)
+    assert "uv pip install -c constraints.txt '.[archive]'" in str(caught.value)
     assert caught.value.code == "archive.setup"
 
 

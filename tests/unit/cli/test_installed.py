@@ -46,8 +46,16 @@ def test_the_doctor_does_not_advise_an_extra_that_would_not_help(capsys, monkeyp
 @pytest.mark.parametrize(
     ("requirement", "uv", "command"),
     [
-        ("luxrelay[node]", None, "in the clone: pip install uv && uv pip install '.[node]'"),
-        ("luxrelay[kzg,plots]", "/bin/uv", "in the clone: uv pip install '.[kzg,plots]'"),
+        (
+            "luxrelay[node]",
+            None,
+            "in the clone: pip install uv && uv pip install -c constraints.txt '.[node]'",
+        ),
+        (
+            "luxrelay[kzg,plots]",
+            "/bin/uv",
+            "in the clone: uv pip install -c constraints.txt '.[kzg,plots]'",
+        ),
         ("luxrelay[delta]", None, "pip install 'luxrelay[delta]'"),
         ("pyspark", None, "pip install 'pyspark'"),
     ],

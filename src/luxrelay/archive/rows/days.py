@@ -2,8 +2,8 @@
 
 A relay's *resolved time* says that every message dated before it is in that relay's store, or in a
 reported loss. Once the archive has read up to heads that were listed after such a statement, the
-statement holds for the archive too. `_model.verdict` has the rule by which the answers of several
-relays count together.
+statement holds for the archive too. `bus.model.verdict` has the rule by which the answers of
+several relays count together.
 
 Relays keep these records for 30 days; the table ``days`` keeps the result. It does not know the
 archive's own gaps, which may still be filled: the audit adds those.

@@ -1,7 +1,7 @@
 """Shapes checked rows for the tables ``raw``, ``messages`` and ``rejects``. Pure.
 
 These functions are the one definition of a row. They run on executors, in the pass that checks the
-rows, so that Spark is handed nothing but messages (`_staging`).
+rows, so that Spark is handed nothing but messages (`staging`).
 
 Source: 21-52; decisions J8, J11, P42.
 
@@ -72,7 +72,7 @@ def _joined(good: pa.RecordBatch, ids: np.ndarray) -> tuple[pa.RecordBatch, dict
 
     Copies may differ in unsigned bytes, and a relay may hold the header alone. So a copy with its
     payload is preferred, then the excerpt with the most records, then a copy with its sidecar,
-    then the earliest. `_copies` does the same in Spark. ``ids`` numbers the messages from 0.
+    then the earliest. `copies` does the same in Spark. ``ids`` numbers the messages from 0.
     """
     order = {"id": ids, "bare": good["blob"].is_null()}
     order["omitted"] = pc.list_value_length(good["omitted"])  # nulls come last

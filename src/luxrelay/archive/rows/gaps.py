@@ -1,6 +1,6 @@
 """The history of gaps: which ranges are missing, since when, and when they were filled. Pure.
 
-After each run, the ranges that are missing now (`tables._account`) are compared with the open gaps.
+After each run, the ranges that are missing now (`tables.account`) are compared with the open gaps.
 A gap that is still missing entirely stays as it is. A partly filled gap is closed with the current
 time, and its remainder opens as a new gap that keeps the time at which it was first seen. A missing
 range that was in no open gap opens now.

@@ -358,7 +358,7 @@ def with_restart(spark: SparkSession, messages: DataFrame, restarts: Restarts) -
 
 
 def read_to(folder: ArchiveFolder) -> dict[bytes, int]:
-    """Return the offsets of the checkpoint; none when it is damaged, which `_resume` repairs."""
+    """Return the offsets of the checkpoint; none when it is damaged, which `resume` repairs."""
     with suppress(ArchiveError):
         offsets = committed_offsets(folder.checkpoint)
         return {bytes.fromhex(name): seq for name, seq in offsets.items()}

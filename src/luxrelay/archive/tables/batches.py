@@ -5,13 +5,13 @@ Theory of operation
 *Decides* what a batch that runs again may write, and when a batch has to be merged.
 *Does not know* where rows come from and how far a run goes (`pipeline`).
 Executors read and check the rows in the one job that writes them. They hand Spark the messages, and
-stage the rest, with their counts, for the other tables (`_staging`, `_drain`).
+stage the rest, with their counts, for the other tables (`staging`, `drain`).
 *Exactly once*: a batch carries the checkpoint's name and its number into the table's log, and Delta
 skips it when it runs again after a crash. Within one checkpoint a sequence is read once, so
 appending is enough. When a checkpoint was lost and the archive reads again from the relays, reads a
 gap or a lane again, or has also read segment files, the same rows are merged by their key instead.
 *Bounds*: none of its own; a batch is as large as the source's limit.
-*What else to change when you change this*: `finished_rows`, `_copies`, `_account`.
+*What else to change when you change this*: `finished_rows`, `copies`, `account`.
 
 Source: 21-52; decisions J8, J11, P42.
 """

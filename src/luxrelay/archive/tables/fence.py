@@ -4,11 +4,11 @@ Such a batch was checked against the old orders, and Delta lets an append follow
 an erasure first changes the metadata of ``messages``, which fails every transaction that has begun.
 And a batch checks its lease in a task, hence within its transaction: one that begins later fails
 there. The other tables need no fence: their late commits repeat, and so conflict with, those that
-the erasure makes first (`_drain`).
+the erasure makes first (`drain`).
 
 Spark looks for a version's file and then writes it, without a condition. A writer that is paused
 between the two replaces the fence, and not the deletion. Its data files are there by then, so the
-erasure has found them and is not confirmed if they have an erased message (`_old_files`).
+erasure has found them and is not confirmed if they have an erased message (`old_files`).
 
 Source: Delta's documentation, "Concurrency control", on MetadataChangedException.
 """

@@ -3,13 +3,13 @@
     <root>/luxrelay-archive.json   the marker: format, version, the checkpoint in use
     <root>/messages, rejects, …    Delta tables
     <root>/checkpoints/<name>      how far the stream has read
-    <root>/_staged                 rows that wait for their commit (`_staging`)
-    <root>/.pending.*              a commit that is not synced yet (`_durability`)
-    <root>/.token-topics.json      the topics that are read with tokens (`upkeep._denied`)
+    <root>/_staged                 rows that wait for their commit (`staging`)
+    <root>/.pending.*              a commit that is not synced yet (`durability`)
+    <root>/.token-topics.json      the topics that are read with tokens (`upkeep.denied`)
 
 A folder that holds anything else is refused before anything is changed. One process writes at a
 time: on a path by a lock that goes with the process, on an object store by a lease (`lease`).
-Beside a standing ingest, writers take turns (`_turns`).
+Beside a standing ingest, writers take turns (`turns`).
 """
 
 import json

@@ -7,7 +7,7 @@ The lease is one object, changed by conditional puts only. Its holder rewrites i
 Who finds it held watches it: a change means that the holder lives, and a whole term without one,
 on the watcher's own steady clock, that it does not. Each new holder raises the epoch, and a writer
 compares the epoch before each statement (`require_epoch`), so one that was paused begins no other.
-Delta's commit on S3 takes no condition of ours, so `_fence` stops the batch that is under way.
+Delta's commit on S3 takes no condition of ours, so `fence` stops the batch that is under way.
 *Bounds*: a term is ``LUXRELAY_LEASE_S`` seconds, ``TERM_S`` when not given.
 """
 

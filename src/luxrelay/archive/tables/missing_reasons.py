@@ -10,7 +10,7 @@ excuse the loss of another message with that sequence, as after a lane has begun
 row in ``rejects`` the bytes of its header say which sequence it was served for: a relay's rows are
 taken for the range they were asked for alone.
 *Bounds*: the codes of each range asked for, and merged ranges.
-*What else to change when you change this*: `_account`, `completeness`.
+*What else to change when you change this*: `account`, `completeness`.
 
 Source: decisions P25, J2, J8.
 """

@@ -2,8 +2,8 @@
 
 Three programs reach a bucket: Spark writes the tables, delta-rs reads them, and obstore handles
 marker and lease. Each takes endpoint and credentials from the environment of its own process
-(`_aws`), so an `S3Path` holds no secret and may be pickled. Failures of the object store are raised
-as `OSError`, like those of a disk.
+(`spark.aws`), so an `S3Path` holds no secret and may be pickled. Failures of the object store are
+raised as `OSError`, like those of a disk.
 """
 
 import os

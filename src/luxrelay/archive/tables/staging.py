@@ -4,7 +4,7 @@
     <root>/_staged/<application>.<version>/*.parquet      its rows of ``raw`` and ``rejects``
 
 The folder is named after the transaction identifier of that commit, and the tasks fill it before
-the commit is made. So it counts exactly when ``messages`` has the identifier, and `_drain` commits
+the commit is made. So it counts exactly when ``messages`` has the identifier, and `drain` commits
 it to the other tables later. A task that runs again replaces its note; files that no note names
 are ignored.
 """
@@ -166,7 +166,7 @@ class StagingTask:
         stage = _Stage(self)
         with carried(), _kept_warnings(stage.warnings):
             self._require_folder()
-            self.folder.require_lease()  # within Delta's transaction, as `_fence` needs it
+            self.folder.require_lease()  # within Delta's transaction, as `fence` needs it
             for checked in self.check(read_tasks(batches, stage.plan) if self.tasks else batches):
                 yield stage.take(admitted(checked, self.barred, self.now_ms))
             self.folder.require_lease()  # the next holder may have staged this batch itself

@@ -1,4 +1,4 @@
-"""`DayCloser`: saves the relays' resolved times and losses in the table ``days`` (`rows._days`)."""
+"""`DayCloser`: saves the relays' resolved times and losses in the table ``days`` (`rows.days`)."""
 
 import json
 import logging

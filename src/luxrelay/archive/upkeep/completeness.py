@@ -1,6 +1,6 @@
 """`audit`: archived ranges, missing ranges, and relays that may still serve them.
 
-What is missing comes from the account, recomputed from the rows of ``messages`` (`_account`).
+What is missing comes from the account, recomputed from the rows of ``messages`` (`account`).
 Beside that it asks the tables for the relays that served the messages and for the rejects, and the
 relays for their heads.
 

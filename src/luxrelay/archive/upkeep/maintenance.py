@@ -11,7 +11,7 @@ rows are deleted, the table ``retired`` notes up to which sequence a namespace h
 retired: what was deleted on purpose is no gap. An erased namespace is recorded as such, its rows
 are deleted from every table and every older version, and `ingest` never reads it again. The same
 happens to the lanes of an erased sender; in shared namespaces that sender's sequences are recorded
-in ``passed``. So is that of a pack that loses a record, whose row stays (`_erased_records`).
+in ``passed``. So is that of a pack that loses a record, whose row stays (`erased_records`).
 *Bounds*: a day is rewritten when it has ``FILES_MIN`` files or more, into files of
 ``FILE_BYTES``.
 *What else to change when you change this*: `schema`, `derived`, `batches`.
@@ -543,7 +543,7 @@ class _Erasure:
         rows = ({"namespace_id": name, "retired_at": now, **whole} for name in self._whole)
         change_rows(run, RETIRED, known, [*known, *rows])
         known = all_rows(run.folder, ERASURES)
-        # The slot that an order names erases nothing, but explains a gap (`_ordered_gaps`).
+        # The slot that an order names erases nothing, but explains a gap (`ordered_gaps`).
         rows = (
             {"scope": x.scope.value, "target": x.target, "until_ms": x.until_ms}
             | {"slot": None if x.pack_id else x.slot or None}

@@ -3,7 +3,7 @@
 Every run of ``ingest`` ends with `retry`. It asks the relays which sequences of the open gaps they
 have whole, which costs a few headers, and starts Spark only for those. It leaves out what a relay
 has served invalid before. `refetch` recomputes the account and reads all of it, as after a change
-of the rules. Both also fetch the contested messages that the archive lacks (`_contested`). Rows are
+of the rules. Both also fetch the contested messages that the archive lacks (`contested`). Rows are
 checked as in ``ingest`` and merged, so running again is harmless.
 
 Source: decisions P25, J8.

@@ -19,4 +19,4 @@ def install_command(requirement: str) -> str:
         return f"pip install '{requirement}'"
     # An environment that uv has made has no pip.
     get_uv = "" if which("uv") else "pip install uv && "
-    return f"in the clone: {get_uv}uv pip install '.[{extras}]'"
+    return f"in the clone: {get_uv}uv pip install -c constraints.txt '.[{extras}]'"

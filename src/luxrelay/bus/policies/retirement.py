@@ -4,7 +4,7 @@
                     ‖ address 20 ‖ lastSeq u64 ‖ messages u64 ‖ root 32
                     ‖ keyLen u16 ‖ key field ‖ signatureLen u16 ‖ signature
 
-The root names a list of contents (`_id_list.py`), because a key can sign another content for an old
+The root names a list of contents (`id_list.py`), because a key can sign another content for an old
 sequence, with any timestamp. ``lastSeq`` bounds the lane for those who do not have the list.
 
 Source: docs/reference/fees-and-policies.md.

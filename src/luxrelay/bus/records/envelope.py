@@ -75,11 +75,11 @@ class MessageEnvelope:
     groups: tuple[str, ...] = ()
     """Of a retry: the groups that run it; empty for all."""
     pack: bool = False
-    """The payload has records; see `_pack.py`."""
+    """The payload has records; see `pack.py`."""
     cluster: tuple[str, ...] = ()
     """Of a retry: where ``groups`` are, by peer ids and their times of creation; empty for all."""
     originals: tuple[str, ...] = ()
-    """Of a retry: the messages that it is a copy of; see `_retry.py`."""
+    """Of a retry: the messages that it is a copy of; see `retry.py`."""
     key: str | None = None
     """What the record is about, such as a shipment or a user."""
     deleted: bool = False

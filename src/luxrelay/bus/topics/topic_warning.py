@@ -63,5 +63,6 @@ def carry_hint(topic: str) -> str:
     pattern = f"{parent}/*" if slash and "*" not in parent and len(parent) < 200 else "**"
     return (
         "check the spelling, or have its operator add a [[namespace]] with this content_topic, "
-        f"or with pattern = {json.dumps(pattern)} for all such topics"
+        f"or with pattern = {json.dumps(pattern)} for all such topics; in a cluster, "
+        "`luxrelay topic create` does that"
     )

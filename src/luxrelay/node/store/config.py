@@ -204,7 +204,7 @@ class RelayStoreConfig:
     """The topics that a pattern carries, by a name for those that share their part of the lanes."""
     closed_network: bool = False
     """Only known relays send copies. These are stored beyond a limit that refuses, and the last of
-    the room and of the lanes is kept for small senders and topics; see `_room`."""
+    the room and of the lanes is kept for small senders and topics; see `room`."""
     lasting_heads_max: int | None = None
     """Empty heads that stay listed after their messages have expired everywhere; None for a tenth
     of namespaces_max, and 1,000 at most."""

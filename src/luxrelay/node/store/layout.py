@@ -58,7 +58,7 @@ default               ``layout``                             version, u32
                       ``resolved/``…                         see `store.reading.deliveries`
                       ``hold/``…                             see `luxrelay.node.store.handoff`
                       ``released/``…                         see `luxrelay.node.store.released`
-                      ``routes/`` ‖ namespace (20)           its `_routes`, with spaces between them
+                      ``routes/`` ‖ namespace (20)           its `routes`, with spaces between them
                       ``brought/`` ‖ namespace (20)          `BroughtBytes` (8 each)
                       ``erased/`` ‖ namespace (20)           first and last sequence (8 each) of
                                                              each range that was erased

@@ -9,7 +9,7 @@ has lost or forgotten the lane, signs low sequences a second time. Such a messag
 floor and newer than all that was deleted.
 
 Readers that have passed those sequences must find the new messages, so a lane keeps two short lists
-(`_dates`). Its *descents* are the messages that were stored below an older one. Its *dates* outlast
+(`dates`). Its *descents* are the messages that were stored below an older one. Its *dates* outlast
 the messages with which a sender may have begun again: sequence 1, the first that is newer than the
 lane's end above it, and the first after each opening of the store, which may be from a backup.
 
@@ -76,7 +76,7 @@ class NamespaceHead:
     pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The last sequence and the newest timestamp before each pause of a time to live or longer."""
     dates: bytes = field(default=b"", compare=False)
-    """The messages with which the lane may have begun again, as a list of `_dates`."""
+    """The messages with which the lane may have begun again, as a list of `dates`."""
     descents: bytes = field(default=b"", compare=False)
     """Those that were stored below an older message, in the same form."""
 

@@ -10,9 +10,9 @@ Eviction takes the oldest messages of the account's largest namespace. One that 
 shrinks to the size of the others before any of them loses a message. Among many namespaces of which
 none stands out, as with a topic for each order, size is chance: the longest unchanged one loses.
 
-A partner has any number of keys, so the lanes of an account are grouped by their `_routes`, and all
+A partner has any number of keys, so the lanes of an account are grouped by their `routes`, and all
 of that applies within the largest group. A firm that floods first shrinks to the others' size.
-`writing._routed` has the rule for how much all partners get.
+`writing.routed` has the rule for how much all partners get.
 
 There is one entry per namespace. An account has a heap only from an eviction until that has twice
 as many entries as members. Changes here also concern `writing.eviction` and

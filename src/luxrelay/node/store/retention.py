@@ -9,9 +9,9 @@ removes at most ``gc_batch_limit`` messages, except that a slice is always dropp
    between batches.
 3. The same happens to what a shortened retention window has aged out, and to what lies above the
    low-water mark of a quota, or of the store, that was full since the last cycle.
-4. Thinned namespaces lose most of their older messages (`_thinning`).
+4. Thinned namespaces lose most of their older messages (`thinning`).
 5. If lanes are getting short, queues lose their finished ones.
-6. Empty heads leave the memory, and later the disk (`_empty_heads`).
+6. Empty heads leave the memory, and later the disk (`empty_heads`).
 
 The cost depends on what has expired, not on what is stored. A message that an archive has not read
 is kept past its TTL, but not past the retention window: it gets a row of kind ``held``, is served

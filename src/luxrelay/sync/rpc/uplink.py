@@ -28,7 +28,7 @@ blobs share one instance, because they share the uplink.
 uplink look narrow delays the others no longer than that. `PUT_OFF_MAX` deferred requests are
 remembered, and `GIVEN_MAX` each of given and of fetched blobs.
 
-*Related code*: ``net/blobs.py``, ``reading.py``, ``sync/fetch.py``.
+*Related code*: ``node/net/blobs``, ``reading.py``, ``sync/fetch.py``.
 
 Source: LP-6421 §5.2.
 """

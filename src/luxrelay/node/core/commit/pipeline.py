@@ -1,8 +1,9 @@
 """The one path by which messages enter a relay.
 
-Client publishes (`clients.py`), gossip (`mesh/envelopes.py`) and catch-up all build a `Batch`.
-`Ingest.check` validates it, and `Ingest.commit` stores the accepted rows of one or more batches in
-one write and notifies the observers of `Ingest.commits`. The calls are synchronous and thread-safe.
+Client publishes (`clients.py`), gossip (`mesh/gossip/envelopes.py`) and catch-up all build a
+`Batch`. `Ingest.check` validates it, and `Ingest.commit` stores the accepted rows of one or more
+batches in one write and notifies the observers of `Ingest.commits`. The calls are synchronous and
+thread-safe.
 
 Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; docs/reference/verdicts.md.
 """

@@ -1,8 +1,8 @@
 """`BlobExchange`: blob requests between peers over libp2p streams, within `BlobConfig`.
 
 This module sends requests, of which only so many run at a time. `luxrelay.sync.fetch` decides which
-peer to ask and what to do with a response. `_blobs/server.py` answers the requests of peers, and
-`_blobs/notifier.py` tells them when to ask again.
+peer to ask and what to do with a response. `blobs/server.py` answers the requests of peers, and
+`blobs/notifier.py` tells them when to ask again.
 
 Source: LP-6420 §4.2, LP-6421 §5.2; decisions G6, G11, G29, P28; 20-58, 21-37, 21-38.
 """

@@ -5,7 +5,7 @@ that is too large or too old is not stored. Above ``blob_cache_bytes`` the blobs
 messages are deleted until the rest fits, and the deletion cycle removes those that became too old,
 whether an archive has read them or not. A blob that several messages share counts for each.
 
-Partners' blobs are outside the cache, or they would push out the firm's own; `_routed` bounds them.
+Partners' blobs are outside the cache, or they would push out the firm's own; `routed` bounds them.
 
 Source: LP-6421 §5.1; 21-36; decisions P11, P29.
 """

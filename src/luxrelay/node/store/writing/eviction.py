@@ -4,12 +4,12 @@ The order is: expired messages, then the oldest of accounts above their quota, t
 the store. A full quota evicts from its own account only. A message older than everything that could
 be evicted for it is refused, because it would be the next to go.
 
-In a consortium, partners' messages go before the firm's own, and evict only each other (`_routed`).
+In a consortium, partners' messages go before the firm's own, and evict only each other (`routed`).
 
 A store that refuses evicts only from the topics that have chosen to, and a store that evicts spares
 those that refuse.
 
-A queue gives up only what is finished (`_releasing`). A full store spares the rest of it while the
+A queue gives up only what is finished (`releasing`). A full store spares the rest of it while the
 queue is within its quota.
 
 The writer asks for up to ``gc_chunk_size`` victims under its lock and commits them as one batch. A
@@ -17,7 +17,7 @@ put evicts only what it needs; the deletion cycle continues down to the low-wate
 
 A slice is not ordered by expiry, so a `Sweep` reads all its times and remembers the earliest expiry
 that remains; until then the slice needs no second look. A chunk is limited in messages found and in
-rows read, because the writer waits for it. Changes here also concern `_quotas`, `retention` and
+rows read, because the writer waits for it. Changes here also concern `quotas`, `retention` and
 docs/explanation/store.md.
 
 A full topic evicts from its largest lane. Among lanes of similar size, the longest idle one goes

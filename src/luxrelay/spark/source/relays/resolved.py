@@ -1,7 +1,7 @@
 """Asks the relays for their resolved times, before which no honest message can still arrive.
 
 A time is a relay's word about its own store, so it is taken before that relay's heads.
-`_model.verdict` has the rule by which the answers count together.
+`bus.model.verdict` has the rule by which the answers count together.
 """
 
 import logging
