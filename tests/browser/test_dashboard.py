@@ -903,7 +903,7 @@ def busy_shop(node: Any, new_node: Callable[[str], Any]) -> Iterator[Any]:
     runtime, others = node.start(), []
     for name in ("lighthouse", "ferry"):
         other = new_node(name)
-        other.topics = list(TOPICS)
+        other.topics = list(node.topics)
         other.sections["gossip"]["peers"] = list(runtime.gossip)
         other.sections["gateway"] = {"listen": "127.0.0.1:0", "admin_listen": ""}
         others.append(other)
