@@ -254,7 +254,7 @@ def test_a_stream_fills_a_table_of_nine_columns(spark, folder, relay, source):
     """A user's table from before the column sidecar takes rows with sidecar=false."""
     own = str(folder / "own")
     spark.spark.read.parquet(str(folder / "parquet")).limit(0).write.format("delta").save(own)
-    options = {"relays": relay[0], "heads": "latest"}
+    options = {"relays": relay[0], "heads": "latest", "rows": "raw"}
     if source == "luxrelay-segments":
         options = {"path": str(folder / "arrow")}
     reader = spark.spark.readStream.format(source).options(**options)

@@ -51,7 +51,7 @@ def test_an_export_verifies_against_both_firms_and_not_without_a_last_message(
 ):
     out = tmp_path / "archive"
     for module in ("audit", "ingest"):
-        name = f"luxrelay.cli.archive_{module}.open_session"
+        name = f"luxrelay.cli.archive.{module}.open_session"
         monkeypatch.setattr(name, lambda _: nullcontext(spark))
     with gzip.open(DATA, "rt", encoding="utf-8") as file:
         chat = [(x["sender"], x["text"]) for x in map(json.loads, islice(file, LINES))]
@@ -74,7 +74,7 @@ def test_an_export_verifies_against_both_firms_and_not_without_a_last_message(
         keys = [f"--stored-by={firms.at(firm).peer_id}" for firm in FIRMS]
         for cluster in firms.clusters.values():
             cluster.stop(1)
-        (clock := Clock(tmp_path / "clock")).advance(2 * MS_PER_DAY)
+        (clock := Clock(tmp_path / "clock")).advance(8 * MS_PER_DAY)  # past the default retention
         firms.start(clock.variables)
         eventually(lambda: not any(map(stored, FIRMS)), 300, every_s=1)
 
