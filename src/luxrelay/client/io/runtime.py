@@ -35,22 +35,25 @@ async def in_worker[Result](call: Callable[[], Result]) -> Result:
 
 class _Task:
     def __init__(self, job: Job[None]) -> None:
-        self._scope = anyio.CancelScope()
-        self._started = False
+        # A callback of the loop may start a task, and anyio finds asyncio only from within one.
+        self._scope: anyio.CancelScope | None = None
+        self._started = self._cancelled = False
         self._ended = new_flag()
         spawn(partial(self._run, job))
 
     async def _run(self, job: Job[None]) -> None:
         self._started = True
         try:
-            if not self._scope.cancel_called:
-                with self._scope:
+            if not self._cancelled:
+                with anyio.CancelScope() as self._scope:
                     await job()
         finally:
             self._ended.set()
 
     def cancel(self) -> None:
-        self._scope.cancel()
+        self._cancelled = True
+        if self._scope is not None:
+            self._scope.cancel()
 
     async def ended(self) -> None:
         if self._started:  # a loop that ends may never start it
