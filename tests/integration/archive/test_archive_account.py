@@ -184,6 +184,7 @@ def test_rows_that_a_dead_run_has_staged_are_committed_first(spark, relay, tmp_p
     assert not (out / "_staged").exists()
 
 
+@pytest.mark.long
 def test_a_key_at_two_clusters_has_an_account_for_each(spark, tmp_path):
     out, lane = tmp_path / "archive", lane_of("/shop/a")
 

@@ -14,6 +14,7 @@ from luxrelay.testing.cases.policy_sync import version
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.usefixtures("open_relays")]
 
 
+@pytest.mark.long
 def test_a_missing_version_fails_the_batch_and_the_next_run_archives_it(spark, new_node, tmp_path):
     """The relay has skipped version 2. Once the archive is given that one, it fetches the third."""
     relay, third, out = Relay(new_node("relay")), version(3), tmp_path / "archive"

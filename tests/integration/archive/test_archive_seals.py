@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.spark, pytest.mark.slow]
 TOPIC = "/freight/1/orders"
 
 
+@pytest.mark.long
 def test_a_sealed_day_is_proven_until_it_is_changed_erased_or_retired(
     spark, tmp_path, monkeypatch, capsys
 ):

@@ -266,6 +266,7 @@ def test_a_task_that_spark_gave_up_but_still_runs_loses_nothing(relay, topic):
     assert relay.payloads(topic) == sorted(flat(*parts))
 
 
+@pytest.mark.long
 def test_the_packs_of_a_retried_stage_are_stored_once_in_a_shared_lane(relay, topic):
     """Their order may change: a pack that loses its sequence follows the rest of its batch."""
     parts = rows(b"old", 30_000), rows(b"new", 30_000)
