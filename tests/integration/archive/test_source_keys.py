@@ -124,6 +124,22 @@ def test_the_oldest_copy_in_a_topic_and_a_window_is_read(feed, options, expected
     assert found == texts(PlannedStream(options).run()) == expected
 
 
+def test_a_repeat_has_the_same_record_key_and_so_has_a_retry(feed):
+    cells = [encode_fields(id="1", key=key) for key in ("a", "b", None, "a")]
+    blobs = [
+        new_pack(([b"a", b"b", b"none", b"a again"], cells)),
+        wrap(b"b again", MessageEnvelope(id="1", key="b")),
+        wrap(b"c", MessageEnvelope(id="2", key="c")),
+        wrap(b"c retried", MessageEnvelope(id="2", key="c", retry=True)),
+    ]
+    for seq, blob in enumerate(blobs, 1):
+        feed.relay.publish([FEED], seq, payload=blob)
+
+    read = read_arrow(feed.relay.address, FEED, uniqueIds=True)
+
+    assert sorted(read["payload"].to_pylist()) == [b"a", b"b", b"c", b"none"]
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_stream_knows_the_ids_of_earlier_batches_and_runs(feed, restarts):
     stream = PlannedStream(feed.options)

@@ -9,6 +9,8 @@ from luxrelay import Client, Group
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.fields import encode_fields
+from luxrelay.bus.records.pack import new_pack
 from luxrelay.cli.main import main
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.core.groups import runner
@@ -183,6 +185,35 @@ def test_a_refused_job_holds_no_key_even_without_a_letter(shop):
     with worker(shop, max_attempts=0) as jobs:
         one(jobs).reject(f"{REFUSED_JOB}no writer")
         assert finish(jobs, 1) == ["a1"]
+
+
+@pytest.mark.parametrize("packed", [False, True], ids=["plain", "packed"])
+@pytest.mark.parametrize("copy_waits", [False, True], ids=["copy comes later", "copy waits"])
+@pytest.mark.parametrize("ordered", [False, "key"])
+def test_a_refused_job_does_not_count_for_its_id(shop, eventually, packed, copy_waits, ordered):
+    def send(text):
+        if packed:
+            cells = [encode_fields(id="1", key="a"), encode_fields(key="b")]
+            shop.relay.publish(new_pack(([text, b"beside"], cells)))
+        else:
+            shop.relay.publish(wrap(text, MessageEnvelope(id="1", key="a")))
+
+    def take():
+        while (job := one(jobs)).text == "beside":
+            job.ack()
+        return job
+
+    send(b"forged")
+    group = Group("billing", ordered=ordered)
+    with shop.client.subscribe(TOPIC, group=group, max_in_flight=64) as jobs:
+        forged = take()
+        if copy_waits:
+            send(b"genuine")
+        forged.reject(f"{REFUSED_JOB}no writer")
+        eventually(lambda: shop.relay.status().dead_lettered)
+        if not copy_waits:
+            send(b"genuine")
+        assert take().text == "genuine"
 
 
 def test_a_refused_retry_parks_its_key_again(shop, eventually):

@@ -1,7 +1,9 @@
 """Jobs that wait for a retry, a delay or their id, on a relay whose wall clock stands still."""
 
 import random
+import sqlite3
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -218,6 +220,25 @@ def test_an_id_runs_once_within_its_window_also_after_a_restart(relay: Works) ->
     relay.send(sender(), job("an hour later", id="a"))
     assert names(relay.work(1)) == ["an hour later"]
     assert (relay.status().lag, relay.status().duplicates) == (0, 1)
+
+
+def test_a_repeat_has_the_same_id_and_the_same_record_key(relay: Works) -> None:
+    for key in ("a", "b", None, "a", None):
+        relay.send(sender(), job(key, id="1", key=key))
+    assert names(relay.work(3, window=9)) == ["a", "b", "None"]
+    relay.eventually(lambda: relay.status().duplicates == 2)
+
+
+def test_ids_that_were_stored_without_their_keys_still_stop_repeats(relay: Works) -> None:
+    relay.send(sender(), job("first", id="1"))
+    relay.work(1)
+    relay.stand.stop()
+    (path,) = relay.folder.glob("groups/*.waiting")
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("ALTER TABLE id_state DROP COLUMN without_keys_ms")
+    relay.start()
+    relay.send(sender(), job("repeat", id="1", key="a"), job("other", id="2", key="a"))
+    assert names(relay.work(1)) == ["other"]
 
 
 def test_a_reset_forgets_the_ids(relay: Works) -> None:

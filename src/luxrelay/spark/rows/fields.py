@@ -23,6 +23,8 @@ ENVELOPE_COLUMNS: Final = pa.schema(
 """Null where a record has none."""
 KEY_COLUMNS: Final = pa.schema([("key", pa.string()), ("deleted", pa.bool_())])
 RETRY: Final = pa.field("retry", pa.bool_())
+SIGNED_KEY: Final = pa.field("signed_key", pa.string())
+"""The record key as it was sent; unlike ``key``, a retry has it too."""
 FIELD_COLUMNS: Final = pa.schema([*ENVELOPE_COLUMNS, *KEY_COLUMNS, RETRY])
 
 _KIND: Final = RECORD_KIND.encode()

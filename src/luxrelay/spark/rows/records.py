@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, envelope_of
 from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, PackHead, is_pack, pack_head
-from luxrelay.spark.rows.fields import FIELD_COLUMNS, RETRY, field_columns
+from luxrelay.spark.rows.fields import FIELD_COLUMNS, RETRY, SIGNED_KEY, field_columns
 
 INDEX: Final = pa.field("index", pa.int32())
 PACK_ID: Final = pa.field("pack_id", pa.binary())
@@ -189,6 +189,7 @@ def _fields(pieces: list[_Piece], *, has_key_attributes: bool) -> dict[str, pa.A
     columns["delay_s"] = pc.coalesce(columns["delay_s"], pa.array(delays_s, mask=delays_s == 0))
     is_retry = np.repeat([each.shared.retry for each in pieces], counts)
     is_retry |= np.asarray(columns.pop(RETRY.name))
+    columns[SIGNED_KEY.name] = columns["key"]
     # A retry is an old value with a new date. With its key, a MERGE or a copy to another topic
     # would make it the newest.
     if is_retry.any():

@@ -162,7 +162,7 @@ class SourceOptions:
     include_key: bool = False
     """``includeKey``: records have the columns ``key``, ``deleted`` and ``key_order``."""
     unique_ids: Literal["false", "true", "sender"] = "false"
-    """``uniqueIds``: leave out the repeats of an id in its topic, or only those by one sender."""
+    """``uniqueIds``: leave out a topic's repeated records, or only those by one sender."""
     id_window_ms: int = ID_WINDOW_MS
     """``idWindowMs``: two records with one id are copies if they were signed closer together."""
     token_file: str = ""

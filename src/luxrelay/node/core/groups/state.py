@@ -269,9 +269,10 @@ class GroupMachine:
         return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
 
     def _detach_refused(self, job: GroupJob) -> None:
-        """Keep an outsider's job from holding a key, also while its letter cannot be stored."""
+        """Keep an outsider's job from holding a key or an id, also while its letter is unstored."""
         if job.error.startswith(REFUSED_JOB):
             self.jobs.key_order.detach(job)
+            self.jobs.give_up_ids(job)
 
     def dead_with_keys(self) -> list[GroupJob]:
         """Return the jobs whose dead letters will park a key."""

@@ -1,6 +1,8 @@
-"""The option ``uniqueIds``: the planner tells each task which of its records repeat an id.
+"""The option ``uniqueIds``: the planner tells each task which of its records are repeats.
 
-Copies may be in any lanes, so no task can decide alone, and the planner reads the batch first.
+The rule is that of `luxrelay.bus.records.repeats`. Copies may be in any lanes, so no task can
+decide alone, and the planner reads the batch first.
+
 Spark gives a source no state but its offset. So the ids are only in memory, and those that the
 planner lacks, as after a restart, it reads again from what lies before the batch's start.
 """
@@ -15,7 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.records.repeats import SEPARATOR
 from luxrelay.errors import ArchiveArgumentError
+from luxrelay.spark.rows.fields import SIGNED_KEY
 from luxrelay.spark.rows.schema import MAX_I64
 from luxrelay.spark.source.checkpoint.position import Position
 from luxrelay.spark.source.ledger.facts import SKEW_MS
@@ -33,6 +37,7 @@ IDS_MAX: Final = 50_000_000
 _COLUMNS: Final = pa.schema(
     {
         "id": pa.string(),
+        SIGNED_KEY.name: SIGNED_KEY.type,
         "parent": pa.binary(),
         "namespace": pa.binary(),
         "sender": pa.string(),
@@ -43,7 +48,7 @@ _COLUMNS: Final = pa.schema(
 
 
 class RepeatFinder:
-    """Of one read; it must be given every batch that has rows, in order."""
+    """Finds the repeats of one read; it must be given every batch that has rows, in order."""
 
     def __init__(self, options: SourceOptions, view: StreamView) -> None:
         # A row that its topic's owner refuses must not take the place of an admitted one.
@@ -133,7 +138,8 @@ class RepeatFinder:
         scope = [pc.coalesce(rows["parent"], rows["namespace"])]
         if self._options.unique_ids == "sender":
             scope.append(pc.coalesce(rows["sender"].cast(pa.binary()), rows["namespace"]))
-        texts = pc.binary_join_element_wise(*scope, rows["id"].cast(pa.binary()), b"\0").to_pylist()
+        name = [rows[each].fill_null("").cast(pa.binary()) for each in (SIGNED_KEY.name, "id")]
+        texts = pc.binary_join_element_wise(*scope, *name, SEPARATOR.encode()).to_pylist()
         digests = b"".join([blake2b(each, digest_size=DIGEST_BYTES).digest() for each in texts])
         words = np.frombuffer(b"".join(rows["content_id"].to_pylist()), np.uint64)
         return Ids(

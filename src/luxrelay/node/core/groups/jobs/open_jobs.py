@@ -382,6 +382,16 @@ class OpenJobs(dict[ContentId, GroupJob]):
                 self.ids.duplicates += 1
                 self.packs.finish(copy.content_id, now)
 
+    def give_up_ids(self, job: GroupJob) -> None:
+        """Let a job end without counting for its id, so that a copy of it runs in its place."""
+        if job.pack is not None:
+            records = job.pack.unfinished if job.record is None else 1 << job.record
+            self.ids.remove_records(job.pack, records)
+        if job.job_id is not None:
+            self._record_withdrawn(job)
+            job.job_id = None
+            job.is_first = False
+
     def _record_withdrawn(self, job: GroupJob) -> None:
         assert job.job_id is not None
         self.ids.remove(job, job.job_id)

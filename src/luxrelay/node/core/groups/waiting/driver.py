@@ -307,17 +307,15 @@ class WaitingDriver:
         )
 
     def _metadata(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMetadata]:
-        found, per_sender = {}, self._state.dispatcher.settings.ids_per_sender
+        found = {}
         # Peers need not all list each other, but they agree on when the group was created.
         record = self._record()
         cluster = {*self._parts.replicas.relays, str(record.created_ms)}
         for message in messages:
-            metadata = metadata_of(
-                message, per_sender=per_sender, group=record.name, cluster=cluster
-            )
+            metadata = metadata_of(message, self.ids.hash_ids, group=record.name, cluster=cluster)
             if metadata is not None:
                 found[message.header.content_id] = metadata = self.ids.look_up(metadata)
-            if ids := record_ids_of(message, per_sender=per_sender):
+            if ids := record_ids_of(message, self.ids.hash_ids):
                 own = metadata or JobMetadata(None)
                 found[message.header.content_id] = self.ids.look_up_records(own, ids)
             if keys := self._keys_of(message):

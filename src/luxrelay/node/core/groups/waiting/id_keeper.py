@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from typing import Final
 
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.lanes import reading
@@ -21,6 +21,7 @@ from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import TIME_MS_MAX, JobMetadata, PackIds
 from luxrelay.node.core.groups.waiting import id_table
 from luxrelay.node.core.groups.waiting.id_room import IdRoom
+from luxrelay.node.core.groups.waiting.ids import IdAndKey, id_keys
 from luxrelay.node.core.groups.waiting.table import WaitingTable
 from luxrelay.node.core.parts import RelayParts
 
@@ -55,6 +56,23 @@ class IdKeeper:
         self._room.leave(self)
 
     # Look-ups, which block.
+
+    def hash_ids(self, records: Collection[IdAndKey], header: MsgHeader) -> list[bytes]:
+        """Return `JobId.key` for some records of a message."""
+        per_sender = self._state.dispatcher.settings.ids_per_sender
+        keys = id_keys(records, header, per_sender=per_sender)
+        # Files of 0.9.0 have hashes of the id alone, which still have to stop their repeats. The
+        # second window is for those that peers finish during a rolling upgrade.
+        if header.timestamp < self._stored_without_keys_ms() + 2 * self._window_ms:
+            alone = id_keys(((each[0], None) for each in records), header, per_sender=per_sender)
+            finished, _ = self._find(alone, header.timestamp)
+            return [old if old in finished else new for old, new in zip(alone, keys, strict=True)]
+        return keys
+
+    def _stored_without_keys_ms(self) -> int:
+        with suppress(OSError):
+            return self._table().ids.without_keys_ms()
+        return 0
 
     def look_up(self, metadata: JobMetadata) -> JobMetadata:
         """Return the metadata of a message with what the table has of its id."""

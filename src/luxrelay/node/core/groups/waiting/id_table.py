@@ -50,6 +50,10 @@ _SCHEMA: Final = (
         f" count(*) * {ID_BYTES + RUN_BYTES} AS size_bytes, 0 AS evicted_ms FROM id_runs"
     ),
 )
+_ADD_WITHOUT_KEYS: Final = (
+    "ALTER TABLE id_state ADD COLUMN without_keys_ms",
+    "UPDATE id_state SET without_keys_ms = (SELECT coalesce(max(sent_ms), 0) FROM id_runs)",
+)
 # One statement takes many ids: their keys as one blob, and a JSON array with a number for each.
 _KEY: Final = f"substr(?1, {ID_KEY_BYTES} * each.key + 1, {ID_KEY_BYTES})"
 _EACH: Final = f"SELECT {_KEY}, each.value FROM json_each(?2) AS each"  # noqa: S608
@@ -98,8 +102,12 @@ class IdTable:
 
     def open(self, database: Connection) -> None:
         """Begin, in the table's first transaction."""
-        if not database.execute("PRAGMA table_info(id_state)").fetchall():
+        columns = [row[1] for row in database.execute("PRAGMA table_info(id_state)")]
+        if not columns:
             for statement in _SCHEMA:
+                database.execute(statement)
+        if "without_keys_ms" not in columns:
+            for statement in _ADD_WITHOUT_KEYS:
                 database.execute(statement)
         self._read_unindexed(database)
         self._account(database, 0)
@@ -150,6 +158,11 @@ class IdTable:
         query = f"SELECT sent_ms, keys FROM id_runs WHERE content_id = {_CONTENT}"  # noqa: S608
         rows = self._select(query, content_id)
         return [FinishedIds(content_id, sent_ms, split_keys(keys)) for sent_ms, keys in rows]
+
+    def without_keys_ms(self) -> int:
+        """Return the latest timestamp of an id that was hashed without its record key, or 0."""
+        found = self._select("SELECT without_keys_ms FROM id_state")
+        return found[0][0] if found else 0
 
     def oldest_ms(self) -> int | None:
         """Return the lowest timestamp of an id."""

@@ -1,7 +1,8 @@
 """`JobIds`: which of a group's jobs are copies of each other, as far as memory tells; no I/O.
 
-Two messages are copies if they have one id and their timestamps are less than a window apart.
-Timestamps are signed, so every relay decides alike, however late it reads them.
+Two messages are copies if one repeats the other, as `luxrelay.bus.records.repeats` defines it. An
+*id* here is the hash of the sender's id together with the record key. Timestamps are signed, so
+every relay decides alike, however late it reads them.
 
 One of the copies is the *first*: it may be delivered, and the others wait. They are finished only
 when a job with their id was acknowledged or made a dead letter, here or at a peer. If the first is
@@ -15,7 +16,7 @@ gets that as soon as a copy appears; see `watch`.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from hashlib import blake2b
 from itertools import count, repeat
 from typing import Final
@@ -24,6 +25,7 @@ from luxrelay.bus import MsgHeader
 from luxrelay.bus.records.envelope import MARKER, read_envelope
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import delay_of
+from luxrelay.bus.records.repeats import repeat_name
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, RecordId, sent_ms
 from luxrelay.node.core.groups.values import (
     ID_KEY_BYTES,
@@ -39,9 +41,14 @@ from luxrelay.node.store import StoredMessage
 UNSAVED_MAX: Final = 262_144
 """Finished ids that wait for a disk that refuses them; beyond it the oldest count as evicted."""
 
+type IdAndKey = tuple[str, str | None]
+"""The id that a sender gave a record, and its record key."""
+type IdHasher = Callable[[Collection[IdAndKey], MsgHeader], list[bytes]]
+"""Returns `JobId.key` for some records of a message."""
+
 
 def metadata_of(
-    message: StoredMessage, *, per_sender: bool, group: str = "", cluster: Container[str] = ()
+    message: StoredMessage, hash_ids: IdHasher, *, group: str = "", cluster: Container[str] = ()
 ) -> JobMetadata | None:
     """Return the id and the delay of a message; None if it has neither.
 
@@ -59,33 +66,29 @@ def metadata_of(
     if is_elsewhere or (envelope.groups and group not in envelope.groups):
         return JobMetadata(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
-        job_id = job_id_of(envelope.id, header, per_sender=per_sender)
+        job_id = JobId(hash_ids([(envelope.id, envelope.key)], header)[0], time_ms)
     elif envelope.letters:  # a command that was killed before it released the key is run again
-        job_id = job_id_of(envelope.letters[0], header, per_sender=False)
+        job_id = JobId(id_keys([(envelope.letters[0], None)], header)[0], time_ms)
     not_before_ms = time_ms + envelope.delay_ms if envelope.delay_ms else 0
     return JobMetadata(job_id, not_before_ms) if job_id or not_before_ms else None
 
 
-def job_id_of(text: str, header: MsgHeader, *, per_sender: bool) -> JobId:
-    """Return how a group knows the id of a message."""
-    (key,) = id_keys([text], header, per_sender=per_sender)
-    return JobId(key, min(header.timestamp, TIME_MS_MAX))
-
-
-def id_keys(texts: Iterable[str], header: MsgHeader, *, per_sender: bool) -> list[bytes]:
-    """Return `JobId.key` for the ids of a message or its records."""
+def id_keys(
+    records: Iterable[IdAndKey], header: MsgHeader, *, per_sender: bool = False
+) -> list[bytes]:
+    """Return `JobId.key` for some records of a message."""
     scope = header.sender_address if per_sender else b""
     empty, keys = blake2b(digest_size=ID_KEY_BYTES, key=scope), []
-    for text in texts:
+    for record_id, key in records:
         digest = empty.copy()  # cheaper than a new one
-        digest.update(text.encode())
+        digest.update(repeat_name(record_id, key).encode())
         keys.append(digest.digest())
     return keys
 
 
 def since_ms(message: StoredMessage, now_ms: int) -> int:
     """Return from when a message's age counts; that is after ``now_ms`` only for a delay."""
-    metadata = metadata_of(message, per_sender=False)
+    metadata = metadata_of(message, id_keys)
     return max(min(sent_ms(message), now_ms), metadata.not_before_ms if metadata else 0)
 
 
