@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "4631d4eb")
+RELEASE = os.environ.get("LUXRELAY_BENCH_RELEASE", "d3d46012")
 
 
 def unpack_release(folder: Path) -> Path:

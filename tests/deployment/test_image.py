@@ -14,8 +14,8 @@ from .manual import PAGE, commands_under, quoted
 def images() -> Iterator[dict[str, Image]]:
     try:
         yield {
-            "luxrelay:0.9.0": buildah.build(None, "luxrelay"),
-            "luxrelay-archive:0.9.0": buildah.build("archive", "luxrelay-archive"),
+            "luxrelay:0.10.0": buildah.build(None, "luxrelay"),
+            "luxrelay-archive:0.10.0": buildah.build("archive", "luxrelay-archive"),
         }
     finally:
         buildah.remove_builds()

@@ -130,7 +130,7 @@ def test_the_readme_is_short() -> None:
 
 def test_pages_name_no_commit_but_the_last_release() -> None:
     """Pages describe the present; what was measured or done at another commit is in git."""
-    allowed = {"4631d4eb", "ed25519", "5f3a90c1"}  # the last: a token id
+    allowed = {"d3d46012", "ed25519", "5f3a90c1"}  # the last: a token id
     commit = re.compile(r"\b(?=[0-9a-f]{7,8}\b)(?=\d*[a-f])[a-f]*\d\w*")
     found = {page.name: set(commit.findall(page.read_text())) - allowed for page in PAGES}
 

@@ -1,6 +1,6 @@
 """The README and the examples of the last release.
 
-The archive is ``git archive --format=tar.gz 4631d4eb README.md examples``, so that a shallow clone
+The archive is ``git archive --format=tar.gz d3d46012 README.md examples``, so that a shallow clone
 can run them.
 """
 
@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-with tarfile.open(ROOT / "tests/compat/programs/4631d4eb.tar.gz") as _archive:
+with tarfile.open(ROOT / "tests/compat/programs/d3d46012.tar.gz") as _archive:
     RELEASED = {each.name: _archive.extractfile(each).read() for each in _archive if each.isfile()}
 
 

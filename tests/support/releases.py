@@ -14,8 +14,8 @@ import pytest
 from forked import run_command
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "4631d4eb"
-"""0.8.0, the only release that runs beside today's relays."""
+RELEASE = "d3d46012"
+"""0.9.0, the only release that runs beside today's relays."""
 
 
 @cache

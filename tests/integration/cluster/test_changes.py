@@ -13,7 +13,6 @@ import pytest
 from clusters import Cluster
 from forked import run_command
 from relay_pages import get
-from releases import run_from, source_of
 from tests.integration.manual.test_docs_commands import typed
 
 from luxrelay import Client, connect
@@ -335,27 +334,6 @@ def test_the_commands_of_the_guide(two, monkeypatch, capsys):
         two.publish(2, [ROOM])
     assert refused.value.verdict_code == Code.POLICY_VIOLATION
     two.publish(2, [ROOM], key=OWNER_KEY, replicas=2)
-
-
-@pytest.mark.long
-def test_a_relay_of_the_last_release_is_named_and_holds_up_what_deletes(tmp_path, eventually):
-    folder, source = tmp_path / "cluster", source_of()
-    words = "cluster", "init", "--relays", "2", "--topic", ROOM, "--out", folder
-    assert run_from(source, *words).returncode == 0
-    two = Operated.__new__(Operated)
-    Cluster.__init__(two, folder)
-    two.token, two.eventually = (folder / "app.token").read_text().strip(), eventually
-    with closing(two):
-        Cluster.start(two, 1)
-        Cluster.start(two, 2, variables={"PYTHONPATH": str(source)})
-        two.publish(1, [ROOM], replicas=2)
-        words = "topic", "set", ROOM, "--retention", "1s", "--yes", "--wait-s", 3
-        assert "its release has no changes" in two.run(1, *words, key="erase.key", code=1)
-        assert "0.9.0 or later" in two.run(2, "topic", "describe", key="", code=1)
-        assert two.readable(1, ROOM) == [b"on"]
-        two.stop(2)
-        two.start(2)
-        eventually(lambda: not two.readable(1, ROOM) and not two.readable(2, ROOM), WAIT_S)
 
 
 @pytest.mark.long

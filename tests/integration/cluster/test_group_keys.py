@@ -17,11 +17,9 @@ from pathlib import Path
 
 import pytest
 from forked import run_command
-from releases import source_of
 from tests.history.relays import Cluster, wait_for
 
 from luxrelay import Client, Group, connect
-from luxrelay.errors import LuxRelayError
 
 TOPIC = "/chat/1/lines"
 CHAT = Path(os.environ.get("LUXRELAY_CHAT_FILE", ""))
@@ -179,18 +177,3 @@ def test_every_other_key_is_complete_and_in_order(source, tmp_path, caplog):
     print(f"{len(records)} records of {len(expected)} keys; {before_loss} ran before the loss")
     print(f"{repeats} repeats; {len(expected[failing])} records of the parked key")
     assert not late_firsts, (len(late_firsts), late_firsts[:3])
-
-
-@pytest.mark.long
-def test_beside_a_relay_of_the_last_release_only_what_it_lacks_is_refused(tmp_path):
-    old = source_of()
-    with closing(Cluster(tmp_path / "cluster", [TOPIC], written_by=old)) as cluster:
-        cluster.relays[0].source = old
-        cluster.start()
-        clients = [Client(connect(x.url, cluster.token, connect_s=5)) for x in cluster.relays]
-        with clients[0] as at_old, clients[1] as at_new, clients[2]:
-            at_old.subscribe(TOPIC, group=Group("plain", ordered=True), max_in_flight=1)
-            jobs = at_new.subscribe(TOPIC, group=Group("plain", ordered=True), max_in_flight=1)
-            with pytest.raises(LuxRelayError, match=r"a peer runs 0\.8\.0"):
-                at_new.subscribe(TOPIC, group=Group("keyed", ordered="key"))
-            jobs.close()

@@ -7,7 +7,6 @@ from base64 import b64decode
 
 import grpc
 import pytest
-from releases import run_from, source_of
 
 from luxrelay import Client, DeadLetter, connect
 from luxrelay.base.proto import relay_gateway_pb2, relay_node_pb2, relay_sync_pb2
@@ -249,15 +248,3 @@ def test_a_pack_that_does_not_expand_is_one_job(relay, eventually):
             job.ack()
         eventually(lambda: relay.status().lag == 0)
     assert [each.packed for each in jobs] == [False, True, True]
-
-
-@pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.parametrize("more", [(), ("--group", "billing")], ids=["subscriber", "worker"])
-def test_a_reader_of_the_last_release_stops_with_a_clear_error(relay, tmp_path, more):
-    send(relay, *"abcdefgh")
-    (token := tmp_path / "token").write_text(relay.token)
-    words = "--gateway", relay.stand.address, "--token-file", token, "--count", 1, *more
-    done = run_from(source_of(), "sub", TOPIC, *words)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "upgrade its luxrelay" in done.stderr
