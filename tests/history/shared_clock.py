@@ -8,12 +8,8 @@ from .workload import Run
 
 _HOOK = str(Path(__file__).with_name("clock"))
 _TRUST_JUMPS = """
-try:
-    from luxrelay.node.net import peer_clocks
-    from luxrelay.node.store.retention import ClockGuard
-except ImportError:  # the last release
-    from luxrelay._relay.net import peer_clocks
-    from luxrelay.store.retention import ClockGuard
+from luxrelay.node.net import peer_clocks
+from luxrelay.node.store.retention import ClockGuard
 assert ClockGuard.agrees
 ClockGuard.agrees = lambda *_: True
 assert peer_clocks.DOUBT_MS

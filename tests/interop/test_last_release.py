@@ -35,7 +35,7 @@ PAGES_COUNT = 1_020
 """More than a page of a catch-up holds."""
 FAR_MS = 3_600_000
 """An interval that never ends within a test: what crosses then came by another way."""
-TOO_OLD = "68c428c2"
+TOO_OLD = "4631d4eb"
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow]
 
@@ -165,13 +165,12 @@ def test_a_worker_of_either_release_works_at_a_relay_of_the_other(relay, relay_o
 def test_a_relay_that_is_too_old_is_refused_and_ours_goes_on(relay_of, eventually):
     too_old = relay_of("old")
     too_old.source = source_of(TOO_OLD)
-    del too_old.sections["gossip"]["open"]  # it has no such key, and admits any peer
     there = too_old.start()
     node = relay_of("new")
     node.sections["gossip"] |= {"bootstrap": [there.gossip[0]]}
     here = node.start()
 
-    words = "it runs luxrelay/0.7.0, which is too old; upgrade it to 0.8.0 first"
+    words = "it runs luxrelay/0.8.0, which is too old; upgrade it to 0.9.0 first"
     eventually(lambda: words in (node.folder / "log").read_text())
     eventually(lambda: not status(here)["peers"])
     assert node.stop() == 0

@@ -13,7 +13,7 @@ import type { Probed } from "./relay-state.js";
 import { abortable } from "./wait.js";
 
 /** The oldest release of a relay that this client works with. */
-const OLDEST = { major: 0, minor: 8 };
+const OLDEST = { major: 0, minor: 9 };
 
 /** Joins the request that is under way, or starts one. Unless `fresh`, an open socket vouches for the last answer. */
 export async function probeRelay(http: Http, fresh: boolean): Promise<Probed> {

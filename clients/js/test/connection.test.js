@@ -243,21 +243,21 @@ test("a token is renewed in place, past a callback that fails, repeats itself or
 
 test("a relay that is too old is named by every call, and passed over for another", async (t) => {
   const network = new Network();
-  network.onLimits = (limits, _, relay) => relay === a && (limits.version = "0.7.9");
+  network.onLimits = (limits, _, relay) => relay === a && (limits.version = "0.8.9");
   const clientOf = (relays) => {
     const client = new Client(network.connect(relays), { onWarning() {} });
     t.after(() => client.close());
     return client;
   };
   const [old, mixed, topic] = [clientOf([a]), clientOf([a, b]), topicOf(t)];
-  const message = `${a.url} runs LuxRelay 0.7.9; this client needs 0.8.0 or later, so upgrade the relay`;
+  const message = `${a.url} runs LuxRelay 0.8.9; this client needs 0.9.0 or later, so upgrade the relay`;
 
   for (const call of [() => old.publish(topic, "x"), () => old.subscribe(topic), () => old.history(topic)]) {
     await assert.rejects(call, { code: "client.refused", message });
   }
   await mixed.publish(topic, "at the newer one");
   assert.deepEqual(await take(await mixed.subscribe(topic), 1), ["at the newer one"]);
-  for (const version of ["0.8.0", "0.10.0", "1.0.0", undefined]) {
+  for (const version of ["0.9.0", "0.10.0", "1.0.0", undefined]) {
     network.onLimits = (limits) => (limits.version = version);
     await clientOf([a]).history(topic);
   }

@@ -375,27 +375,24 @@ async function assertNoJobIsLeft(t, client) {
   assert.equal((await (await client.subscribe(topicOf(t), { group: "g" })).receive()).text, "last");
 }
 
-for (const hasRuns of [true, false]) {
-  test(`a fast worker acknowledges many jobs at once, at a relay ${hasRuns ? "with" : "without"} runs`, async (t) => {
-    const [network, done] = [new Network(), []];
-    if (!hasRuns) network.onFrame = (frame) => [frame.replace?.(/"runs": ?true/, '"runs":false') ?? frame];
-    const { client, sent } = await withPackedJobs(t, 3000, network);
-    // So that no pause of this machine counts as a slow job.
-    const now = performance.now();
-    const { mock } = t.mock.method(performance, "now", () => now);
+test("a fast worker acknowledges many jobs at once", async (t) => {
+  const [network, done] = [new Network(), []];
+  const { client, sent } = await withPackedJobs(t, 3000, network);
+  // So that no pause of this machine counts as a slow job.
+  const now = performance.now();
+  const { mock } = t.mock.method(performance, "now", () => now);
 
-    const worker = await client.work(topicOf(t), ({ text }) => done.push(text), { group: "g" });
-    await eventually(() => done.length >= 3000);
-    mock.restore();
-    await worker.close();
+  const worker = await client.work(topicOf(t), ({ text }) => done.push(text), { group: "g" });
+  await eventually(() => done.length >= 3000);
+  mock.restore();
+  await worker.close();
 
-    assert.deepEqual(done, numbered(3000));
-    assert.ok(sent("id").length < 300, `${sent("id").length} reports`);
-    assert.deepEqual([sent("ackRecords").length > 0, sent("ack").length > 0], [hasRuns, !hasRuns]);
-    assert.ok(sent("window").every(({ window }) => window <= (hasRuns ? 512 : 256)));
-    await assertNoJobIsLeft(t, client);
-  });
-}
+  assert.deepEqual(done, numbered(3000));
+  assert.ok(sent("id").length < 300, `${sent("id").length} reports`);
+  assert.deepEqual([sent("ackRecords").length > 0, sent("ack").length > 0], [true, false]);
+  assert.ok(sent("window").every(({ window }) => window <= 512));
+  await assertNoJobIsLeft(t, client);
+});
 
 test("a slow worker takes one job at a time, and the next only when the last is saved", async (t) => {
   const { client, sent } = await withPackedJobs(t, 4);

@@ -1,6 +1,6 @@
 """A shipper and two carriers, each with a topic that is limited to it and the shipper. Runs alone.
 
-The shipper has the cluster of relays 1 and 2, of which the second runs 0.8.0. North has relay 3.
+The shipper has the cluster of relays 1 and 2, of which the second runs 0.9.0. North has relay 3.
 South has relay 4 and a mock that records all it can obtain; so does East, which comes and goes.
 """
 
@@ -160,7 +160,7 @@ class Competitors(Workload):
         self.firms.wait_for_version(*self.relays)
 
     def _change_members(self) -> None:
-        """The relay of 0.8.0 passes one change on, and learns the other from its peers."""
+        """The relay of 0.9.0 passes one change on, and learns the other from its peers."""
         first, second = self.run.rng.sample((self.old, self.north), 2)
         self.east.compared.clear()
         self._change_roster(first, "add", "east", self.east.address)

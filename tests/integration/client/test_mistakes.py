@@ -151,10 +151,10 @@ def test_a_relay_that_is_too_old_is_named(relay: Connection, monkeypatch: Any, s
 
     def older(text: str | bytes) -> Any:
         text = text if isinstance(text, str) else text.decode()
-        return real(re.sub(r'"version": ?"[0-9.]+"', '"version":"0.7.0"', text))
+        return real(re.sub(r'"version": ?"[0-9.]+"', '"version":"0.8.0"', text))
 
     monkeypatch.setattr(json, "loads", older)
     if not sockets:
         monkeypatch.setattr("luxrelay.client.io.dialler.SUBPROTOCOL", "never agreed")
-    with pytest.raises(ClientRemoteError, match=r"runs LuxRelay 0\.7\.0.*needs 0\.8\.0 or later"):
+    with pytest.raises(ClientRemoteError, match=r"runs LuxRelay 0\.8\.0.*needs 0\.9\.0 or later"):
         Client(relay)

@@ -165,10 +165,6 @@ def test_a_member_that_has_not_announced_it_costs_the_jobs_no_attempt(relay):
     socket = relay.socket(member="old")
     socket.send(type="report", window=8, records=True)
     assert "gateway.format" in str(socket.until("message")[-1])
-    again = BrowserSocket(relay.stand.address, relay.token)
-    again.send(type="join", topic=TOPIC, group="billing", member="old")
-    assert "gateway.format" in str(again.until("joined")[-1])
-    again.close()
     jobs = take(relay.subscriber(group="billing"), 8)
     assert [each.attempt for each in jobs] == [1] * 8
 

@@ -42,7 +42,7 @@ import type { Prefetch } from "./prefetch.js";
 import { Reports } from "./reports.js";
 
 const WINDOW_MAX = 256;
-/** With the jobs that a fast worker fetches ahead, at a relay that hands out runs of records. */
+/** With the jobs that a fast worker fetches ahead. */
 const WIDE_WINDOW_MAX = 512;
 /** Beyond so many, a fast worker waits for the relay too. */
 const UNSAVED_ACKS_MAX = 2048;
@@ -146,7 +146,6 @@ export class Member implements AsyncIterable<Job> {
   readonly #reports = new Reports((report) => this.#stream?.send({ type: "report", gaps: this.#gaps, ...report }));
   readonly #owners: OwnerCheck;
   #prefetch: Prefetch | undefined;
-  #windowMax = WINDOW_MAX;
   #failure: { error: unknown } | undefined;
   readonly #health = new Health(() => [this.#relays.current.http, "groups"]);
   #closed = false;
@@ -207,7 +206,7 @@ export class Member implements AsyncIterable<Job> {
       const hasRoom = this.#held.size < this.#inFlightMax;
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
-      this.#setWindow(Math.min(this.#window, this.#windowMax));
+      this.#setWindow(Math.min(this.#window, WIDE_WINDOW_MAX));
       const [job] = this.#queue.keys();
       if (job && hasRoom) {
         this.#dequeue([job]);
@@ -373,8 +372,7 @@ export class Member implements AsyncIterable<Job> {
     this.#request = { memberSince: integer(joined["createdAt"]), ...this.#request, start: undefined };
     this.#relays.opened = this.#relays.patient = true;
     this.#relays.succeeded();
-    this.#windowMax = joined["runs"] === true ? WIDE_WINDOW_MAX : WINDOW_MAX;
-    this.#reports.repeat(joined["runs"] === true);
+    this.#reports.repeat();
     this.#sendFailures();
     if (this.#progress.size) this.#send({ progress: [...this.#progress] });
     this.#progress.clear();

@@ -31,7 +31,6 @@ export class Reports {
   #open: Report | undefined;
   #openedAt = 0;
   /** Whether the relay takes the records of a pack as bits. */
-  #hasRuns = false;
 
   constructor(private readonly send: (report: JsonObject) => void) {}
 
@@ -67,8 +66,7 @@ export class Reports {
   }
 
   /** Sends all that are not saved to a relay that has just been joined. */
-  repeat(hasRuns: boolean): void {
-    this.#hasRuns = hasRuns;
+  repeat(): void {
     this.#open = undefined;
     for (const [id, report] of this.#unsaved) this.#send(id, report);
   }
@@ -97,7 +95,7 @@ export class Reports {
     const ack: string[] = [];
     const bits = new Map<string, bigint>();
     for (const [contentId, index] of acks) {
-      if (index === undefined || !this.#hasRuns) {
+      if (index === undefined) {
         ack.push(contentId);
         continue;
       }

@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, Literal, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import record_id
 
 GROUP_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -18,9 +17,9 @@ MEMBER_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 REQUEST_LINE: Final = re.compile(rb"REQ1 ([0-9a-f]{32}) ([0-9]{1,16})\n")
 """Begins the payload of a request: its id, and its deadline in Unix milliseconds."""
 WINDOW_MAX: Final = 256
-"""Most messages that one member works on; also its largest window at a relay of 0.8.0."""
+"""Most messages that one member works on."""
 WIDE_WINDOW_MAX: Final = 512
-"""The largest window at a relay that offers runs. A group's default limit has room for two."""
+"""The largest window, with the jobs fetched ahead. A group's default limit has room for two."""
 REPORTED_MAX: Final = 4096
 """Most messages in each list of one `MemberReport`, and records in its ``ack_records``."""
 ACK_WAIT_MS_MIN: Final = 100
@@ -88,13 +87,6 @@ class MemberReport:
     """From now on, this connection takes the records of a pack as jobs of their own."""
     ack_records: Mapping[ContentId, int] = field(default_factory=dict)
     """Like ``ack``: for each of some packs, a number whose bit ``i`` stands for record ``i``."""
-
-    def without_runs(self) -> MemberReport:
-        """Return it for a relay of 0.8.0."""
-        packs = self.ack_records.items()
-        records = (id_of_job(pack_id, x) for pack_id, bits in packs for x in indexes_of(bits))
-        window = self.window and min(self.window, WINDOW_MAX)
-        return replace(self, ack=[*self.ack, *records], ack_records={}, window=window)
 
 
 def id_of_job(content_id: ContentId, record: int | None) -> ContentId:

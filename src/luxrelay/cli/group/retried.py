@@ -106,7 +106,7 @@ class RetryRecord:
         """Have the relays record letters and release their keys; with none, check the token."""
         for some in list(batched(letter_ids, REPORTED_MAX, strict=False)) or [()]:
             body: dict[str, object] = {"topic": source, "contentIds": [x.hex() for x in some]}
-            if skipped and self.parking:  # it matters only to keys, and 0.8.0 would refuse it
+            if skipped and self.parking:  # it matters only to keys
                 body["skipped"] = True
             call = Call(
                 method="POST",

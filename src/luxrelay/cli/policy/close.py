@@ -246,7 +246,7 @@ def table_headers(client: RelayClient, topic: NamespaceId) -> Iterator[MsgHeader
         try:
             page = client.call(tables.page(topic, page.cursor, 0, all_senders=True))
         except ClientRefusedError as error:
-            if error.status in {404, 409}:  # also a relay of 0.8.0
+            if error.status in {404, 409}:
                 return
             raise
         for entry in page.entries:

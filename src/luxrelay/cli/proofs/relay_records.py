@@ -186,12 +186,7 @@ class RelayRecords:
             return [Order.decode(each.encode()) for each in json.loads(response.body)["orders"]]
 
         query = urlencode({"topic": self._name, **fields})
-        try:
-            return self._call(Call(target=f"/v1/erasure-orders?{query}", read=read))
-        except ClientRefusedError as error:
-            if error.status != 404:
-                raise
-            return []  # a relay of 0.8.0 does not have the route
+        return self._call(Call(target=f"/v1/erasure-orders?{query}", read=read))
 
     def _ask(self, request: SealRequest) -> SealAnswer:
         fields = {"topic": self._name, **request.period._asdict(), "signer": request.signer}

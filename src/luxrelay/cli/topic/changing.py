@@ -140,7 +140,7 @@ class ClusterSession:
         except ClientRefusedError as error:
             if error.status != _NOT_FOUND:
                 raise
-            hint = "name a relay of 0.9.0 or later with --gateway, and not its admin listener"
+            hint = "name the relay's gateway with --gateway, and not its admin listener"
             raise UsageError("the relay takes no changes of a cluster", hint=hint) from error
 
     def describe(self, name: str | None) -> list[dict[str, Any]]:

@@ -32,8 +32,6 @@ class Joined(GroupEvent):
     """Rises with each reset and deletion of the group."""
     records: bool = False
     """The member may say that it takes the records of a pack as jobs."""
-    runs: bool = False
-    """It may report ``ack_records``, and a window of up to `WIDE_WINDOW_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +134,8 @@ class GroupDecoder(EventDecoder):
                 numbers = int(value["createdAt"]), int(value["ackWaitMs"]) / 1000
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
                 most, generation = int(value["maxAttempts"]), int(value["generation"])
-                offers = value.get("records") is True, value.get("runs") is True
-                return Joined(*numbers, most, letters, previous, generation, *offers)
+                records = value.get("records") is True
+                return Joined(*numbers, most, letters, previous, generation, records)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":

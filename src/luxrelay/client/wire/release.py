@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from luxrelay.errors import ClientRemoteError
 
-_OLDEST: Final = (0, 8)
+_OLDEST: Final = (0, 9)
 _VERSION: Final = re.compile(r"([0-9]{1,6})\.([0-9]{1,6})\.[0-9]{1,6}")
 
 
@@ -15,7 +15,7 @@ def require_release(limits: Mapping[str, Any], where: str) -> None:
     found = _VERSION.match(str(limits.get("version")))
     if found and (int(found[1]), int(found[2])) < _OLDEST:
         raise ClientRemoteError(
-            f"the relay runs LuxRelay {found[0]}, and this client needs 0.8.0 or later",
+            f"the relay runs LuxRelay {found[0]}, and this client needs 0.9.0 or later",
             where=where,
             hint="upgrade the relay first",
         )

@@ -30,7 +30,6 @@ _BUSY_S: Final = 5.0
 _RETRY_S: Final = 5.0
 _TEXT_CHARS: Final = 400
 _AWAY: Final = "it is not connected"
-_OLDER: Final = "its release has no changes; upgrade it"
 
 
 @dataclass(slots=True)
@@ -110,9 +109,6 @@ class ChangeExchange:
         """Return whether the end of the log is reached."""
         ours = self._book.state
         match await ask({"after": known.position, "digest": ours.digest}):
-            case None:
-                known.obstacle = _OLDER
-                return True
             case {
                 "lines": list(lines),
                 "length": int(length),

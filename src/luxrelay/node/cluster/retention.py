@@ -34,9 +34,9 @@ class KeptTopics(NamedTuple):
     names: Mapping[str, str]
     """Of its topics, by their ids in hex."""
     is_whole: bool
-    """It is in a cluster, and carries nothing else. Relays of 0.8.0 leave out what they follow."""
+    """It is in a cluster, and carries nothing else."""
     version: str
-    """Changes with the rest; empty for a relay of 0.8.0, where nothing does."""
+    """It changes whenever one of the other fields does."""
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields of an answer to a peer."""

@@ -78,7 +78,6 @@ def firm_report(membership: PeerMembership, caller: Caller) -> dict[str, Any]:
         if concerns(TopicPattern.parse(pattern))
     ]
     shared = [each for each in versions[0].crossing if concerns(TopicPattern.parse(each))]
-    # Also when it is empty: a client of 0.8.0 takes a relay without the key to share everything.
     report: dict[str, Any] = {"firm": membership.own_firm, "sharedTopics": shared}
     return report | ({"limitedTopics": listed} if listed else {})
 

@@ -28,7 +28,7 @@ HELLO: Final = "/lux/relay/hello/1.0.0"
 VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
 """The largest message, in bytes."""
-OLDEST_RELEASE: Final = (0, 8, 0)
+OLDEST_RELEASE: Final = (0, 9, 0)
 """Of LuxRelay peers. Other implementations are judged by `VERSION` alone."""
 _OUR_AGENT: Final = re.compile(r"luxrelay/([0-9]+)\.([0-9]+)\.([0-9]+)")
 _TEXTS_MAX: Final = 8

@@ -35,7 +35,7 @@ def test_pass_over_unknown_keys_and_missing_ones() -> None:
     [
         (Hello(network="mainnet"), "mainnet"),
         (Hello(network="testnet", version=2), "version 2"),
-        (Hello(network="testnet", agent="luxrelay/0.7.9"), "0.7.9, which is too old"),
+        (Hello(network="testnet", agent="luxrelay/0.8.9"), "0.8.9, which is too old"),
     ],
 )
 def test_object_to_another_network_or_version(theirs: Hello, word: str) -> None:
@@ -45,7 +45,7 @@ def test_object_to_another_network_or_version(theirs: Hello, word: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "agent", ["luxrelay/0.8.0", "luxrelay/0.10.0.dev1", "luxrelay/1.0.0", "go-relay/0.1.0", ""]
+    "agent", ["luxrelay/0.9.0", "luxrelay/0.10.0.dev1", "luxrelay/1.0.0", "go-relay/0.1.0", ""]
 )
 def test_later_releases_and_other_implementations_may_stay(agent):
     assert OURS.objection(Hello(network="testnet", agent=agent)) == ""

@@ -420,7 +420,7 @@ class GroupMember(Activity):
         if self._in_flight_max:
             ahead = len(self._held) + max(ahead, self.state.waiting)
         most = self._in_flight_max or WINDOW_MAX
-        if self._prefetch.ahead > most and self._is_wide and self._link and self._link.joined.runs:
+        if self._prefetch.ahead > most and self._is_wide:
             most = WIDE_WINDOW_MAX
         return max(1, min(ahead, most))
 

@@ -52,7 +52,7 @@ class Reports:
         """The next report asks the relay to save at once."""
         self._synced_id = 0
         """Of the last report that has."""
-        self._asks_for_records = self._has_runs = False
+        self._asks_for_records = False
 
     @property
     def unconfirmed_acks(self) -> int:
@@ -88,7 +88,6 @@ class Reports:
     def stream_began(self, joined: Joined) -> None:
         """Prepare the first report of a stream."""
         self._asks_for_records = joined.records
-        self._has_runs = joined.runs
         self.releases.clear()  # the relay itself releases what the join has not named
         self.acks.extendleft(reversed([key for _, key in drain(self._sent_acks)]))
         self._sync = True
@@ -138,7 +137,7 @@ class Reports:
         """Return jobs as the relay takes them: ids, and the records of each pack."""
         ids, records = [], defaultdict[ContentId, int](int)
         for content_id, index in jobs:
-            if index is not None and self._has_runs:
+            if index is not None:
                 records[content_id] |= 1 << index
             else:
                 ids.append(id_of_job(content_id, index))

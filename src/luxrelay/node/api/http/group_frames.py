@@ -164,7 +164,7 @@ class WebSocketMemberSink:
         binary: bool,
         new_packs: bool,
     ) -> None:
-        self.new_packs = new_packs
+        self._new_packs = new_packs
         self._socket = socket
         self._counters = counters
         self._account = account
@@ -198,7 +198,7 @@ class WebSocketMemberSink:
 
     async def send(self, output: Output, saved_id: int | None) -> None:
         """Send the output, and ``saved`` for an id."""
-        if not self.new_packs and has_new_pack(each.message for each in output.deliveries):
+        if not self._new_packs and has_new_pack(each.message for each in output.deliveries):
             raise unannounced()
         values: list[dict[str, Any]] = [{"type": "revoked"}] * output.revoked
         if output.timed_out:

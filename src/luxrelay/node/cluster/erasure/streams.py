@@ -362,7 +362,7 @@ class _Sending:
         return self.answer
 
     async def ask_changes(self, request: object) -> object:
-        """Return the peer's field of changes for ours; None if it has none."""
+        """Return the peer's field of changes for ours."""
         return (await self.ask(changes=request)).changes
 
     async def _offer(self, offer: _Offer) -> None:

@@ -57,8 +57,6 @@ class MemberSink(Protocol):
 
     previous: Mapping[str, object]
     """Of each setting that the join names, the value before it; empty for a new group."""
-    new_packs: bool
-    """Whether it takes packs of the newest format; otherwise `send` refuses them."""
 
     async def joined(self, group: GroupRecord) -> None:
         """Confirm the join."""

@@ -26,7 +26,6 @@ from luxrelay.node.core.groups.letters.retried import RetriedLetters, runs_of
 from luxrelay.node.core.groups.membership import Member, Membership, MemberSink, cannot_read
 from luxrelay.node.core.groups.peers.exchange import GroupOffer
 from luxrelay.node.core.groups.peers.replication import Replication
-from luxrelay.node.core.groups.refused_members import RefusedMembers
 from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.storage.file import (
     DELETED_FILE,
@@ -71,8 +70,6 @@ ABANDONED_CHECK_S: Final = 5.0
 _JOIN_WAIT_S: Final = 3.0
 """How long a join waits for the refill before it is refused."""
 _LEAVING_S: Final = 0.01
-_STARTING_PEER_S: Final = 2.0
-"""A peer that starts looks like an old one for a moment, until all its streams are open."""
 _ALONE_S: Final = 5.0
 """How long after its start a relay waits for a peer to connect before it serves members."""
 
@@ -96,7 +93,6 @@ class Groups:
         self._parts, self._work, self._with_topics = parts, work, with_topics
         self.runners: dict[GroupKey, GroupRunner] = {}
         self.deleted: dict[GroupKey, Generation] = {}
-        self._refused = RefusedMembers()
         self.retried = RetriedLetters(parts)
         self._letters = DeadLetters(parts, self.retried)
         self._replication = Replication(self, parts)
@@ -228,18 +224,11 @@ class Groups:
         key, coordination = (request.topic, request.group), self._coordination
         if not hops:
             await self._wait_for_refill()
-            if request.by_key or request.start_ms:
-                await self._require_new_peers(
-                    key, "join.ordered" if request.by_key else "join.start"
-                )
             if (runner := self.runners.get(key)) is not None and runner.record.created_ms:
                 named = access.settings_given(request)
                 sink.previous = {name: getattr(runner.record.settings, name) for name in named}
         # An unfit relay gives up its groups, but may be the only way between two others.
-        with (
-            nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS),
-            self._refused.serving(request, new_packs=sink.new_packs),
-        ):
+        with nullcontext() if hops else self._parts.fitness.serving(Service.GROUPS):
             if coordination is None:
                 await self._serve_here(caller, request, sink, task_status)
                 return
@@ -283,18 +272,6 @@ class Groups:
             if letters := runner.record.settings.dead_letters:
                 access.require_dead_letters(caller, letters)
             runner.letters.tokens.add(caller)
-
-    async def _require_new_peers(self, joined: GroupKey | None, where: str) -> None:
-        """Refuse what a coordinator of 0.8.0 could not do, or would ignore."""
-        with trio.move_on_after(_STARTING_PEER_S):
-            while self._replication.has_old_peer():  # noqa: ASYNC110  only on this rare path
-                await trio.sleep(_STARTING_PEER_S / 20)
-            return
-        # The workers of a group that exists must outlast such a peer.
-        runner = self.runners.get(joined) if joined else None
-        code = "gateway.busy" if runner and runner.record.settings.by_key else "gateway.conflict"
-        what = "a peer runs 0.8.0, whose groups are not ordered by key and start at no time"
-        raise GatewayError(what, where=where, hint="upgrade it first", code=code)
 
     async def _wait_for_refill(self) -> None:
         """Refuse members until the relay knows what they have finished at its peers."""
@@ -559,7 +536,6 @@ class Groups:
         """
         start_ms = to if type(to) is int and RESET_MS_MIN <= to <= TIME_MS_MAX else 0
         if start_ms:
-            await self._require_new_peers(None, "to")
             self._require_past(start_ms, "to")
         elif to not in ("earliest", "latest"):
             raise GatewayError("expected earliest, latest or Unix milliseconds", where="to")
@@ -655,8 +631,7 @@ async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
     if theirs.owner != ours.owner:  # one token must not finish the messages of another's group
         return False
     older = min(ours, theirs, key=lambda x: (x.created_ms, x.latest))
-    # A relay that got the settings while it ran 0.8.0 has dropped the order by key.
-    newest = max(ours, theirs, key=lambda x: (x.configured_ms, -x.created_ms, x.settings.by_key))
+    newest = max(ours, theirs, key=lambda x: (x.configured_ms, -x.created_ms))
     record = replace(older, settings=newest.settings, configured_ms=newest.configured_ms)
     # A group that started at the end, in ignorance of the older one, has skipped its backlog.
     if ours.latest and ours.created_ms > older.created_ms:

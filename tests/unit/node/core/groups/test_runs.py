@@ -4,7 +4,6 @@ import random
 
 import pytest
 
-from luxrelay.bus.model.groups import MemberReport
 from luxrelay.bus.records.index_sets import bits_of, indexes_of, lowest
 from luxrelay.node.core.groups.coordination import frames
 from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S, MemberRecord
@@ -114,17 +113,8 @@ def test_held_records_wait_until_they_are_allowed():
     assert late == {index: index == 4 for index in range(0, 100, 2)}
 
 
-def test_a_relay_without_runs_gets_the_same_records_and_acknowledgements():
+def test_a_run_passes_between_relays():
     world = World()
-    ids = put_pack(world, A, 1, 20)
+    put_pack(world, A, 1, 20)
     sent = frames.OutputFrame(1, join(world, 20).drain(), None)
     assert frames.decode(frames.encode(sent)) == sent
-    data = frames.encode(frames.without_runs(sent))
-    deliveries = frames.decode(data).output.deliveries
-    assert (b'"run"' in data, [each.content_id for each in deliveries]) == (False, ids)
-    assert [bool(each.message.blob) for each in deliveries] == [True] + 19 * [False]
-
-    report = MemberReport(ack=ids[:1], ack_records={pack_id(world): 0b110}, window=512)
-    data = frames.encode(frames.without_runs(frames.ReportFrame(1, report, None, False)))
-    report = frames.decode(data).report
-    assert (b"ack_records" in data, report.ack, report.window) == (False, ids[:3], 256)

@@ -67,7 +67,6 @@ class _RemoteMember:
         self.request, self.caller = join.request, caller
         self.member: Member | None = None
         self.previous: Mapping[str, object] = {}
-        self.new_packs = True  # the member's own relay checks that
         self.scope = trio.CancelScope()
         self._credit = trio.Semaphore(OUTPUTS_MAX)
 

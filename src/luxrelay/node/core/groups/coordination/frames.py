@@ -7,7 +7,6 @@ Source: docs/reference/wire-formats.md.
 
 import json
 from collections.abc import Collection
-from dataclasses import replace
 from typing import Final, NamedTuple, get_args
 
 from luxrelay.base.parsing.text import is_text
@@ -31,8 +30,6 @@ from luxrelay.node.core.groups.jobs.dispatch import Output
 from luxrelay.node.core.groups.values import TIME_MS_MAX, GroupActivity, GroupKey, GroupRecord
 
 MEMBERS: Final = "/lux/relay/members/1.3.0"
-PROTOCOLS: Final = MEMBERS, "/lux/relay/members/1.2.0"
-"""The second is that of 0.8.0, which knows no runs."""
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -173,15 +170,6 @@ _CONVERTERS: Final = {name: converter(kind) for kind, name in _NAMES.items()}
 def ended_by(number: int, error: LuxRelayError) -> EndFrame:
     """Return the frame that carries an error."""
     return EndFrame(number, error.code, error.what, error.where, error.hint)
-
-
-def without_runs(frame: MemberFrame) -> MemberFrame:
-    """Return a frame for a relay of 0.8.0."""
-    if isinstance(frame, ReportFrame):
-        return frame._replace(report=frame.report.without_runs())
-    if isinstance(frame, OutputFrame):
-        return frame._replace(output=replace(frame.output, deliveries=frame.output.singles()))
-    return frame
 
 
 def encode(frame: MemberFrame) -> bytes:

@@ -39,8 +39,6 @@ class FramePipe:
 
     def send(self, frame: MemberFrame) -> int:
         """Queue a frame; return its bytes."""
-        if self._stream.protocol != frames.MEMBERS:
-            frame = frames.without_runs(frame)
         self._unsent.append(encode_frame(frames.encode(frame)))
         self._due.set()
         return len(self._unsent[-1])

@@ -20,14 +20,8 @@ from luxrelay.node.core.access.topic_limit import TopicLimit
 
 _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
-ADDED: Final[Mapping[str, Mapping[str, object]]] = {
-    "Delivery": {"run": 0},
-    "MemberReport": {"ack_records": {}},
-    "JoinRequest": {"by_key": False, "start_ms": 0},
-    "ResetFrame": {"start_ms": 0},
-    "GroupSettings": {"by_key": False},
-}
-"""For the name of a record, the fields that 0.8.0 lacks, each with its default."""
+ADDED: Final[Mapping[str, Mapping[str, object]]] = {}
+"""For the name of a record, the fields that the last release lacks, each with its default."""
 
 
 class Converter(NamedTuple):

@@ -237,10 +237,6 @@ class Replication:
         """Return `PeerTips.ask`."""
         return await self._tips.ask(key, deadline)
 
-    def has_old_peer(self) -> bool:
-        """Return whether a connected peer has groups, but none that are ordered by key."""
-        return any(not x.declines and self._tips.lacks_protocol(x.peer) for x in self._connected())
-
     def relays_serving(self, key: GroupKey) -> int:
         """Return how many of those peers serve members of a group."""
         return len(self._members(key))

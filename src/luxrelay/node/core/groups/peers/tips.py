@@ -95,10 +95,6 @@ class PeerTips:
         }
         self._inbound = InboundStreams()
 
-    def lacks_protocol(self, peer: PeerId) -> bool:
-        """Return whether a peer has declined the stream."""
-        return self._outbound[peer].obstacle is Obstacle.UNSUPPORTED
-
     async def run(self, faults: Faults) -> None:
         """Keep the streams until cancelled."""
         if (peers := self._peers) is None:
