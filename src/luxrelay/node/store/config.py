@@ -15,6 +15,7 @@ from luxrelay.base.settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreArgumentError
+from luxrelay.node.store.cut_offs import CutOffs
 from luxrelay.node.store.topic_rules import RuledTopics, TopicRules
 from luxrelay.node.store.topic_rules import WhenFull as WhenFull  # noqa: PLC0414
 
@@ -202,6 +203,8 @@ class RelayStoreConfig:
     """What some accounts do in place of ``when_full``; an open store adds those of its rules."""
     topic_families: Mapping[NamespaceId, str] = field(default_factory=dict)
     """The topics that a pattern carries, by a name for those that share their part of the lanes."""
+    cut_offs: CutOffs = field(default=CutOffs(), compare=False)
+    """What an operator has deleted; `TopicChanges.cut` replaces them in an open store."""
     closed_network: bool = False
     """Only known relays send copies. These are stored beyond a limit that refuses, and the last of
     the room and of the lanes is kept for small senders and topics; see `room`."""
@@ -417,6 +420,11 @@ def take_topics(config: RelayStoreConfig, new: RelayStoreConfig) -> None:
         object.__setattr__(config, name, getattr(new, name))
 
 
+def take_cut_offs(config: RelayStoreConfig, cut_offs: CutOffs) -> None:
+    """Change the cut-offs in place, as `take_topics` changes the settings."""
+    object.__setattr__(config, "cut_offs", cut_offs)
+
+
 def with_names(
     config: RelayStoreConfig, names: Callable[[], Mapping[NamespaceId, str]]
 ) -> tuple[RelayStoreConfig, RuledTopics]:
@@ -472,6 +480,7 @@ _NO_BOUNDS: Final = frozenset(
         "topic_accounts",
         "topic_choices",
         "topic_families",
+        "cut_offs",
         "closed_network",
     }
 )

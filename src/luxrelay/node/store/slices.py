@@ -51,10 +51,13 @@ def expiry_of(
 ) -> int:
     """Return when a message expires: at the end of its TTL or of the retention window.
 
-    A restored message has its ``own`` expiry in place of the TTL.
+    A restored message has its ``own`` expiry in place of the TTL. One that a cut-off covers has
+    always been expired.
 
     Source: P14, J2.
     """
+    if timestamp <= config.cut_offs.latest_ms and config.cut_offs.covers(parent, timestamp):
+        return 0
     return min(
         own or min(received_at, timestamp) + config.ttl_ms_of(parent),
         timestamp + config.retention_window_ms,

@@ -21,6 +21,7 @@ NO_BOUNDS = {
     "topic_accounts",
     "topic_choices",
     "topic_families",
+    "cut_offs",
     "closed_network",
 }
 

@@ -71,6 +71,11 @@ class DisplacedChanges:
             if (read := watermark(record.namespace_id)) is None or last <= read:
                 self._gone[key_of(record)] = record
 
+    def discard(self, entries: Iterable[Displacement]) -> None:
+        """Delete some messages before their expiry, without a record of their loss."""
+        for entry in entries:
+            self._remove(entry)
+
     def erase(self, content_ids: Iterable[ContentId], erasures: Erasures) -> None:
         """Delete some messages, or just their erased records, without a record of their loss."""
         for entry in filter(None, map(self._index.message, content_ids)):

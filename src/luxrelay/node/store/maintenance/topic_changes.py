@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
 from luxrelay.node.store import layout
-from luxrelay.node.store.config import RelayStoreConfig, take_topics, with_names
+from luxrelay.node.store.config import RelayStoreConfig, take_cut_offs, take_topics, with_names
+from luxrelay.node.store.cut_offs import CutOffs
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.maintenance import ttl
@@ -21,6 +22,7 @@ from luxrelay.node.store.quotas import WARN_BYTES_PERCENT, QuotaAccounts
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.topic_rows import read_names
 from luxrelay.node.store.topic_rules import RuledTopics
+from luxrelay.node.store.writing.batch import PendingWrite
 
 COUNTED_MAX: Final = 1_000_000
 """Index rows that `TopicChanges.older_than` reads."""
@@ -125,9 +127,18 @@ class TopicChanges:
         self._database.sync()  # or a high-water mark would record rows that a power cut loses
         return has_more
 
+    def cut(self, cut_offs: CutOffs) -> None:
+        """Refuse from now on what cut-offs cover; `expire_before` ends what is stored already."""
+        with self._gate.alone_in_service():
+            take_cut_offs(self._config, cut_offs)
+
     def expire_before(self, topics: Mapping[NamespaceId, int], now_ms: int) -> None:
         """Let the stored messages of some topics expire now, each topic's before a timestamp."""
         with self._turn:
+            self._discard_displaced(topics)
+            topics = {k: x for k, x in topics.items() if self.older_than(k, x - 1, now_ms)}
+            if not topics:
+                return
             ledger = self._ledger()
             mover = ttl.Mover(self._database, self._config, ledger, now_ms, doomed=topics)
             sources = ledger.slices.live
@@ -138,6 +149,15 @@ class TopicChanges:
                     if ledger is not self._ledger():
                         raise StoreError("the store was opened again", hint="check the disk")
                     has_more = self._step(steps)
+
+    def _discard_displaced(self, topics: Mapping[NamespaceId, int]) -> None:
+        entries = self._ledger().displaced.messages()
+        if doomed := [x for x in entries if x.timestamp < topics.get(x.parent, 0)]:
+            with self._gate.alone_in_service():
+                pending = PendingWrite(self._database, self._ledger(), self._config)
+                pending.displaced.discard(doomed)
+                pending.commit()
+                self._database.sync()
 
     # What other settings would delete.
 
