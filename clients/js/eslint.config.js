@@ -13,4 +13,6 @@ export default defineConfig(
     languageOptions: { parserOptions: { projectService: true } },
     rules: { "@typescript-eslint/restrict-template-expressions": ["error", { allowNumber: true }] },
   },
+  // The decoder bounds each index by its own checks, and a second one would slow its loops.
+  { files: ["src/zstd/*.ts"], rules: { "@typescript-eslint/no-non-null-assertion": "off" } },
 );

@@ -7,8 +7,6 @@ import { gzipSync } from "node:zlib";
 
 import { build } from "esbuild";
 
-import { buildDecoder, DECODER_PACKAGE } from "./libzstd.js";
-
 const GZIP_BYTES_MAX = 150_000;
 const BUNDLE = "dist/luxrelay.min.js";
 const common = { bundle: true, format: "esm", target: "es2025", metafile: true };
@@ -30,7 +28,7 @@ const importBuiltins = {
 function licencesOf(...results) {
   const inputs = results.flatMap(({ metafile }) => Object.keys(metafile.inputs));
   const folders = new Set(inputs.flatMap((path) => /^.*node_modules\/(@[^/]+\/)?[^/]+/.exec(path)?.[0] ?? []));
-  return [...folders.add(DECODER_PACKAGE)].sort().map((folder) => {
+  return [...folders].sort().map((folder) => {
     const file = readdirSync(folder).find((name) => /^licen[cs]e/i.test(name));
     return `${folder.split("node_modules/").at(-1)}\n\n${readFileSync(`${folder}/${file}`, "utf8")}`;
   });
@@ -38,7 +36,6 @@ function licencesOf(...results) {
 
 rmSync("dist", { recursive: true, force: true });
 execFileSync(process.execPath, ["node_modules/typescript/bin/tsc"], { stdio: "inherit" });
-await buildDecoder();
 const page = await build({
   ...common,
   entryPoints: ["dist/index.js"],

@@ -1,30 +1,17 @@
-/**
- * Zstandard for pages, which expand packs and never compress one.
- *
- * The decoder is libzstd, translated into JavaScript. So no Content Security Policy forbids it, and unlike the
- * decoders that are written in JavaScript it stops at the size that a pack states.
- */
+/** Zstandard for pages, which never compress a pack, and load the decoder only when they meet one. */
 
-let libzstd: typeof import("#libzstd") | undefined;
+let decoder: typeof import("./zstd/frame.js") | undefined;
 
 /** Resolves once `expand` may be called. */
 export async function loadDecoder(): Promise<void> {
-  libzstd ??= await import("#libzstd");
+  decoder ??= await import("./zstd/frame.js");
 }
 
-/** Returns up to `size` bytes of the content of a frame; undefined if it is malformed or has more. */
+/** Returns the content of exactly one well-formed frame of this size, or else undefined. */
 export function expand(frame: Uint8Array, size: number): Uint8Array | undefined {
   // Undefined would turn a pack into a plain payload.
-  if (!libzstd) throw new Error("the decoder is not loaded");
-  const source = libzstd.malloc(frame.length + size);
-  const target = source + frame.length;
-  try {
-    new Uint8Array(libzstd.memory.buffer).set(frame, source);
-    const result = libzstd.ZSTD_decompress(target, size, source, frame.length);
-    return libzstd.ZSTD_isError(result) ? undefined : new Uint8Array(libzstd.memory.buffer, target, result).slice();
-  } finally {
-    libzstd.free(source);
-  }
+  if (!decoder) throw new Error("the decoder is not loaded");
+  return decoder.expand(frame, size);
 }
 
 export const compress: ((table: Uint8Array) => Uint8Array) | undefined = undefined;

@@ -3,7 +3,6 @@ import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 
-import { isOneFrame } from "../dist/blob/body.js";
 import { PACK_BYTES_MAX, packHead, packOf, rowsOf } from "../dist/blob/pack.js";
 import { Inbox } from "../dist/inbox.js";
 import { Client } from "../dist/node.js";
@@ -120,7 +119,6 @@ test("a page refuses a small frame that would expand to gigabytes", async () => 
   const head = Buffer.from("28b52ffda000000000", "hex");
   head.writeUInt32LE(size, 5);
   const frame = Uint8Array.from([...head, ...rawBlock, ...last, ...sequences]);
-  assert.ok(isOneFrame(frame, size));
 
   await pageZstd.loadDecoder();
 

@@ -6,7 +6,6 @@ import { test } from "node:test";
 
 import { Point } from "@noble/ed25519";
 
-import { isOneFrame } from "../dist/blob/body.js";
 import { fieldsOf, oldRow } from "../dist/blob/cell.js";
 import { unwrap } from "../dist/blob/envelope.js";
 import { readExcerpt, signPack } from "../dist/blob/excerpt.js";
@@ -24,8 +23,6 @@ import * as native from "../dist/primitives-node.js";
 import { signersOf } from "../dist/replicas.js";
 import { addressOf } from "../dist/schemes.js";
 import { TableMerge } from "../dist/table/merge.js";
-import * as pageZstd from "../dist/zstd.js";
-import * as nodeZstd from "../dist/zstd-node.js";
 
 function casesOf(kind) {
   const folder = new URL(`../../../vectors/${kind}/`, import.meta.url);
@@ -189,22 +186,6 @@ test("second signatures and excerpts of format 2", () => {
     const pack = { count: rows?.length, indexes: contents.map(({ index }) => index), delayMs: expect.delayMs };
     assert.deepEqual({ valid: !!rows, ...(rows && { ...pack, ...columnsOf(contents) }) }, expect, name);
   }
-});
-
-test("a page's decoder expands what Node's does, and refuses the same", async () => {
-  const blobs = casesOf("records").flatMap(({ given }) => (given.blob ? [fromHex(given.blob)] : []));
-  const bodies = blobs.map((blob) => packHead(blob)?.body).filter((body) => body?.isCompressed);
-  const tablesBy = ({ expand }, some) =>
-    some.map(({ stored, size }) => {
-      const table = isOneFrame(stored, size) && expand(stored, size);
-      return table?.length === size ? table : undefined;
-    });
-  const tables = tablesBy(nodeZstd, bodies);
-  const valid = bodies.filter((_, index) => tables[index]);
-  assert.ok(valid.length > 1 && valid.length < bodies.length);
-
-  await pageZstd.loadDecoder();
-  assert.deepEqual(tablesBy(pageZstd, bodies), tables);
 });
 
 test("the views of a table are merged as the vectors say", () => {

@@ -9,7 +9,7 @@
 
 import { compress, expand } from "#zstd";
 
-import { concat, startsWith, viewOf } from "../bytes.js";
+import { concat, viewOf } from "../bytes.js";
 import type { Row } from "./cell.js";
 import { decodeTable, encodeTable, NUMBER_BYTES } from "./table.js";
 
@@ -17,7 +17,6 @@ export const EXPANDED_BYTES_MAX = 1024 * 1024;
 export const EXPANSION_MAX = 16;
 export const BODY_HEAD_BYTES = 9;
 const PADDING_BYTES_MIN = 256;
-const FRAME_MAGIC = Uint8Array.of(0x28, 0xb5, 0x2f, 0xfd);
 
 /** Whether this platform has an encoder; pages have none. */
 export const CAN_COMPRESS = !!compress;
@@ -73,31 +72,6 @@ export function readBody(data: Uint8Array, count: number, blobLen?: number): Bod
 
 /** Returns the rows of a body; undefined unless it is well-formed. */
 export function rowsOfBody({ columns, size, isCompressed, stored }: Body, count: number): Row[] | undefined {
-  if (isCompressed && !isOneFrame(stored, size)) return undefined;
   const table = isCompressed ? expand(stored, size) : stored;
-  return table?.length === size ? decodeTable(table, count, columns, "lengths") : undefined;
-}
-
-/**
- * Returns whether the bytes are exactly one zstd frame (RFC 8878) that is a single segment of this size, without a
- * dictionary. Decoders differ in what else they accept, and all readers must find the same records.
- */
-export function isOneFrame(frame: Uint8Array, size: number): boolean {
-  let at = FRAME_MAGIC.length;
-  const take = (bytes: number): number =>
-    frame.subarray(at, (at += bytes)).reduceRight((number, byte) => 256 * number + byte, 0);
-  const descriptor = take(1);
-  const isSingleSegment = descriptor & 0x20;
-  const checksumBytes = descriptor & 4;
-  const dictionary = take((1 << (descriptor & 3)) >> 1);
-  const sizeBytes = 1 << (descriptor >> 6);
-  const statedSize = take(sizeBytes) + (sizeBytes === 2 ? 256 : 0);
-  if (!startsWith(frame, FRAME_MAGIC) || !isSingleSegment || dictionary || statedSize !== size) return false;
-  while (at < frame.length) {
-    const block = take(3);
-    const repeatsOneByte = (block & 6) === 2;
-    at += repeatsOneByte ? 1 : block >> 3;
-    if (block & 1) return at + checksumBytes === frame.length;
-  }
-  return false;
+  return table && decodeTable(table, count, columns, "lengths");
 }

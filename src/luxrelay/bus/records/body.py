@@ -19,6 +19,7 @@ from io import BytesIO
 from typing import Final, NamedTuple
 
 from luxrelay.bus.records.fields import Row
+from luxrelay.bus.records.frame import expand
 
 EXPANDED_BYTES_MAX: Final = 1024 * 1024
 EXPANSION_MAX: Final = 16
@@ -30,8 +31,6 @@ type Columns = tuple[Sequence[bytes], Sequence[bytes] | None]
 _HEAD: Final = struct.Struct(">BII")
 HEAD_BYTES: Final = _HEAD.size
 _PADDING_BYTES_MIN: Final = 256
-_SINGLE_SEGMENT: Final = 0x20
-"""In the fifth byte of a frame: its window is its content, and no larger."""
 _ZSTD: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.window_log: EXPANDED_BYTES_MAX.bit_length() - 1,
@@ -103,19 +102,7 @@ def table_of(body: bytes, head: BodyHead) -> bytes | None:
     """Return the table of a body; None if its frame is malformed."""
     if not head.frame_bytes:
         return body[HEAD_BYTES:]
-    frame = body[HEAD_BYTES : HEAD_BYTES + head.frame_bytes]
-    decompressor = zstd.ZstdDecompressor()
-    try:
-        info = zstd.get_frame_info(frame)
-        if info.decompressed_size != head.size or info.dictionary_id:
-            return None
-        if not frame[4] & _SINGLE_SEGMENT:
-            return None
-        table = decompressor.decompress(frame, head.size + 1)
-    except zstd.ZstdError:
-        return None
-    is_whole = decompressor.eof and not decompressor.unused_data
-    return table if is_whole and len(table) == head.size else None
+    return expand(body[HEAD_BYTES : HEAD_BYTES + head.frame_bytes], head.size)
 
 
 def decode_body(body: bytes, head: BodyHead, count: int) -> Columns | None:

@@ -30,6 +30,9 @@ _BLOCK_BYTES: Final = 128 * 1024
 _KEY: Final = b"luxrelay.key"
 _DELETED: Final = b"luxrelay.deleted"
 
+type _Block = tuple[int, bytes]
+"""The head of a block as a number, and its content."""
+
 
 def files() -> Iterator[tuple[str, list[Case]]]:
     """Yield the files."""
@@ -56,9 +59,39 @@ def _frame(content: bytes, zeros: int = 0, *, start: bytes = b"\xa0", size: int 
     """Return a frame of a raw block, and of blocks that repeat a zero; ``start`` is its header."""
     blocks = [(len(content) << 3, content)]
     blocks += ((min(x, _BLOCK_BYTES) << 3 | 2, b"\0") for x in range(zeros, 0, -_BLOCK_BYTES))
-    blocks[-1] = blocks[-1][0] | 1, blocks[-1][1]
-    stated = (size or len(content) + zeros).to_bytes(4, "little")
-    return _MAGIC + start + stated + b"".join(x.to_bytes(3, "little") + y for x, y in blocks)
+    return _of_blocks(blocks, size or len(content) + zeros, start)
+
+
+def _of_blocks(blocks: Sequence[_Block], size: int, start: bytes = b"\xa0") -> bytes:
+    marked = [*blocks[:-1], (blocks[-1][0] | 1, blocks[-1][1])]
+    stated = size.to_bytes(4, "little")
+    return _MAGIC + start + stated + b"".join(x.to_bytes(3, "little") + y for x, y in marked)
+
+
+def _one_record(size: int, *blocks: _Block) -> bytes:
+    """Return a pack of one record of a size, whose length and first byte precede the blocks."""
+    frame = _of_blocks([(5 << 3, size.to_bytes(4) + b"a"), *blocks], 4 + size)
+    return _pack(frame, 1, size=4 + size, padded_to=size // 16 + 1)
+
+
+def _compressed_block(data: bytes) -> _Block:
+    return len(data) << 3 | 4, data
+
+
+def _match(size: int) -> _Block:
+    """Return a block of one sequence, which repeats the last byte 65,539 times or more."""
+    stream = (1 << 18 | size - 65_539).to_bytes(3, "little")
+    return _compressed_block(bytes([0, 1, 0x54, 0, 2, 52]) + stream)
+
+
+def _coded_zeros(second: str = "1" * 66, longest: int = 11) -> bytes:
+    """Return a pack of 66 empty records, as four Huffman streams in which a zero is the bit 1."""
+    weights = "".join(f"{weight:x}" for weight in range(longest, 0, -1)).ljust(12, "0")
+    bits = "1" * 66, second, "1" * 66, "1" * 66
+    streams = b"".join(int(f"1{each}", 2).to_bytes(9, "little") for each in bits)
+    coded = bytes([127 + longest]) + bytes.fromhex(weights) + b"\x09\0" * 3 + streams
+    head = (len(coded) << 14 | 264 << 4 | 6).to_bytes(3, "little")
+    return _pack(_of_blocks([_compressed_block(head + coded + b"\0")], 264), 66, size=264)
 
 
 def _body(stored: bytes, columns: int = 1, size: int = 0, padded_to: int = 0) -> bytes:
@@ -88,6 +121,8 @@ def _valid_packs() -> Iterator[Case]:
         ("any padding", _pack(_RECORDED, 20, size=size) + b"?", _SHIPMENTS),
         ("a dictionary id of 0", _pack(zero_id, 3, size=len(table)), [b"a", b"", b"bc"]),
         ("the largest expansion", _zeros(16 * 32 - 4, 32), [bytes(16 * 32 - 4)]),
+        ("the longest Huffman code", _coded_zeros(), [b""] * 66),
+        ("the most blocks", _one_record(1, *[(0, b"")] * 7), [b"a"]),
     ):
         yield Case(name, {"blob": to_hex(blob)}, {"payloads": list(map(to_hex, payloads))})
 
@@ -126,6 +161,14 @@ def _bad_packs() -> Iterator[tuple[str, bytes]]:
     ):
         yield name, _pack(stored, 2, size=len(table))
     yield "a wrong checksum", _pack(_RECORDED[:-1] + b"?", 20, size=size)
+    yield "too many blocks", _one_record(1, *[(0, b"")] * 8)
+    yield "an empty compressed block", _one_record(1, _compressed_block(b""))
+    too_large = _BLOCK_BYTES + 1
+    yield "a block above 128 KiB", _one_record(1 + too_large, (too_large << 3 | 2, b"a"))
+    yield "a block that expands above 128 KiB", _one_record(1 + too_large, _match(too_large))
+    yield "a Huffman stream that ends early", _coded_zeros("1" * 65)
+    yield "a Huffman stream with a bit left over", _coded_zeros("1" * 67)
+    yield "a Huffman code of 12 bits", _coded_zeros(longest=12)
 
 
 def _cells() -> Iterator[Case]:
