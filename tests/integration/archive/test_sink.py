@@ -389,6 +389,19 @@ def test_keys_deletions_and_ids_are_sent_in_the_format_that_the_relay_offers(new
     assert [*map(format_of, blobs)] == ([2] if count > 2 else [0] * len(good))
 
 
+@pytest.mark.parametrize("pack", ["true", "false"])
+def test_a_task_publishes_in_the_order_of_key_order(relay, topic, pack):
+    numbers = random.Random(1).sample(range(300), 300)
+    columns = schema(payload=BinaryType, key=StringType, Key_Order=BinaryType)
+    cells = [(b"%d" % n, f"k{n % 7}", n.to_bytes(2)) for n in numbers]
+    given = pa.record_batch([*map(pa.array, zip(*cells, strict=True))], names=columns.names)
+
+    Task().run(batch(relay, columns, topic=topic, pack=pack), [given[:100], given[100:]])
+
+    (blobs,) = relay.lanes(topic).values()
+    assert [int(x.payload) for blob in blobs for x in records_of(blob)] == sorted(numbers)
+
+
 def test_a_copy_of_attributes_keeps_the_key_and_the_deletion_among_them(relay, topic):
     columns = schema(payload=BinaryType, more=partial(MapType, StringType(), StringType()))
     more = pa.array([{"luxrelay.key": "k", "luxrelay.deleted": ""}], pa.map_("string", "string"))

@@ -17,6 +17,7 @@ from pyspark.sql.types import (
     NumericType,
     StringType,
     StructType,
+    TimestampType,
 )
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -25,8 +26,10 @@ from luxrelay.bus.records.envelope import MARKER, MessageEnvelope
 from luxrelay.bus.records.pack import PACK_BYTES_MAX
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES, TFHECiphertext
 from luxrelay.errors import BusArgumentError
+from luxrelay.spark.rows.records import ORDER
 from luxrelay.spark.sink.envelopes import EnvelopeCells, EnvelopeColumns, envelope_of
 from luxrelay.spark.sink.options import SinkOptions, refusal
+from luxrelay.spark.sink.ordering import sorted_by
 from luxrelay.spark.sink.publishing import MessageContent
 from luxrelay.spark.sink.records import (
     BYTES,
@@ -59,6 +62,8 @@ class Columns:
     sidecar: int | None
     options: SinkOptions
     envelope: EnvelopeColumns
+    order: int | None
+    """The place of ``key_order``, by which the rows are published."""
 
     @classmethod
     def of(cls, schema: StructType, options: SinkOptions) -> Columns:
@@ -83,13 +88,14 @@ class Columns:
         if named is None:
             raise refusal("no topic is given", "give the option topic, or a column topic")
         sidecar = _named(schema, "sidecarColumn", options.sidecar_column, BinaryType)
-        return cls(payload, named, sidecar, options, envelope)
+        order = _place(schema, (ORDER.name,), (BinaryType, StringType, NumericType, TimestampType))
+        return cls(payload, named, sidecar, options, envelope, order)
 
     def messages(
         self, rows: Iterable[pa.RecordBatch], invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield the rows that can be published, each topic's in order; raises as ``invalid``."""
-        for each in rows:
+        for each in rows if self.order is None else sorted_by(rows, self.order):
             if self.options.pack is not False:
                 yield from self._in_bulk(each, invalid)
             else:
