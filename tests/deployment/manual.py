@@ -16,7 +16,7 @@ RELAYS = "relay-1", "relay-2", "relay-3"
 def commands_under(heading: str) -> str:
     """Return the indented lines from a heading to the next, as a script."""
     section = PAGE.partition(f"# {heading}\n")[2].partition("\n#")[0]
-    lines = re.findall(r"^ {4}(\S.*)$", section, re.MULTILINE)
+    lines = re.findall(r"^ {4,}(\S.*)$", section, re.MULTILINE)
     assert lines, heading
     return "\n".join(lines)
 

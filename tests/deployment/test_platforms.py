@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import yaml
 from releases import source_of
 
 from luxrelay import __version__
@@ -113,6 +114,41 @@ def test_an_upgrade_under_traffic_loses_and_repeats_no_job(shell, tmp_path, plat
     assert set(before.values()).isdisjoint(shell.sandbox.call("addresses").values())
     for name in RELAYS if platform is KUBERNETES else ():
         assert "preStop passed" in (shell.sandbox.state / f"{name}.log").read_text()
+
+
+def test_the_pods_of_a_running_cluster_get_a_second_volume(shell):
+    shell.sandbox.start(KUBERNETES.namespace)
+    init, *start = commands_under(KUBERNETES.heading).splitlines()
+    shell.type(init)
+    manifest, configs = shell.folder / "kubernetes.yaml", [*shell.folder.glob("*/relay.toml")]
+    written = {path: path.read_text() for path in (manifest, *configs)}
+    *others, relays = yaml.safe_load_all(written[manifest])
+    (container,) = relays["spec"]["template"]["spec"]["containers"]
+    container["volumeMounts"] = [x for x in container["volumeMounts"] if x["name"] != "spare"]
+    assert relays["spec"]["volumeClaimTemplates"].pop()["metadata"]["name"] == "spare"
+    manifest.write_text(yaml.safe_dump_all([*others, relays]))
+    for path in configs:
+        path.write_text(written[path].replace("spare_dir =", "# spare_dir ="))
+    shell.type("\n".join(start))
+    for name in RELAYS:
+        shell.execute(name, "touch", "/var/lib/luxrelay/marker")
+    rolled_out = "kubectl -n bus rollout status statefulset/relay --timeout=10m"
+
+    manifest.write_text(written[manifest])
+    shell.type(f"{commands_under('Add a volume')}\n{rolled_out}")
+
+    for name in RELAYS:
+        shell.execute(name, "test", "-e", "/var/lib/luxrelay/marker")
+        shell.execute(name, "touch", "/var/lib/luxrelay-spare/marker")
+        assert "preStop passed" in (shell.sandbox.state / f"{name}.log").read_text()
+
+    # Naming the volume is an ordinary update, which Kubernetes must be able to make again.
+    before = shell.sandbox.call("addresses")
+    for path in configs:
+        path.write_text(written[path])
+    shell.type(f"{KUBERNETES.apply}\n{rolled_out}")
+    assert set(before.values()).isdisjoint(shell.sandbox.call("addresses").values())
+    assert shell.type(f"luxrelay sub {TOPIC} --count 1") == "hello\n"
 
 
 @pytest.mark.parametrize("platform", [COMPOSE, KUBERNETES], ids=["compose", "kubernetes"])
