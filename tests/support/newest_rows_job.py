@@ -25,7 +25,10 @@ settings = {
     "spark.ui.showConsoleProgress": "false",
 }
 spark = SparkSession.builder.master("local[2]").config(map=settings).getOrCreate()
-columns = "key STRING, payload BINARY, deleted BOOLEAN, key_order BINARY"
+columns = (
+    "topic STRING, key STRING, payload BINARY, deleted BOOLEAN, timestamp TIMESTAMP, "
+    "key_order BINARY"
+)
 spark.sql(f"CREATE TABLE newest ({columns}) USING delta LOCATION '{Path('newest').absolute()}'")
 
 

@@ -111,7 +111,7 @@ def test_the_job_and_the_sql_of_the_page_run_as_printed(
         re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[place]
         .replace("127.0.0.1:9641", relay.address)
         .replace("room-checkpoint", str(tmp_path / "checkpoint"))
-        for language, place in (("python", 0), ("sql", 1))
+        for language, place in (("python", 0), ("sql", 0))
     )
     names: dict[str, Any] = {}
 

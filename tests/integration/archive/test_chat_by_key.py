@@ -7,6 +7,7 @@ Nothing but ports differs from the generated files. ``LUXRELAY_CHAT_FILE`` names
 import gzip
 import json
 import os
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -32,6 +33,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(not DATA.is_file(), reason="LUXRELAY_CHAT_FILE names no file"),
 ]
+CHANGE_FEED = "docs/how-to/change-feed.md"
 
 
 def rows_of(path):
@@ -44,7 +46,7 @@ def test_each_line_arrives_once_and_each_author_has_the_newest(spark, tmp_path, 
     lines = [json.dumps(each).encode() for each in said]
     newest = {each["sender"]: line for each, line in zip(said, lines, strict=True)}
     third, sent = len(lines) // 3, Counter()
-    (merge,) = (x for x in blocks("docs/reference/spark-source.md", "sql") if "MERGE" in x)
+    (merge,) = re.findall(r'(?s)MERGE = """(.*?)"""', "".join(blocks(CHANGE_FEED, "python")))
     variables = environment(tmp_path)
     del variables["PYTHONPATH"]  # it hides Delta
     assert not main(["cluster", "init", f"--out={tmp_path / 'relays'}", f"--topic={CHAT}"])

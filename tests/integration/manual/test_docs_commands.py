@@ -491,7 +491,7 @@ def test_two_terminals(terminal: Terminal, eventually: Callable[..., Any]) -> No
 
 def test_how_to_build_a_change_feed(terminal: Terminal, eventually: Callable[..., Any]) -> None:
     page = "docs/how-to/change-feed.md"
-    for name, program in zip(("change.py", "tracker.py"), blocks(page, "python"), strict=True):
+    for name, program in zip(("change.py", "tracker.py"), blocks(page, "python")[:2], strict=True):
         (terminal.folder / name).write_text(program)
     (script,) = blocks(page, "sh")
     tracker, changes = (line.split()[1:] for line in script.splitlines())
