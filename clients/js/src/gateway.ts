@@ -26,6 +26,7 @@ import {
 import { type HttpAnswer, impairmentOf, parsing, refusal } from "./responses.js";
 import { type Milliseconds, millisecondsOf, peerIdOf } from "./shared-address.js";
 import { boundNetworkOf } from "./signing.js";
+import { steadyMs } from "./wait.js";
 
 /** How long a relay waits for its peers before it answers with the copies that it has. */
 const REPLICAS_MS_MAX = 2000;
@@ -35,8 +36,10 @@ const LONG_REPLICAS_MS_MAX = 15_000;
 const SOCKET_LIMITS: unknown[] = ["gateway.socket_requests_max", "gateway.body_bytes_max"];
 /** Announces that this client reads packs of format 2; a relay refuses them to any other. */
 const READS_PACKS = "packs=2";
-/** Relays accept three times as much, so a clock that is closer than this is left alone. */
+/** Relays accept three times as much, so clocks that are closer than this agree. */
 export const CLOCK_ERROR_MS_MAX = 10_000;
+/** Both sides truncate their clocks to milliseconds, so a smaller difference proves nothing. */
+const RESOLUTION_MS = 2;
 
 export interface Limits {
   readonly network: string;
@@ -196,6 +199,8 @@ export class Gateway {
   /** By this name the relay knows a request that the browser or a proxy has repeated by itself. */
   readonly #publisher = randomHex(16);
   #bodyBytesMax = 0;
+  /** The bounds of the relay's clock, as its lead over `steadyMs`. */
+  #leadMs: [number, number] = [-Infinity, Infinity];
 
   constructor(
     readonly http: Http,
@@ -206,18 +211,29 @@ export class Gateway {
     return { name: this.http.topic, namespace: this.namespace };
   }
 
+  /** Returns what to add to a clock; 0 unless the relay's answers contradict it. */
+  #offsetOf(clock: () => number, relayMs: number, askedAt: number): number {
+    const now = steadyMs();
+    const heard: [number, number] = [relayMs - now, relayMs - askedAt];
+    // What both answers allow, so that a slow one does not spoil a quick one.
+    const both: [number, number] = [Math.max(heard[0], this.#leadMs[0]), Math.min(heard[1], this.#leadMs[1])];
+    const [least, most] = (this.#leadMs = both[0] <= both[1] ? both : heard);
+    // A correction takes the earlier bound, since a slow answer must not date messages ahead. That brings a clock that
+    // is ahead nearer only if it is off by more than the round trip.
+    const own = clock() - now;
+    const isAllowed = least - RESOLUTION_MS <= own && own <= most + (most - least) + RESOLUTION_MS;
+    return isAllowed ? 0 : Math.round(least - own);
+  }
+
   /** With a clock, it also learns how far that is from the relay's. */
   async limits(clock?: () => number): Promise<Limits> {
-    const { answer, limits: value, askedAt } = await probeRelay(this.http, !!clock);
+    const { answer, limits: value, askedSteadyMs } = await probeRelay(this.http, !!clock);
     await requireWithinLimits(this.http, this.subjects);
     const relayMs = Number(answer.headers.get("luxrelay-time"));
     if (clock) this.timeMs = this.offsetMs = 0;
     if (clock && relayMs > 0 && Number.isSafeInteger(relayMs)) {
       this.timeMs = relayMs;
-      // The earliest time that the relay can have now: a slow answer must not date messages ahead.
-      const least = Math.round(relayMs - clock());
-      const most = least + performance.now() - askedAt;
-      this.offsetMs = least > CLOCK_ERROR_MS_MAX || most < -CLOCK_ERROR_MS_MAX ? least : 0;
+      this.offsetMs = this.#offsetOf(clock, relayMs, askedSteadyMs);
     }
     return parsing(this.http.url, () => {
       const { topic, connection } = this.http;

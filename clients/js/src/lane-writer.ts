@@ -16,7 +16,7 @@ import { signPack } from "./blob/excerpt.js";
 import { SEED_BYTES } from "./blob/leaves.js";
 import { Packer, type PackRules, plainBlob } from "./blob/write.js";
 import { concat } from "./bytes.js";
-import { agreedOffsetMs, clocksAgree } from "./clock.js";
+import { agreedOffsetMs, clocksAgree, LARGE_OFFSET_MS, STEP_MS } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
 import { entriesOf, type Entry, plainEntry } from "./entry.js";
 import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
@@ -36,7 +36,7 @@ import { type ReplicaOptions, type Replication, replicationOf } from "./replicas
 import { exceeded, isRevocation } from "./responses.js";
 import type { Spool } from "./spool.js";
 import { KEEP_MS_UNKNOWN, type Store, storing, valueName } from "./store.js";
-import { sleep, waitUpTo } from "./wait.js";
+import { sleep, steadyMs, waitUpTo } from "./wait.js";
 
 const BATCH_MAX = 256;
 const BATCH_BYTES = 1024 * 1024;
@@ -50,6 +50,8 @@ const MARGIN_MS_MAX = 3_600_000;
 const HEAD_PAUSE_MS = 250;
 /** A time that was taken from several relays is checked again after so long. */
 const ADOPTED_TIME_MS = 30_000;
+/** A crystal drifts by about 15 ms in this time. */
+const READING_MS = 300_000;
 /** For so many timeouts an overloaded relay may store nothing. */
 const OVERLOAD_TIMEOUTS = 3;
 /** So that the next relay still accepts the timestamps, and a caller still waits. */
@@ -134,6 +136,8 @@ export class LaneWriter {
   /** The relay that `#limits`, `#policy` and `#replication` come from. */
   #surveyed: Gateway | undefined;
   #surveyedAt = 0;
+  /** How far the clock was ahead of `steadyMs` then. */
+  #leadMs = 0;
   /** What is added to the clock. */
   #offsetMs = 0;
   #saved: string | undefined;
@@ -465,11 +469,8 @@ export class LaneWriter {
   /** Sends one batch; returns how long the relay asks us to wait. */
   async #sendBatch(gateway: Gateway): Promise<number> {
     const relay = gateway.http.url;
-    const ageMs = performance.now() - this.#surveyedAt;
-    // A relay goes on accepting a time that only it has, so no refusal would prompt this check.
-    const checkClock = this.#offsetMs && this.#relays.all[1] && ageMs > ADOPTED_TIME_MS;
     const checkPacks = this.#hadSeveral && this.#wantsPacks && performance.now() - this.#policyAt > POLICY_MS;
-    if (this.#surveyed !== gateway || checkClock) await this.#survey(gateway);
+    if (this.#surveyed !== gateway || this.#isClockCheckDue()) await this.#survey(gateway);
     else if (checkPacks) await this.#readPolicy(gateway);
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
@@ -628,10 +629,19 @@ export class LaneWriter {
     return seq ? { ...head, latestSeq: seq } : head;
   }
 
+  /** Returns whether the offset may be wrong; relays accept 30 s, so no refusal would tell. */
+  #isClockCheckDue(): boolean {
+    if (Math.abs(this.#options.clock() - steadyMs() - this.#leadMs) > STEP_MS) return true;
+    // A large offset may be that of one relay, taken while the others could not be reached.
+    const isDoubtful = Math.abs(this.#offsetMs) > LARGE_OFFSET_MS && this.#relays.all[1];
+    return performance.now() - this.#surveyedAt > (isDoubtful ? ADOPTED_TIME_MS : READING_MS);
+  }
+
   /** Learns a relay's limits, policy and time, the lane's head there, and what has the slots of refused messages. */
   async #survey(gateway: Gateway, refused: readonly Signed[] = []): Promise<LaneView> {
     const { outbox } = this;
     const limits = await this.#relays.limits(gateway);
+    this.#leadMs = this.#options.clock() - steadyMs();
     this.#limits = limits;
     this.#replication = replicationOf(this.#options.replicas, limits.defaultReplicas);
     outbox.signersMin = this.#replication?.replicas ?? 0;
@@ -646,7 +656,7 @@ export class LaneWriter {
     if (overruled || (this.#relays.opened && !this.#hasStored)) head = this.#believed(head);
     const offsetMs = (this.#offsetMs = await agreedOffsetMs(this.#relays, gateway));
     const { http } = gateway;
-    if (offsetMs && clocksAgree(offsetMs, gateway.offsetMs) && !http.state.warnedOfClock) {
+    if (Math.abs(offsetMs) > LARGE_OFFSET_MS && clocksAgree(offsetMs, gateway.offsetMs) && !http.state.warnedOfClock) {
       http.state.warnedOfClock = true;
       const how = `${Math.round(Math.abs(offsetMs) / 1000)} s ${offsetMs > 0 ? "behind" : "ahead of"}`;
       this.#options.warn(new Error(`this clock is ${how} ${http.url}; messages get the relay's time`));

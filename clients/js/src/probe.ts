@@ -10,7 +10,7 @@ import type { Http } from "./http.js";
 import { jsonOf } from "./json.js";
 import { sharedSocket } from "./relay-socket.js";
 import type { Probed } from "./relay-state.js";
-import { abortable } from "./wait.js";
+import { abortable, steadyMs } from "./wait.js";
 
 /** The oldest release of a relay that this client works with. */
 const OLDEST = { major: 0, minor: 9 };
@@ -37,6 +37,7 @@ export async function probeRelay(http: Http, fresh: boolean): Promise<Probed> {
 async function request(http: Http): Promise<Probed> {
   const { state, connection } = http;
   const askedAt = performance.now();
+  const askedSteadyMs = steadyMs();
   const failedBefore = state.probe.failing;
   state.probe.failing = true;
   state.probe.unansweredMs ??= Date.now();
@@ -49,7 +50,7 @@ async function request(http: Http): Promise<Probed> {
   const tookMs = performance.now() - askedAt;
   state.uplink.measured(0, tookMs);
   if (failedBefore && tookMs < connection.timeoutMs) state.recovered();
-  return state.probe.succeeded({ answer, limits, askedAt, token: http.lastToken });
+  return state.probe.succeeded({ answer, limits, askedAt, askedSteadyMs, token: http.lastToken });
 }
 
 /** A gateway that names no release passes, since it may be another implementation. */

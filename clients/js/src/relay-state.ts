@@ -24,6 +24,8 @@ export interface Probed {
   readonly limits: JsonObject;
   /** By `performance.now`. */
   readonly askedAt: number;
+  /** The same moment by `steadyMs`. */
+  readonly askedSteadyMs: number;
   readonly token: string;
 }
 

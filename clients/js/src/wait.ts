@@ -179,3 +179,9 @@ export function nextTask(): Promise<void> {
     port2.postMessage(0);
   });
 }
+
+/**
+ * Returns the monotonic time against which wall clocks are compared. It is bound now, because the fake timers of a
+ * test replace `performance.now`, and real clocks would then seem to jump.
+ */
+export const steadyMs: () => number = performance.now.bind(performance);

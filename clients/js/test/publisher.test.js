@@ -346,7 +346,10 @@ test("a key that others may have signs with the milliseconds of its relay", asyn
   for (const peerId of ["a", "b", "c"]) {
     const network = new Network();
     const replicaRelays = ["c", "a", "b"];
-    network.onLimits = (limits) => Object.assign(limits, { peerId, replicaRelays });
+    network.onLimits = (limits, headers) => {
+      Object.assign(limits, { peerId, replicaRelays });
+      headers.delete("luxrelay-time"); // or it would correct the clock that stands still
+    };
     const options = { relay: network.connect([a]), key: keyNumber(peerId.charCodeAt(0)), clock: () => nowMs };
     const publisher = await openPublisher(t, options);
     timestamps.push((await publisher.publish("equal")).header.timestamp);

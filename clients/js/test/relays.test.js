@@ -23,6 +23,21 @@ for (const offsetMs of [45_000, -300_000]) {
   });
 }
 
+for (const offsetMs of [-3000, -600]) {
+  test(`a clock that falls ${-offsetMs} ms behind is corrected too`, async (t) => {
+    let errorMs = 0;
+    const publisher = await openPublisher(t, { clock: () => Date.now() + errorMs });
+    const other = await openPublisher(t, { clock: () => Date.now() + offsetMs });
+    await publisher.publish("right");
+    errorMs = offsetMs;
+    for (const each of [other, publisher]) {
+      const beforeMs = Date.now();
+      const { header } = await each.publish("corrected");
+      assert.ok(header.timestamp > beforeMs + offsetMs / 2 && header.timestamp <= Date.now() + 2);
+    }
+  });
+}
+
 test("a clock that changes while the publisher is open is corrected", async (t) => {
   let offsetMs = 0;
   const publisher = await openPublisher(t, { clock: () => Date.now() + offsetMs });

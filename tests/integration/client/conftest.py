@@ -82,7 +82,7 @@ def topic(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def uncorrected_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients sign by their own clock, as at a relay that does not say its time."""
-    monkeypatch.setattr("luxrelay.client.core.clock.CLOCK_ERROR_MAX_MS", math.inf)
+    monkeypatch.setattr("luxrelay.client.core.clock.RESOLUTION_MS", math.inf)
 
 
 @pytest.fixture

@@ -40,7 +40,7 @@ async def die(port, messages, replicas):
     os.kill(os.getpid(), 9)
 MultiplexedRelay.submit = die
 import luxrelay.client.core.clock as core
-core.CLOCK_ERROR_MAX_MS = float('inf')
+core.RESOLUTION_MS = float('inf')
 topic, urls, token, age_ms, size, forks = sys.argv[1:]
 config = PublisherConfig(clock_ms=lambda: time.time_ns() // 10**6 - int(age_ms))
 publisher = Client(connect(urls, token), key="key.pem", replicas=2, config=config)

@@ -58,7 +58,7 @@ def signed(monkeypatch):
 
 
 @pytest.fixture
-def clock():
+def clock(uncorrected_clock):
     """A clock that moves only when the test moves it."""
     return [now_ms()]
 

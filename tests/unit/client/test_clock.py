@@ -34,6 +34,78 @@ async def test_one_relays_time_is_not_adopted(device_ms, jump_ms, running, caplo
     assert caplog.text.count("its time is not used") == 1
 
 
+async def exact_error_ms(lanes, relay):
+    """Publish, and return how far the timestamp lies outside the call and the trip before it."""
+    began_ms = true_ms() - 10
+    await lanes.lane(TOPIC).publish(b"x")
+    timestamp = relay.log[-1].header.timestamp
+    return timestamp - min(max(began_ms, timestamp), true_ms())
+
+
+@pytest.mark.parametrize("device_ms", [-3000, -200, -30, 60, 3000])
+@pytest.mark.parametrize("count", [1, 3])
+@virtual
+async def test_a_small_error_is_corrected_and_only_a_large_one_is_logged(device_ms, count, caplog):
+    relays = cluster(*[0] * count)
+    _, lanes = await opened(*relays, clock_ms=lambda: true_ms() + device_ms)
+    assert await exact_error_ms(lanes, relays[0]) == 0
+    assert caplog.text.count("using the relay's time") == (abs(device_ms) == 3000)
+
+
+@pytest.mark.parametrize("odd", range(3))
+@pytest.mark.parametrize("device_ms", [0, -3000])
+@virtual
+async def test_a_relay_that_is_a_little_behind_is_outvoted(odd, device_ms):
+    relays = cluster(*(-3000 * (each == odd) for each in range(3)))
+    _, lanes = await opened(*relays, clock_ms=lambda: true_ms() + device_ms)
+    assert await exact_error_ms(lanes, relays[0]) == 0
+
+
+@pytest.mark.parametrize("step_ms", [-3000, 3000])
+@virtual
+async def test_a_clock_that_is_set_while_a_lane_is_open_is_corrected(step_ms):
+    relays, device_ms = cluster(0, 0, 0), 0
+    _, lanes = await opened(*relays, clock_ms=lambda: true_ms() + device_ms)
+    assert await exact_error_ms(lanes, relays[0]) == 0
+    device_ms = step_ms
+    await trio.sleep(1)
+    assert await exact_error_ms(lanes, relays[0]) == 0
+
+
+@virtual
+async def test_a_drift_is_noticed_without_a_refusal():
+    (relay,) = cluster(0)
+    _, lanes = await opened(relay)
+    for _ in range(12):
+        await lanes.lane(TOPIC).publish(b"x")
+        relay.ahead_ms += 100
+        await trio.sleep(30)
+    assert await exact_error_ms(lanes, relay) >= 900
+
+
+@virtual
+async def test_a_correction_never_dates_a_message_before_an_earlier_one():
+    ahead, lagging = MemoryRelay([], ahead_ms=3000), MemoryRelay([])
+    lagging.up = False
+    _, lanes = await opened(ahead, lagging)
+    await lanes.lane(TOPIC).publish(b"first")
+    ahead.up, lagging.up = False, True
+    await lanes.lane(TOPIC).publish(b"second")
+    assert lagging.log[-1].header.timestamp >= ahead.log[-1].header.timestamp
+
+
+@virtual
+async def test_a_small_correction_costs_a_busy_lane_no_questions():
+    relays = cluster(0, 0, 0)
+    _, lanes = await opened(*relays, clock_ms=lambda: true_ms() - 30)
+    await lanes.lane(TOPIC).publish(b"x")
+    before = [[name for name, _ in each.calls].count("limits") for each in relays]
+    for _ in range(20):
+        await trio.sleep(3)
+        await lanes.lane(TOPIC).publish(b"x")
+    assert [[name for name, _ in each.calls].count("limits") for each in relays] == before
+
+
 @virtual
 async def test_a_clock_that_agrees_with_its_relay_asks_no_other():
     relays = cluster(0, YEAR, YEAR)

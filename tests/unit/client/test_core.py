@@ -180,12 +180,12 @@ async def test_a_wrong_clock_is_corrected_and_reported_once(error_ms, caplog):
 
 
 @virtual
-async def test_a_clock_that_is_set_while_the_client_runs_costs_one_refusal():
+async def test_a_clock_that_is_set_while_the_client_runs_costs_no_refusal():
     error_ms = [0]
     _, lanes = await opened(relay := MemoryRelay(), clock_ms=lambda: true_ms() + error_ms[0])
     for error_ms[0] in (0, 3_600_000, 0):
         await lanes.lane(TOPIC).publish(b"x")
-    assert (stored(relay, lanes.lane(TOPIC)), len(relay.sent)) == ([b"x"] * 3, 5)
+    assert (stored(relay, lanes.lane(TOPIC)), len(relay.sent)) == ([b"x"] * 3, 3)
 
 
 @virtual

@@ -126,7 +126,8 @@ class ClientCore[Port: LaneRelay]:
         ]
         """To each relay; a transport that measures its link has its own."""
         self._known = [_Known(Signal(runtime)) for _ in relays.clients]
-        self.clocks = RelayClocks(runtime.now, relays.places)
+        # Not the loop's time: uvloop's stands still during a turn, which would look like an error.
+        self.clocks = RelayClocks(runtime.monotonic, runtime.wall_ms, relays.places)
         self._comparing = FairSemaphore(runtime, 1)
 
     def relays_for(
@@ -159,22 +160,28 @@ class ClientCore[Port: LaneRelay]:
     async def compare_clocks(
         self, relays: RelayChoice[Port], relay: Port, clock_ms: Callable[[], int]
     ) -> None:
-        """Ask the other relays for their time, if that of ``relay`` differs from a clock."""
+        """Ask the other relays for their time, if a clock is contradicted; log a large error."""
+        index = relays.index(relay)
+        if self.clocks.needs_others(index, clock_ms):
+            await self._ask_other_clocks(relays, relay, clock_ms)
+        self.clocks.report(index, clock_ms)
+
+    async def _ask_other_clocks(
+        self, relays: RelayChoice[Port], relay: Port, clock_ms: Callable[[], int]
+    ) -> None:
         index, clocks, runtime = relays.index(relay), self.clocks, self.runtime
-        if not clocks.needs_others(index, clock_ms()):
-            return
 
         async def ask(other: Port, began: float) -> None:
             with suppress(*FAULTS):
                 await self._limits(relays, other, fresh=True)
             waiting.remove(other)
-            if waiting and not clocks.most_agree(index, began, clock_ms()):
+            if waiting and not clocks.most_agree(index, began, clock_ms):
                 await runtime.sleep(_OTHER_CLOCKS_S)
 
         await self._comparing.acquire()
         with self._comparing.releasing():
-            if clocks.needs_others(index, clock_ms()):
-                began = runtime.now()
+            if clocks.needs_others(index, clock_ms):
+                began = runtime.monotonic()
                 if waiting := relays.responsive_others(relay):
                     with runtime.timeout(_OTHER_CLOCKS_S):
                         await runtime.race([partial(ask, each, began) for each in waiting])
@@ -186,9 +193,10 @@ class ClientCore[Port: LaneRelay]:
             await known.answered.wait()
             if relays.is_silent(relay, within_s=self.runtime.now() - began):
                 raise ClientUnreachableError("no answer in time", where=relays.place(relay))
+        fresh = fresh or self.clocks.is_outdated(relays.index(relay))
         if known.limits and not fresh and self.runtime.now() - known.answered_at < _LIMITS_FRESH_S:
             return known.limits
-        known.asking, asked_at = True, self.runtime.now()
+        known.asking, asked_at = True, self.runtime.monotonic()
         try:
             limits = await relay.limits()
             self._votes[relays.place(relay)] = bound_network_of(limits.document)
@@ -290,15 +298,11 @@ class ClientCore[Port: LaneRelay]:
         else:
             self.network = self.network.completed(network)
 
-    def known_limits(self, index: int, clock_ms: int) -> Limits | None:
-        """Return a relay's last answer, unless it is old and the clocks seem to differ.
-
-        They do after the machine has slept, when only the relay can say its time.
-        """
-        known = self._known[index]
-        recent = self.runtime.now() - known.answered_at < _LIMITS_FRESH_S
-        vouched = recent and not self.clocks.needs_others(index, clock_ms)
-        return known.limits if vouched or not self.clocks.differs(index, clock_ms) else None
+    def known_limits(self, index: int, clock_ms: Callable[[], int]) -> Limits | None:
+        """Return a relay's last answer, unless the relays have to be asked for their time."""
+        if self.clocks.is_outdated(index) or self.clocks.needs_others(index, clock_ms):
+            return None
+        return self._known[index].limits
 
     def announced_replicas(self, index: int | None = None) -> int:
         """Return the default of one relay, or the lowest above 1 that any has announced."""
@@ -309,8 +313,8 @@ class ClientCore[Port: LaneRelay]:
 
     def relay_time_ms(self) -> int:
         """Return the machine's clock, corrected by the relays'."""
-        wall_ms = self.runtime.wall_ms()
-        return wall_ms + self.clocks.offset_ms(self.relays.index(self.relays.current), wall_ms)
+        wall_ms = self.runtime.wall_ms
+        return wall_ms() + self.clocks.offset_ms(self.relays.index(self.relays.current), wall_ms)
 
     def report_outage(self, error: LuxRelayError) -> None:
         """Log a failure that is waited out; once, however many lanes and streams meet it."""

@@ -177,7 +177,7 @@ class Courier:
         """Do without the first review, if being wrong is unlikely and costs only a round trip."""
         self._choose_relay()
         sender = self._sender
-        limits = self._core.known_limits(self._index, sender.config.clock_ms())
+        limits = self._core.known_limits(self._index, sender.config.clock_ms)
         if limits is None or self.state.phase is not CourierPhase.UNKNOWN:
             return False
         if sender.fee is not None or not sender.lanes_were_new:
@@ -238,8 +238,7 @@ class Courier:
         if self.relays.several and self._core.is_open:
             await self._core.senders_check.before_sending(self.relays)
         self._choose_relay()
-        # A relay goes on accepting a time that only it has, so no refusal would prompt that check.
-        if not self.state.holds_at(self._relay) or self.timestamps.is_check_due:
+        if not self.state.holds_at(self._relay) or self.timestamps.is_check_due(self._index):
             await self._review(())
         backlog = self.backlog
         repeats_packs = bool(backlog.signed) and not self._visiting and backlog.has_signed_packs

@@ -13,11 +13,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.clock import CLOCK_ERROR_MAX_MS, LARGE_OFFSET_MS, STEP_MS
 from luxrelay.client.core.lanes.backlog import PublishBacklog
 from luxrelay.client.core.ports import Limits
 
 _ADOPTED_TIME_S: Final = 30.0
-"""Seconds after which a time that was taken from the relays is checked again."""
+"""Seconds after which a large correction is checked again."""
 _RELAYS_MAX: Final = 16
 """Further relays share their milliseconds, so that no message is dated far ahead."""
 
@@ -39,18 +40,26 @@ class Timestamps:
         """Return the corrected time."""
         return self._clock_ms() + self.offset_ms
 
-    @property
-    def is_check_due(self) -> bool:
-        """Whether an offset has been in use for long, which only one of several relays may have."""
-        if not self.offset_ms or not self._core.relays.several:
+    def is_check_due(self, relay_index: int) -> bool:
+        """Return whether the offset may be wrong; relays accept 30 s, so no refusal would tell."""
+        clocks = self._core.clocks
+        if clocks.is_outdated(relay_index):
+            return True
+        if abs(clocks.offset_ms(relay_index, self._clock_ms) - self.offset_ms) > STEP_MS:
+            return True
+        # A large offset may be that of one relay, taken while the others could not be reached.
+        if abs(self.offset_ms) <= LARGE_OFFSET_MS or not self._core.relays.several:
             return False
         return self._core.runtime.now() - self._adopted_at > _ADOPTED_TIME_S
 
     def adopt(self, relay_index: int, *, moved: bool) -> None:
         """Take the time that holds at a relay; ``moved`` unless the lane was reviewed there."""
-        offset_ms = self._core.clocks.offset_ms(relay_index, self._clock_ms())
-        if self.offset_ms and moved:
-            # One relay's wrong time must not become the floor of the timestamps at another.
+        clocks = self._core.clocks
+        clocks.report(relay_index, self._clock_ms)
+        offset_ms = clocks.offset_ms(relay_index, self._clock_ms)
+        if moved and self.offset_ms and self.offset_ms - offset_ms > CLOCK_ERROR_MAX_MS:
+            # One relay's wrong time must not become the floor of the timestamps at another. After
+            # a smaller correction the floor stays, so that a later write of a key still wins.
             self._backlog.signer._restart_clock()  # noqa: SLF001
         self.offset_ms, self._adopted_at = offset_ms, self._core.runtime.now()
 
