@@ -8,6 +8,7 @@ import textwrap
 import threading
 
 import anyio
+import anyio.to_thread
 import pytest
 
 from luxrelay import (
@@ -497,3 +498,18 @@ def test_a_child_that_has_closed_its_copies_takes_nothing_from_their_queues(run)
         os._exit(0)
     """)
     assert errors == ""
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_publish_needs_none_of_the_applications_threads(relay, topic, tmp_path, backend):
+    async def main():
+        limiter = anyio.to_thread.current_default_thread_limiter()
+        for handler in range(int(limiter.total_tokens)):
+            limiter.acquire_on_behalf_of_nowait(handler)
+        files = {"key": tmp_path / "key.pem", "state": {topic: tmp_path / "state"}}
+        with anyio.fail_after(PATIENCE_S):
+            async with AsyncClient(relay, **files) as client:
+                await client.publish(topic, "order")
+
+    anyio.run(main, backend=backend)
+    assert stored(relay, topic) == ["order"]

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import anyio
 import anyio.lowlevel
@@ -20,11 +20,26 @@ from luxrelay.client.io.flags import AsyncioFlag, new_flag, share_loop
 from luxrelay.client.io.tasks import LIBRARY, patching_gevent, running_trio, spawn
 from luxrelay.client.io.transport import in_background
 
+WORKERS_MAX: Final = 40
+"""Threads that the clients of one event loop use at a time."""
+_WORKERS: Final = anyio.lowlevel.RunVar[anyio.CapacityLimiter]("luxrelay-workers")
+
+
+def _workers() -> anyio.CapacityLimiter:
+    """Return the limiter of the running loop's clients.
+
+    anyio's default one belongs to the application. FastAPI's handlers can take all of it, and then
+    wait for a publish that needs a thread itself.
+    """
+    if (limiter := _WORKERS.get(None)) is None:
+        _WORKERS.set(limiter := anyio.CapacityLimiter(WORKERS_MAX))
+    return limiter
+
 
 async def in_worker[Result](call: Callable[[], Result]) -> Result:
     """Return what a call returns that waits for the disk or computes; it is not cut short."""
     if patching_gevent() is None:
-        return await anyio.to_thread.run_sync(call)
+        return await anyio.to_thread.run_sync(call, limiter=_workers())
     # A worker is then a greenlet of this thread. anyio would lend it to other loops, for which it
     # never runs once this one has ended.
     await anyio.lowlevel.checkpoint()
