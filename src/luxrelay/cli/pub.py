@@ -214,23 +214,28 @@ def _run(arguments: argparse.Namespace) -> int:
             pack=arguments.pack,
             encrypted=[topic] if arguments.encrypted else [],
         )
-        before = None
+        before = before_batch = None
         read = 0
         batch: list[bytes] = []
         try:
             with client:
                 # Now, and not at the first line: this sends what an earlier run has recorded.
                 client._call(client._inner._lanes.open, [topic])  # noqa: SLF001
-                before = client.stats
-                for batch in batches:
+                before = before_batch = client.stats
+                for lines in batches:
                     with sigterm.finishing():  # a pipe cannot give these lines again
+                        batch = lines
                         read += len(batch)
-                        _publish(client, topic, map(fields.call, batch), arguments.proof)
+                        _publish(client, topic, fields.calls(batch), arguments.proof)
+                        before_batch = client.stats
+                        batch = []
         except BaseException as error:
             if isinstance(error, PublishError):
                 _show_earlier(error, {b""} if arguments.delete else set(batch))
-            if before and read and not arguments.text and arguments.file is None:
-                LOG.warning("%s", _unsent(read, before, client.stats))
+            if before_batch and read and not arguments.text and arguments.file is None:
+                numbered = enumerate(batch, read - len(batch) + 1)
+                numbers = [number for number, line in numbered if fields.is_message(line)]
+                LOG.warning("%s", _unsent(read, numbers, before_batch, client.stats))
             raise
         finally:  # what is stored stays stored, so it is reported although the rest failed
             if before is not None:
@@ -283,11 +288,18 @@ def _show_earlier(error: PublishError, own: Container[bytes]) -> None:
             print(f"luxrelay: from an earlier run: {line}", file=sys.stderr)
 
 
-def _unsent(read: int, before: PublisherStats, after: PublisherStats) -> str:
-    """Return how far standard input has come; ``before`` counts the messages of earlier runs."""
-    stored = after.stored - before.stored
+def _unsent(read: int, numbers: list[int], before: PublisherStats, after: PublisherStats) -> str:
+    """Return how far standard input has come.
+
+    Args:
+        read: How many lines were read.
+        numbers: The line numbers of the messages in the last batch, unless that has ended.
+        before: The counts when that batch began.
+        after: The counts now.
+    """
+    unstored = numbers[after.stored - before.stored :]
     in_order = (after.refused, after.unknown) == (before.refused, before.unknown)
-    words = f"{stored:,} of the {read:,} lines read are known as stored"
-    if in_order and stored < read:
-        return f"{words}; the first that is not: line {stored + 1}"
+    words = f"{read - len(unstored):,} of the {read:,} lines read are known as stored"
+    if in_order and unstored:
+        return f"{words}; the first that is not: line {unstored[0]}"
     return words

@@ -15,9 +15,10 @@ from deltalake import DeltaTable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
+from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, lane, topic_namespace
 from luxrelay.bus.header import sha3_commitment
 from luxrelay.bus.inclusion import InclusionProof, MessageProof
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.excerpt import sign_pack
 from luxrelay.bus.records.pack import encode_attributes, pack, record_id
 from luxrelay.cli.main import main
@@ -181,6 +182,8 @@ def test_the_proof_of_a_record_shows_no_other(run: Run) -> None:
     assert all(part in said for part in ("'order 070'", '"n": "70"', "71 of 130 in a pack"))
     shown = json.loads(run("verify", "proof.json", "--json"))
     assert shown["contentId"] == "0x" + record_id(header.content_id, 70).hex()
+    assert (shown["payload"], shown["attributes"]) == ("0x" + b"order 070".hex(), {"n": "70"})
+    assert "9 bytes" in said
     INDEPENDENT("proof.json", root.hex())
     Path("proof.json").write_bytes(file.replace(b"r 070".hex().encode(), b"r 071".hex().encode()))
     assert "has not signed" in run("verify", "proof.json", code=1)
@@ -188,3 +191,19 @@ def test_the_proof_of_a_record_shows_no_other(run: Run) -> None:
         INDEPENDENT("proof.json", root.hex())
     with pytest.raises(ProofError, match="whole"):
         whole.of_record(pack(rows), 70)
+
+
+def test_verify_shows_the_key_the_id_and_the_bare_payload(run) -> None:
+    key = SigningKey.from_seed(SignatureScheme.ED25519, bytes(32))
+    blob = wrap(b"shipped", MessageEnvelope(id="7", key="order-1"))
+    namespace = lane(topic_namespace(TOPIC), key.public_field)
+    fields = {"namespace_id": namespace, "seq": 1, "timestamp": NOW, "policy_hash": bytes(32)}
+    header = key.sign_header(
+        MsgHeader(**fields, blob_commitment=sha3_commitment(blob), blob_len=len(blob))
+    )
+    shown = []
+    for held in blob, None:
+        Path("proof.json").write_bytes(MessageProof(header=header, blob=held, topic=TOPIC).encode())
+        found = json.loads(run("verify", "proof.json", "--json"))
+        shown.append([found[name] for name in ("key", "id", "deleted", "payload")])
+    assert shown == [["order-1", "7", False, "0x" + b"shipped".hex()], [None] * 4]

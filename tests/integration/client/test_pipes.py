@@ -143,6 +143,27 @@ def test_keys_and_ids_come_from_options_or_from_each_line(run, publish, relay, t
     ]
 
 
+def test_only_the_named_fields_of_a_line_are_judged(run, publish, relay, topic):
+    others = (
+        b"NaN",
+        b"-Infinity",
+        b"1e999",
+        b'"cut \\ud83d"',
+        b'"\xe9t\xe9"',
+        b"9" * 5000,
+        b'1, "x": 2',
+    )
+    lines = [b'{"k": %d, "x": %s}' % each for each in enumerate(others)]
+    stdin = b"\n".join([lines[0], b" ", *lines[1:], b"", b""])
+    assert run(*publish, "--key-field", "k", stdin=stdin)[0] == 0
+    assert records(relay, topic) == [(x, str(n), None, False) for n, x in enumerate(lines)]
+
+
+def test_blank_lines_count_in_the_number_of_the_first_unsent_line(run, publish):
+    code, _, err = run(*publish, "--key-field", "k", stdin=b'{"k": 1}\n\n\n{}\n{"k": 3}\n')
+    assert (code, "the first that is not: line 4" in err) == (1, True), err
+
+
 @pytest.mark.parametrize(
     ("line", "words"),
     [
@@ -150,8 +171,12 @@ def test_keys_and_ids_come_from_options_or_from_each_line(run, publish, relay, t
         (b'["k"]', "no JSON object with the field 'k'"),
         (b'{"k": null}', "neither text nor a whole number"),
         (b'{"k": ""}', "a key has 1 to"),
+        (b'{"k": 1, "k": 2}', "twice"),
+        (b'{"k": NaN}', "neither text nor a whole number"),
+        (b'{"k": "cut \\ud83d"}', "surrogate"),
+        (b"[" * 200_000, "not JSON"),
     ],
-    ids=range(4),
+    ids=range(8),
 )
 def test_a_line_without_its_key_ends_the_input(run, publish, relay, topic, *, line, words):
     code, _, err = run(*publish, "--key-field", "k", stdin=b'{"k": 1}\n%s\n{"k": 3}\n' % line)

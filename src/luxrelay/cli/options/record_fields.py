@@ -1,13 +1,17 @@
 """The options that give records a key or an id, also from a field of each line of JSON."""
 
 import argparse
+import json
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from luxrelay.base.parsing.text import clean, parse_json
+from luxrelay.base.parsing.text import clean
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.errors import BusArgumentError, InputError, UsageError
 
 _HINT: Final = "the messages before it are published; go on from this one"
+_DECODER: Final = json.JSONDecoder(parse_int=str, object_pairs_hook=tuple)
+"""Reads a whole number as its digits, and an object as a tuple of its members."""
 
 
 def add_record_fields(parser: argparse.ArgumentParser) -> None:
@@ -54,15 +58,24 @@ class RecordFields:
                 hint = "give no TEXT, --file or --id-field"
                 raise UsageError("a deletion has no payload", where="--delete", hint=hint)
 
-    def call(self, line: bytes) -> tuple[bytes, dict[str, Any]]:
-        """Return the payload and the options for the next line.
+    def is_message(self, line: bytes) -> bool:
+        """Return whether a line is published; among lines of JSON a blank one is left out."""
+        return not self._names or bool(line.strip())
+
+    def calls(self, lines: Iterable[bytes]) -> Iterator[tuple[bytes, dict[str, Any]]]:
+        """Yield the payload and the options for each message among the next lines.
 
         Raises:
-            InputError: it lacks a field, or the value is no key or id.
+            InputError: a line lacks a field, or the value is no key or id.
         """
-        if not self._names:
-            return line, self._shared
-        self._lines += 1
+        for line in lines:
+            self._lines += 1
+            if not self._names:
+                yield line, self._shared
+            elif self.is_message(line):
+                yield self._call(line)
+
+    def _call(self, line: bytes) -> tuple[bytes, dict[str, Any]]:
         try:
             found = _values(line, self._names)
             encode_fields(**found)
@@ -73,15 +86,21 @@ class RecordFields:
 
 
 def _values(line: bytes, names: dict[str, str]) -> dict[str, Any]:
+    """Return the named fields of a line; only they must be unambiguous, as the rest is payload."""
     try:
-        parsed = parse_json(line)
-    except ValueError as error:
+        members = _DECODER.decode(line.decode(errors="surrogateescape"))
+    except (ValueError, RecursionError) as error:
         raise ValueError(f"it is not JSON: {error}") from None
+    if not isinstance(members, tuple):
+        members = ()
     values = {}
     for option, name in names.items():
-        if not isinstance(parsed, dict) or name not in parsed:
+        found = [value for member, value in members if member == name]
+        if not found:
             raise ValueError(f"it is no JSON object with the field {clean(name)!r}")
-        if type(value := parsed[name]) not in {str, int}:
-            raise ValueError(f"the field {clean(name)!r} is neither text nor a whole number")
-        values[option] = str(value)
+        if len(found) > 1:
+            raise ValueError(f"it has the field {clean(name)!r} twice")
+        if not isinstance(found[0], str):
+            raise ValueError(f"the field {clean(name)!r} is neither text nor a whole number")  # noqa: TRY004
+        values[option] = found[0]
     return values

@@ -2,14 +2,14 @@
 
 import argparse
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.base.os import fs
 from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
-from luxrelay.bus.records.envelope import wrap
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.records.fields import Fields
 from luxrelay.bus.seals.lines import FORMAT
 from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, local_path
@@ -113,6 +113,7 @@ def _verify(arguments: argparse.Namespace) -> int:
         _print(proof, compared=root is not None)
         return 0
     record = proof.record
+    blob = _blob(proof)
     print_json(
         {
             "contentId": to_hex(header.content_id if record is None else record.content_id),
@@ -123,7 +124,8 @@ def _verify(arguments: argparse.Namespace) -> int:
             "seq": header.seq,
             "timestamp": header.timestamp,
             "blobCommitment": to_hex(header.blob_commitment),
-            "blob": None if (blob := _blob(proof)) is None else to_hex(blob),
+            "blob": None if blob is None else to_hex(blob),
+            **_content_json(_without_kzg_proofs(proof)),
             "index": None if record is None else record.place,
             "root": None if proof.inclusion is None else to_hex(proof.root),
             "rootCompared": root is not None,
@@ -141,6 +143,25 @@ def _blob(proof: MessageProof) -> bytes | None:
     return wrap(record.payload, fields.envelope())
 
 
+def _without_kzg_proofs(proof: MessageProof) -> bytes | None:
+    blob = _blob(proof)
+    return blob[: proof.header.blob_len] if blob and proof.record is None else blob
+
+
+def _content_json(blob: bytes | None) -> dict[str, Any]:
+    """Return what the sender gave to `publish`; all is null if the proof leaves the payload out."""
+    envelope, payload = unwrap(blob or b"")
+    envelope = envelope or MessageEnvelope()
+    shown = {
+        "payload": to_hex(payload),
+        "key": envelope.key,
+        "id": envelope.id,
+        "deleted": envelope.deleted,
+        "attributes": dict(envelope.attributes),
+    }
+    return dict.fromkeys(shown) if blob is None else shown
+
+
 def _is_export(path: Path) -> bool:
     if not fs.is_file(path):
         return False
@@ -154,9 +175,9 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
     record, size = proof.record, header.blob_len
-    if (blob := _blob(proof)) is not None:
-        size = size if record is None else len(blob)
-        data, label = labelled(blob[:size])
+    if (blob := _without_kzg_proofs(proof)) is not None:
+        data, label = labelled(blob)
+        size = len(data)
         more = "…" if len(data) > _TEXT_SHOWN else ""
         payload = repr(data[:_TEXT_SHOWN].decode(errors="replace")) + more + label
     rows = {
