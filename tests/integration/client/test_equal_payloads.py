@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def stopped():
+def stopped(uncorrected_clock):
     """A configuration whose clock stands still."""
     now = now_ms()
     return PublisherConfig(clock_ms=lambda: now)
