@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 
-from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S
+from luxrelay.bus.model.groups import LEASE_S
 
 from . import progress, promises
 from .clients import program
@@ -52,7 +52,7 @@ def of_use(history: Sequence[Event], use: str) -> list[Event]:
 
 def repeated_jobs(history: Sequence[Event], away: Sequence[progress.Outage]) -> list[Finding]:
     """Return the jobs that ran again although their worker was back within the reservation."""
-    long = [each for each in away if each.ended - each.began + BACKOFF_S > RESERVED_S]
+    long = [each for each in away if each.ended - each.began + BACKOFF_S > LEASE_S]
     starts: dict[str, list[Event]] = defaultdict(list)
     for event in of_kind(history, "started"):
         starts[event["word"]].append(event)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
-from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S
+from luxrelay.bus.model.groups import LEASE_S
 
 from ..applications import BACKOFF_S, NAMES, READING_BYTES, READINGS, Applications, of_use
 from ..events import Event, Finding, of_kind
@@ -34,7 +34,7 @@ class Lines(Applications):
         return [f"127.0.0.1:{each.port}" for each in self._links[name]]
 
     def faults(self):
-        short, long = (1, RESERVED_S - BACKOFF_S - 1), (RESERVED_S + 1, 35)
+        short, long = (1, LEASE_S - BACKOFF_S - 1), (LEASE_S + 1, 35)
         faults = {
             "close": self._close,
             "slow": self._slow,

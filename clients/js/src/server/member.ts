@@ -1,9 +1,9 @@
 /**
  * `Member`: takes its share of a topic's messages in a consumer group.
  *
- * Each relay has its own state of a group, so members at two relays repeat each other's work. A
- * member therefore waits a timeout for its relay before it tries a later one; `Placement` brings
- * all to the same relay.
+ * A member that has lost its relay tries the others at once, because the group keeps its jobs for it only briefly.
+ * Only the first join waits a timeout for the first relay, which alone may start a group at the end. Relays that
+ * cannot reach each other repeat each other's work, so `Placement` brings all members to the same one.
  *
  * Each job has its own timeout from its delivery, so jobs that wait for a busy application are given
  * back. A new connection names the jobs that the application still has, and the relay leaves them to it.
@@ -261,7 +261,8 @@ export class Member implements AsyncIterable<Job> {
   async #run(witnesses: Witnesses): Promise<never> {
     healthOf.set(this, this.#health);
     const relays = this.#relays;
-    let [own, stayUntil, outage] = [relays.current, performance.now() + relays.failoverMs, false];
+    const [first, stayUntil] = [relays.current, performance.now() + relays.failoverMs];
+    let outage = false;
     const placement = new Placement(relays, witnesses, () => this.#held.size > 0);
     const moveTo = (move: Move): void => {
       if (!this.#stream || move.from !== relays.current) return;
@@ -271,10 +272,11 @@ export class Member implements AsyncIterable<Job> {
     };
     for (let isPlacing = relays.all.length < 2; ;) {
       const gateway = relays.current;
+      const attempt = { hasJoined: false };
       try {
         await this.#serve(gateway, () => {
           if (outage) this.#onEvent({ type: "reconnected", relay: gateway.http.url });
-          [own, stayUntil, outage] = [gateway, Infinity, false];
+          [outage, attempt.hasJoined] = [false, true];
           if (isPlacing) return;
           isPlacing = true;
           // It ends with the member; after another error, such as a token callback's, the next join starts it.
@@ -289,11 +291,12 @@ export class Member implements AsyncIterable<Job> {
         }
         outage = relays.opened;
         this.#health.fail(error);
-        stayUntil = Math.min(stayUntil, performance.now() + relays.failoverMs);
         const away = error instanceof UnreachableError || (error instanceof RefusedError && error.status >= 500);
         const impaired = error instanceof RefusedError && error.problem["code"] === "gateway.impaired";
         placement.failed(gateway, !away);
-        const stays = away && !impaired && gateway === own && relays.all.length > 1 && performance.now() < stayUntil;
+        // After the end of a stream its relay gets one try, since only the connection may have been at fault.
+        const waits = relays.opened ? attempt.hasJoined : gateway === first && performance.now() < stayUntil;
+        const stays = waits && away && !impaired && relays.all.length > 1;
         await (stays && !gateway.http.state.silent ? relays.pause(0) : relays.failed(error));
       }
     }

@@ -1295,6 +1295,7 @@ class GroupState(_message.Message):
     BY_KEY_FIELD_NUMBER: _builtins.int
     PARKS_FIELD_NUMBER: _builtins.int
     REPEATS_MS_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1351,6 +1352,10 @@ class GroupState(_message.Message):
     def parks(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupPark]:
         """sent before any frame that says that their jobs are finished"""
 
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """since 0.10.0: the members that may have leases; "" for one without a name"""
+
     def __init__(
         self,
         *,
@@ -1383,10 +1388,11 @@ class GroupState(_message.Message):
         by_key: _builtins.bool = ...,
         parks: _abc.Iterable[Global___GroupPark] | None = ...,
         repeats_ms: _builtins.int = ...,
+        holders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "holders", b"holders", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

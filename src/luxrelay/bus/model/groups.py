@@ -22,6 +22,9 @@ WIDE_WINDOW_MAX: Final = 512
 """The largest window, with the jobs fetched ahead. A group's default limit has room for two."""
 REPORTED_MAX: Final = 4096
 """Most messages in each list of one `MemberReport`, and records in its ``ack_records``."""
+LEASE_S: Final = 10.0
+"""How long a member without a connection keeps its jobs. It covers an outage of some seconds or a
+move to another relay, and it delays the jobs of a worker that was killed."""
 ACK_WAIT_MS_MIN: Final = 100
 WAIT_MS_MAX: Final = 86_400_000
 """Longest acknowledgement timeout, and longest delay before a retry."""

@@ -79,6 +79,8 @@ class AwaitedPeers(NamedTuple):
     """Whether such a link has lately brought messages from before its opening."""
     live: frozenset[bytes] = frozenset()
     """The other peers whose links have brought all that they had."""
+    is_behind: bool = False
+    """Whether any link has lately brought messages long after their commit."""
 
 
 class Preview(NamedTuple):

@@ -1,8 +1,10 @@
 """`GroupConnector`: joins a member's group at one relay after another.
 
-So that members meet, one waits ``failover_s`` for its own relay before it tries a later one. It
-leaves a relay that answers only once it has joined where `Placement` says, and one that is silent
-only after a new connection has failed too. A relay that has forged a job is tried last for a while.
+A member that has lost its relay tries the others at once, because its leases end after `LEASE_S`.
+Only the first join waits ``failover_s`` for the first relay, which alone may start a group at the
+end. A member leaves a relay that answers only once it has joined where `Placement` says, and one
+that is silent only after a new connection has failed too. A relay that has forged a job is tried
+last for a while.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,6 +48,8 @@ class JoinedStream:
     joined: Joined
     first: Sequence[StreamEvent]
     """The events that arrived with the confirmation."""
+    holding: Sequence[ContentId]
+    """The jobs that the join has named."""
 
 
 class GroupConnector:
@@ -98,7 +102,7 @@ class GroupConnector:
                     faults.append(fault)
                 why = faults[-1].what if relay is self._last else why
                 waits = self._runtime.now() < stay_until and not is_impaired(faults[-1])
-                stays = relay is self._last and waits
+                stays = relay is self._last and waits and not self._opened
                 if not _is_local(faults[-1]) or (stays and self._may_pass(faults[-1])):
                     break
             passing = next(filter(self._may_pass, faults), None)
@@ -251,7 +255,7 @@ class GroupConnector:
             while True:
                 events = await stream.receive()
                 if joined := next((each for each in events if isinstance(each, Joined)), None):
-                    return JoinedStream(relay, stream, joined, events)
+                    return JoinedStream(relay, stream, joined, events, request.holding)
         except BaseException:
             await stream.aclose()
             raise

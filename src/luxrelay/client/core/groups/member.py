@@ -36,6 +36,7 @@ from luxrelay.bus.crypto.kzg_blob import unverifiable
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import (
     ERROR_CHARS_MAX,
+    LEASE_S,
     WIDE_WINDOW_MAX,
     WINDOW_MAX,
     JoinRequest,
@@ -81,8 +82,6 @@ LINGER_S: Final = 0.005
 _FETCH_RETRY_MS: Final = 2000
 _CLOSE_S: Final = 5.0
 _INTERRUPTED_CLOSE_S: Final = 1.0
-_RESERVED_S: Final = 10.0
-"""How long a relay keeps the jobs of a member without a connection, before they have failed."""
 
 
 class GroupMember(Activity):
@@ -375,7 +374,7 @@ class GroupMember(Activity):
                 self._reports.releases[held.delivered.content_id] = 0
         # Only on a connection does the relay learn that a returned job has not failed.
         reports = self._reports
-        wait_s = _RESERVED_S if reports.has_unconfirmed_returns else _CLOSE_S
+        wait_s = LEASE_S if reports.has_unconfirmed_returns else _CLOSE_S
         wait_s = _INTERRUPTED_CLOSE_S if interrupted(error) else wait_s
         with self._runtime.timeout(wait_s, shield=True), suppress(Exception):
             # Again for deliveries that were under way, which would count as failed attempts.
@@ -454,6 +453,8 @@ class GroupMember(Activity):
         """Use a link until it is lost, or until there is a better one, which is returned."""
         self._link, self.ack_wait_s = link, link.joined.ack_wait_s
         self._reports.gaps = 0
+        # During a move to a better relay, the application takes jobs that the join has not named.
+        self._reports.progress |= dict.fromkeys(set(self._holding()) - set(link.holding))
         self._changes.notify()
         jobs = [partial(job, link) for job in (self._read, self._write, self._fetch)]
         try:

@@ -1,7 +1,7 @@
 """`Membership`: one member's connection to a group, on any transport.
 
-After a restart of the only relay, a worker keeps its jobs if it is back within 15 seconds of the
-first worker that reconnects. A kill may lose the attempts and delays of the last 50 ms.
+After a restart or a failover, a worker keeps its jobs if it is back within `LEASE_S` of the first
+worker that reconnects. A kill may lose the attempts and delays of the last 50 ms.
 """
 
 from collections import deque
@@ -82,6 +82,9 @@ class Membership:
     def __init__(self, runner: GroupRunner, caller: Caller, request: JoinRequest) -> None:
         self._runner = runner
         self._wake = trio.Event()
+        is_known = request.member and runner.members and request.member in runner.holders.names()
+        self._is_new = not is_known
+        """Peers may not know its name yet, or that this relay serves the group."""
         self._member = runner.join(request, lambda: self._wake.set())  # noqa: PLW0108  the event is replaced
         self._unconfirmed: deque[tuple[int, int]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The number of a save, and the id of the last report that it covers."""
@@ -119,6 +122,8 @@ class Membership:
         """Send the member's output until cancelled."""
         runner = self._runner
         try:
+            if self._is_new:  # it asks for no job until its join is confirmed
+                await runner.holders.announce()
             await sink.joined(runner.record)
             joined.started(self)
             while True:

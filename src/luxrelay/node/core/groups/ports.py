@@ -27,6 +27,9 @@ class Peers(Protocol):
     def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
         """Learn of failed attempts."""
 
+    async def flush_all(self) -> None:
+        """Return once those that answer know what has changed; the caller sets the deadline."""
+
     def members(self, key: GroupKey) -> int:
         """Return how many members a group has there."""
 

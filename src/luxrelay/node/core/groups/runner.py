@@ -24,6 +24,8 @@ from luxrelay.node.core.groups.keys.driver import KeyDriver
 from luxrelay.node.core.groups.lanes import comparison, reading
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.queue_release import QueueRelease
+from luxrelay.node.core.groups.leases.finder import LeaseFinder
+from luxrelay.node.core.groups.leases.holders import LeaseHolders
 from luxrelay.node.core.groups.letters.dead_letters import DeadLetters
 from luxrelay.node.core.groups.letters.group_letters import GroupLetters
 from luxrelay.node.core.groups.losses.expiry import Expiry
@@ -93,10 +95,15 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         has_peers=lambda: peers.connected()[0] > 0,
     )
     machine.returning.restore(saved.lanes, saved.running or {}, now)
+    machine.awaited.hear(b"", saved.holders or (), 0, now)
     machine.told.add(saved.told or ())
     machine.losses.sizes.restore(saved.pack_sizes, saved.pack_sums)
     machine.reports.restore_losses(saved.reported, saved.unsent_losses)
     return machine
+
+
+def _idle_max(parts: RelayParts) -> int:
+    return min(parts.config.group_lanes_max, parts.store.config.namespaces_max)
 
 
 def _queue_release(waiting: WaitingDriver, saved: SavedGroup) -> QueueRelease:
@@ -151,14 +158,17 @@ class GroupRunner:
         self._members: dict[MemberRecord, Callable[[], None]] = {}
         self._left: list[MemberRecord] = []
         self._handover_until = 0.0
+        self._leases = LeaseFinder(parts, work, self._state, is_visitor(self.record.owner))
+        self.holders = LeaseHolders(
+            self._state, self._members, self.saver, peers, lambda: self.record
+        )
         self._saving: SavedGroup | None = None
         self._saved = dict(saved.lanes)
         """The last saved form of each lane, so that a snapshot computes only those that changed."""
         self._dropped = 0
         """Lanes that only the file still has."""
         self._release = _queue_release(self._waiting, saved) if is_queue else None
-        idle_max = min(parts.config.group_lanes_max, parts.store.config.namespaces_max)
-        self._expiry = Expiry(parts.store, self._topic, self._state, idle_max, self._ask)
+        self._expiry = Expiry(parts.store, self._topic, self._state, _idle_max(parts), self._ask)
         self._remembers_finished = is_queue and peers.connected()[1] > 0
         self.progress = PeerProgress(
             parts,
@@ -264,6 +274,7 @@ class GroupRunner:
         finally:
             self._parts.feed.leave([self._topic], self)
             self._waiting.ids.close()
+            self.holders.end()
             if self.keys.end() or self.saver.pending or self._state.lanes.extended:
                 with suppress(GatewayError):  # it is logged, and costs only repeats
                     await self.saver.save()
@@ -315,10 +326,10 @@ class GroupRunner:
             self._old_member_changes = changes
             self.saver.request()
 
-    def expect(self, members: int) -> None:
-        """Learn how many members a peer has; if it is lost, they will come here."""
-        if not self._members:
-            self._state.expected = members
+    def expect(self, peer: bytes, offer: GroupOffer) -> None:
+        """Learn of a peer's members; if it is lost, they will come here with their leases."""
+        if not self._members or self._handover_until:
+            self._state.awaited.hear(peer, offer.holders, offer.members, trio.current_time())
 
     def expect_return(self, since: float) -> None:
         """Learn that a peer has not served its members since a time; they may still run jobs."""
@@ -360,7 +371,8 @@ class GroupRunner:
         self._payloads.wake()
         if state.lanes.changed or state.losses.unsaved:
             self.saver.request()
-        for wake_at in () if waits else (state.wake_at(), self._waiting.wake_at()):
+        times = () if waits else (state.wake_at(), self._waiting.wake_at(), self._leases.wake_at())
+        for wake_at in times:
             if wake_at is not None and wake_at < self._timer.deadline:
                 self._timer.deadline = wake_at
         if self._next_use() is not None:
@@ -423,6 +435,7 @@ class GroupRunner:
                 self._state.dispatcher.leave(self._left.pop(), trio.current_time())
             self._state.wake(trio.current_time(), self._parts.clock_ms())
             self.step()
+            self.holders.follow()
 
     # The feed.
 
@@ -486,6 +499,8 @@ class GroupRunner:
             return self._compare
         if self._search:
             return self._search_lanes
+        if self._leases.is_due:
+            return self._leases.find
         if self._state.dispatcher.dead and self._may_deliver():
             return lambda: self.letters.publish(self.record)
         if self._expiry_at <= trio.current_time():
@@ -581,7 +596,7 @@ class GroupRunner:
         try:
             pages = await self._waiting.read(turn)
         finally:
-            now, catching_up = trio.current_time(), parts.feed.expects(self._topic)
+            now, catching_up = trio.current_time(), self._is_catching_up()
             partners = parts.partners if self.record.settings.ordered else None
             owed = partners.awaited(self._topic, list(pages)) if partners else ()
             held |= {x.namespace_id for x in turn.reads if x.namespace_id in state.rejoining}
@@ -592,6 +607,14 @@ class GroupRunner:
                 reads, pages, now, parts.clock_ms(), catching_up=catching_up, owed=owed
             )
             self.warnings.gaps(gaps)
+
+    def _is_catching_up(self) -> bool:
+        """Return whether a missing message is worth a long wait."""
+        feed = self._parts.feed
+        # It holds every key, so only a peer that is delivering counts, and not one that may.
+        if self.record.settings.by_key:
+            return feed.awaited_peers().is_behind
+        return self.record.settings.ordered and feed.expects(self._topic)
 
     def _overtaking(self, read: Container[NamespaceId]) -> set[NamespaceId]:
         """Return the ordered lanes whose pages would overtake missed messages in passed slots.
@@ -821,6 +844,7 @@ class GroupRunner:
             unsent_losses=state.reports.unsent_losses(),
             told=state.told.to_save(whole=whole),
             running=state.returning.to_save(whole=whole),
+            holders=self.holders.to_save(whole=whole),
             pack_sizes=pack_sizes,
             pack_sums=pack_sums,
         )

@@ -13,9 +13,9 @@ has left the store.
 Does no I/O.
 """
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Final
 
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import MemberReport
@@ -26,7 +26,7 @@ from luxrelay.node.core.groups.jobs.dispatch import (
     MemberRecord,
 )
 from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
-from luxrelay.node.core.groups.jobs.records import GroupJob
+from luxrelay.node.core.groups.jobs.records import BareLease, GroupJob
 from luxrelay.node.core.groups.jobs.rejoining import RejoiningLanes
 from luxrelay.node.core.groups.jobs.returning import ReturningMembers
 from luxrelay.node.core.groups.keys.order import EVERYTHING, NOTHING
@@ -35,6 +35,8 @@ from luxrelay.node.core.groups.lanes.arrivals import LaneArrivals
 from luxrelay.node.core.groups.lanes.lane_reader import GroupReader
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
+from luxrelay.node.core.groups.leases.awaited import AwaitedMembers
+from luxrelay.node.core.groups.leases.lease import lease_s
 from luxrelay.node.core.groups.losses.loss_reports import LossReports
 from luxrelay.node.core.groups.losses.told import ToldLosses
 from luxrelay.node.core.groups.peers.merging import PeerMerge
@@ -51,9 +53,6 @@ from luxrelay.node.core.groups.values import (
 from luxrelay.node.core.groups.waiting.ids import JobIds
 from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
 from luxrelay.node.store import NamespaceHead
-
-REJOIN_S: Final = 3.0
-"""How long deliveries wait for the members of an earlier run, or of a peer, and their reports."""
 
 
 class GroupMachine:
@@ -87,9 +86,9 @@ class GroupMachine:
         self._ids = JobIds(limits.id_window_ms)
         self.handled: list[FinishedMessage] = []
         """What was acknowledged or made a dead letter here; the driver empties it."""
-        self.expected = counts.members
-        """How many members the first deliveries wait for."""
-        self._rejoin_by: float | None = None
+        self.awaited = AwaitedMembers()
+        self._awaited_until: float | None = None
+        self._away_at_reset: set[str] = set()
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
         self.returning = ReturningMembers()
@@ -111,7 +110,7 @@ class GroupMachine:
             parks=self.parks if self.dispatcher.settings.by_key else ParkedKeys(),
             epoch_ms=epoch_ms,
         )
-        self.jobs.key_order.mark_repeats(self.repeats_ms)
+        self.jobs.mark_repeats(self.repeats_ms)
         jobs, schedule = self.jobs, self._schedule
         self.waiting = WaitingJobs(jobs)
         self.reports = LossReports(
@@ -135,9 +134,11 @@ class GroupMachine:
 
     def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
+        member.missed_reset = member.name in self._away_at_reset
         jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
         self.dispatcher.join(member, jobs, now)
-        self.returning.reserve(member.name, member.reservations, self._timeout(now))
+        bare = (x for x, lease in member.jobs.items() if isinstance(lease, BareLease))
+        self.returning.reserve(member.name, bare, self._timeout(now))
 
     def _timeout(self, now: float) -> float:
         return now + self.dispatcher.settings.ack_wait_ms / 1000
@@ -157,21 +158,16 @@ class GroupMachine:
     def report(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         """Apply a member's report."""
         dispatcher, packs = self.dispatcher, self.jobs.packs
-        if report.ack or report.ack_records:
-            self.counts.members = len(dispatcher.members)
         if member.runs or report.ack_records:
             others = packs.finish_runs(member, report.ack, report.ack_records, now)
             report = replace(report, ack=others)
             packs.single_out((*report.nak, *report.reject, *report.release, *report.progress))
         member.takes_records |= report.records
-        if member.reservations:
-            for content_id in member.reservations.intersection((*report.nak, *report.reject)):
-                delay_ms = report.nak.get(content_id)
-                due = None if delay_ms is None else now + delay_ms / 1000
-                dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
-            dispatcher.unreserve(
-                member, (*report.ack, *report.nak, *report.reject, *report.release)
-            )
+        if dispatcher.bare:
+            report = self._settle_bare(member, report, now)
+        if member.missed_reset and not member.reported:  # it repeats earlier acknowledgements
+            report = replace(report, ack=())
+            self._away_at_reset.discard(member.name)
         one_timer = not member.job_timers
         self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
         self._acknowledge(member, report.ack, now)
@@ -181,6 +177,28 @@ class GroupMachine:
                 dispatcher.extend(job, member, now)
         if report.window is not None:
             dispatcher.set_window(member, report.window, now)
+
+    def _settle_bare(self, member: MemberRecord, report: MemberReport, now: float) -> MemberReport:
+        """End the bare leases that a report settles; return it without what no longer counts."""
+        dispatcher, void = self.dispatcher, set[ContentId]()
+        failed = {*report.nak, *report.reject}
+        for content_id in (*report.ack, *failed, *report.release):
+            if not isinstance(lease := member.jobs.get(content_id), BareLease):
+                continue
+            dispatcher.end_bare(content_id, now)
+            if lease.is_void:
+                void.add(content_id)
+            elif content_id in failed:
+                delay_ms = report.nak.get(content_id)
+                due = None if delay_ms is None else now + delay_ms / 1000
+                dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
+        return replace(report, ack=[each for each in report.ack if each not in void])
+
+    def unplaced_leases(self) -> list[BareLease]:
+        """Return the bare leases that may be of any lane or key, which therefore all wait."""
+        settings = self.dispatcher.settings
+        leases = self.dispatcher.bare.values() if settings.ordered or settings.by_key else ()
+        return [each for each in leases if each.key is None]
 
     def _acknowledge(self, member: MemberRecord, ids: Iterable[ContentId], now: float) -> None:
         for content_id in ids:
@@ -209,13 +227,13 @@ class GroupMachine:
 
     def _take_back(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         for content_id in (*report.reject, *report.nak):
-            if job := member.jobs.get(content_id):
+            if isinstance(job := member.jobs.get(content_id), GroupJob):
                 job.error = report.errors.get(content_id, "")
                 self._detach_refused(job)
                 delay_ms = report.nak.get(content_id)
                 self.dispatcher.nak(job, (delay_ms or 0) / 1000, now, final=delay_ms is None)
         for content_id, delay_ms in report.release.items():
-            if job := member.jobs.get(content_id):
+            if isinstance(job := member.jobs.get(content_id), GroupJob):
                 # Clients ask for a delay only if they cannot get the payload.
                 if delay_ms and job.message.excerpt:
                     member.keeps_excerpts = False
@@ -232,33 +250,57 @@ class GroupMachine:
         if self.jobs.reading_ahead and self._is_stuck():
             self.jobs.stop_reading_ahead(now)
 
+        waits = self._awaits_members(now) or bool(self.dispatcher.bare and self.unplaced_leases())
+
         def frontier() -> bytes:
             # A member that has returned sends its acknowledgements before its window.
-            if not any(x.window for x in self.dispatcher.members) or self._awaits_members(now):
+            if waits or not any(x.window for x in self.dispatcher.members):
                 return NOTHING
             unnoted = EVERYTHING if unnoted_ms is None else unnoted_ms.to_bytes(8)
             return min(unnoted, self.jobs.unread_from(waiting=True))
 
+        held_max = self._limits.unacknowledged_max
         while True:
             self.jobs.key_order.release(frontier, now)
-            self._give_out(now, expired_ms)
-            if not self.jobs.key_order.note_ended():  # a copy ends as soon as its turn comes
+            self.jobs.packs.open(now, held_max, expired_ms)
+            has_room_again = self._hold_back()
+            if not waits:
+                until = self._schedule.oldest() if self.reader.can_read() else None
+                self.dispatcher.dispatch(now, until, held_max, expired_ms)
+            # A copy ends as soon as its turn comes, which is then the next job's.
+            if not (self.jobs.key_order.note_ended() or has_room_again):
                 return
 
-    def _give_out(self, now: float, expired_ms: int) -> None:
-        held_max = self._limits.unacknowledged_max
-        self.jobs.packs.open(now, held_max, expired_ms)
-        if not self._awaits_members(now):
-            until = self._schedule.oldest() if self.reader.can_read() else None
-            self.dispatcher.dispatch(now, until, held_max, expired_ms)
+    def _hold_back(self) -> bool:
+        """Keep jobs from running beside the bare leases of their lanes or keys."""
+        dispatcher = self.dispatcher
+        if not (dispatcher.bare or dispatcher.behind_leases):
+            return False
+        keys = {each.key for each in dispatcher.bare.values()}
+
+        def waiting_in(job: GroupJob) -> int:
+            if job.content_id in dispatcher.bare:
+                return True
+            if dispatcher.settings.ordered:
+                return job.message.namespace_id in keys
+            return self.jobs.key_order.records_with(job, keys)
+
+        return dispatcher.hold_back(waiting_in)
 
     def _awaits_members(self, now: float) -> bool:
-        if self.expected > 1 and (members := self.dispatcher.members):
-            self._rejoin_by = self._rejoin_by or now + REJOIN_S
-            if sum(x.reported for x in members) < self.expected and now < self._rejoin_by:
+        """Return whether members may still run jobs that an earlier coordinator has given them."""
+        dispatcher, self._awaited_until = self.dispatcher, None
+        if not (dispatcher.members and self.awaited.names):
+            return False
+        if self.awaited.are_missing([x.name for x in dispatcher.members if x.reported]):
+            since = self.awaited.begin(now)
+            deadlines = (job.deadline for job in self.jobs.values() if job.deadline > now)
+            until = self.awaited.end(lease_s(dispatcher.settings.ack_wait_ms, deadlines, since))
+            if now < until:
+                self._awaited_until = until
                 return True
-            self.expected = 0
-        self._rejoin_by = None
+            self.mark_repeats(self.jobs.epoch_ms + math.ceil(1000 * until))
+        self.awaited.clear()
         return False
 
     def _is_stuck(self) -> bool:
@@ -289,9 +331,9 @@ class GroupMachine:
 
     def mark_repeats(self, until_ms: int) -> bool:
         """Raise `repeats_ms`; return whether that was news."""
-        if is_news := self.dispatcher.settings.by_key and until_ms > self.repeats_ms:
+        if is_news := until_ms > self.repeats_ms:
             self.repeats_ms = until_ms
-            self.jobs.key_order.mark_repeats(until_ms)
+            self.jobs.mark_repeats(until_ms)
         return is_news
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
@@ -322,7 +364,7 @@ class GroupMachine:
 
     def wake_at(self) -> float | None:
         """Return when `wake` is due, in monotonic seconds."""
-        times = self.dispatcher.wake_at(), self._rejoin_by, self._schedule.wake_at()
+        times = [self.dispatcher.wake_at(), self._awaited_until, self._schedule.wake_at()]
         return min((x for x in (*times, self.jobs.packs.wake_at) if x is not None), default=None)
 
     def wake(self, now: float, now_ms: int) -> None:
@@ -334,11 +376,13 @@ class GroupMachine:
     # Administration and saving.
 
     def configure(self, settings: GroupSettings, now: float) -> None:
-        """Change the settings; some changes revoke all jobs, and a search for lanes must follow."""
+        """Change the settings; for a new order all is read again, so a search must follow."""
         before, self.dispatcher.settings = self.dispatcher.settings, settings
-        same = replace(before, ack_wait_ms=settings.ack_wait_ms, max_attempts=settings.max_attempts)
-        if settings != same:
-            self.dispatcher.clear()
+        if settings.dead_letters != before.dead_letters:
+            self.dispatcher.unblock("dead_letter")
+        if _order_of(settings) != _order_of(before):
+            self.dispatcher.forget_jobs(void=False)
+            self.parks.release_again()
             earlier, losses, doubted = self.jobs, self.losses, self.arrivals.doubted
             self._load(GroupLaneTable(self.saved(), self.lanes.forgotten, now), earlier.epoch_ms)
             self.jobs.finished.update(earlier.finished)
@@ -348,11 +392,13 @@ class GroupMachine:
             self.lanes.changed.update(self.lanes)
 
     def reset(self, lanes: Mapping[NamespaceId, SavedLane], now: float, now_ms: int) -> None:
-        """Revoke all jobs, and go on from these states; what other lanes have lost is no gap."""
-        self.dispatcher.clear()
+        """Go on from these states; what other lanes have lost is no gap."""
+        absent = (x.name for x in self.dispatcher.holders() if x not in self.dispatcher.members)
+        self._away_at_reset = {*absent, *self.awaited.names} - {""}
+        self.dispatcher.forget_jobs(void=True)
         self._ids.forget_finished()
         self.handled.clear()
-        self.parks = ParkedKeys()
+        self.parks = self.parks.after_reset()
         self.repeats_ms = 0
         reported = self.losses.reported  # a restart takes the unconfirmed gaps from these
         self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)
@@ -387,3 +433,8 @@ class GroupMachine:
         not_read = sum(len(lane.attempts) + lane.on_disk.failed for lane in lanes)
         not_read += sum(len(pack.attempts) for lane in lanes for pack in lane.packs.values())
         return not_read + sum(job.places for job in jobs if job.holder or job.attempts)
+
+
+def _order_of(settings: GroupSettings) -> tuple[bool, bool, bool]:
+    """Return the settings that decide which jobs wait for each other."""
+    return settings.ordered, settings.by_key, settings.ids_per_sender

@@ -4,9 +4,10 @@ import random
 
 import pytest
 
+from luxrelay.bus.model.groups import LEASE_S
 from luxrelay.bus.records.index_sets import bits_of, indexes_of, lowest
 from luxrelay.node.core.groups.coordination import frames
-from luxrelay.node.core.groups.jobs.dispatch import RESERVED_S, MemberRecord
+from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.records import GroupJob
 
 from .test_packs import got, held_by, join, put_pack, restart
@@ -68,7 +69,7 @@ def test_each_unfinished_record_of_a_failed_run_has_had_one_attempt(how, job_tim
     world.report(member, ack_records={pack_id(world): bits_of(range(10))})
     if how == "disconnect":
         world.leave(member)
-    world.run(30 if how == "timeout" else RESERVED_S)
+    world.run(30 if how == "timeout" else LEASE_S)
     assert got(member) == []
     failed = {job.record: job.attempts for job in world.group.jobs.packs.records()}
     assert failed == dict.fromkeys(range(10, 40), 1)

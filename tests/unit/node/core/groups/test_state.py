@@ -11,9 +11,8 @@ import pytest
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId, SigningKey, sha3_commitment
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import MemberReport
+from luxrelay.bus.model.groups import LEASE_S, MemberReport
 from luxrelay.client.core.requests.envelopes import encode_request
-from luxrelay.node.core.groups import state
 from luxrelay.node.core.groups.jobs import dispatch, open_jobs, records
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.lanes import progress
@@ -71,11 +70,12 @@ class World:
         self.gaps: list[Gap] = []
         self.restart({})
 
-    def restart(self, lanes: dict[NamespaceId, SavedLane], members: int = 0) -> None:
+    def restart(self, lanes: dict[NamespaceId, SavedLane], *holders: str) -> None:
         table = GroupLaneTable(lanes, Forgotten(), self.now)
         self.group = GroupMachine(
-            "/t", self.settings, self.limits, table, Counts(members=members), epoch_ms=NOW_MS
+            "/t", self.settings, self.limits, table, Counts(), epoch_ms=NOW_MS
         )
+        self.group.awaited.hear(b"", holders, 0, self.now)
 
     def head(self, lane: NamespaceId, floor: int = 0) -> NamespaceHead:
         seqs = [seq for seq in self.slots.get(lane, ()) if seq > floor]
@@ -178,7 +178,9 @@ def test_whatever_happens_every_stored_message_is_finished(seed: int, ordered: b
         members[:] = [each for each in members if not each.replaced]
         members += [join_at_random(world, rng) for _ in range(3 - len(members))]
         step(rng.random() if turn < 500 else 0.6 if unsent else 0.0)
-        held = [job for member in members for job in member.jobs.values()]
+        held = [job for job in world.group.jobs.values() if job.holder in members]
+        leases = [content_id for member in members for content_id in member.jobs]
+        assert len(leases) == len(set(leases))
         assert len(held) == len({job.content_id for job in held}) <= 12
         assert not ordered or len(held) == len({job.message.namespace_id for job in held})
 
@@ -268,12 +270,12 @@ def test_attempts_survive_a_restart_and_a_dead_letter_waits_until_it_is_stored()
 def test_after_a_restart_deliveries_wait_for_the_acknowledgements_of_the_others() -> None:
     world = World()
     world.put(A, 1, 2)
-    world.restart({}, members=3)
+    world.restart({}, "", "", "")
     first, second = world.join(5), MemberRecord()
     world.group.join(second, (), world.now)
     world.report(second, ack=[message(A, 1).header.content_id])
     assert got(first) == []
-    world.run(state.REJOIN_S)
+    world.run(LEASE_S)
     assert got(first) == [2]
 
 
@@ -461,11 +463,11 @@ def test_holders_and_delays_survive_a_restart(returns: bool, tmp_path: Path) -> 
     if returns:
         holder = world.join(0, 1, name="w")
         assert (list(holder.jobs), got(holder), got(other)) == (ids(1), [], [2])
-    world.run(dispatch.RESTART_RESERVED_S - 1)
+    world.run(LEASE_S - 1)
     assert got(other) == []
     world.run(1)
     assert attempts(other) == ([] if returns else [(1, 1), (2, 1)])
-    world.run(100 - dispatch.RESTART_RESERVED_S)
+    world.run(100 - LEASE_S)
     assert [(x.message.seq, x.attempt) for x in other.drain().deliveries] == [(3, 2)]
 
 
@@ -489,14 +491,14 @@ def test_a_member_that_returns_keeps_its_job_however_often(noticed: bool, ordere
         before = member
         if noticed:
             world.leave(before)
-        world.run(dispatch.RESERVED_S - 1)
+        world.run(LEASE_S - 1)
         member = world.join(1, 1, name="w", job_timers=True)
         world.report(member, progress=ids(1))
         assert (got(member), got(other), before.replaced) == ([], [], not noticed)
     assert [(x.seq, x.attempts) for x in member.jobs.values()] == [(1, 0)]
 
 
-@pytest.mark.parametrize(("ack_wait_ms", "wait_s"), [(30_000, dispatch.RESERVED_S), (2000, 2)])
+@pytest.mark.parametrize(("ack_wait_ms", "wait_s"), [(30_000, LEASE_S), (2000, 2)])
 def test_a_member_that_does_not_return_has_failed(ack_wait_ms: int, wait_s: float) -> None:
     world = World(ack_wait_ms=ack_wait_ms)
     world.put(A, 1)
@@ -533,11 +535,11 @@ def test_what_was_finished_meanwhile_counts_and_what_never_came_has_no_attempt(
     if sets_window:
         world.report(member, window=0)
     else:
-        world.run(dispatch.RESTART_RESERVED_S)
+        world.run(LEASE_S)
     assert (attempts(other), list(member.jobs)) == ([(4, 1)], ids(1))
 
 
-@pytest.mark.parametrize(("timeout_s", "wait_s"), [(10, 2.5), (1, 0.5), (600, dispatch.RESERVED_S)])
+@pytest.mark.parametrize(("timeout_s", "wait_s"), [(10, 2.5), (1, 0.5), (600, LEASE_S)])
 def test_the_request_of_a_killed_member_is_passed_on_in_time(timeout_s: int, wait_s: float) -> None:
     world = World()
     world.put(A, 1, blob=encode_request("0" * 32, NOW_MS + 1000 * timeout_s, bytes(5000)))
@@ -578,6 +580,8 @@ def test_only_members_with_jobs_are_remembered() -> None:
     world.report(world.join(0), ack=ids(1))
     assert len(named) == 3
     world.group.reset({}, world.now, NOW_MS)
+    assert len(named) == 3
+    world.run(LEASE_S)
     assert (named, world.group.wake_at()) == ({}, None)
 
 

@@ -1,9 +1,13 @@
 """`Dispatcher`: gives jobs to the members of a group and takes them back, without I/O.
 
-A job is in one place: a queue, the delayed jobs, those without a payload, the dead letters, the
-expired jobs, or a member. The oldest job of a queue is given out first, also one that has come
-back. A pack waits in `opening` instead, until `open_packs` gives it back whole or as its records.
-Other parts read the fields, and change them only through methods.
+A job is in one place: a queue, the delayed jobs, those behind a lease, those without a payload, the
+dead letters, the expired jobs, or a member. The oldest job of a queue is given out first, also one
+that has come back. A pack waits in `opening` instead, until `open_packs` gives it back whole or as
+its records. Other parts read the fields, and change them only through methods.
+
+*Leases.* What a member holds is a job, or a *bare* lease if the dispatcher does not have the job.
+Both take a place in its window, and have the same timers. When the job comes, it takes the place of
+its bare lease. Until then `hold_back` keeps the other jobs of its lane or key from being given out.
 
 *Runs.* Many records that have never been delivered are one job, which shrinks as they are
 acknowledged. Whatever else happens to a record first gives it a job of its own.
@@ -36,7 +40,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
@@ -45,27 +49,23 @@ from luxrelay.bus.model.groups import Blocked
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.node.core.groups.jobs.records import (
+    BareLease,
     Delivery,
     GroupJob,
     JobQueue,
+    Lease,
     MemberRecord,
     Output,
 )
+from luxrelay.node.core.groups.leases.lease import lease_s
 from luxrelay.node.core.groups.values import Counts, GroupSettings, LaneKey
 from luxrelay.node.store import StoredMessage
 
 GAPS_MAX: Final = 1024
 """The most gaps that wait to be sent to a member; the group's counter and the log have the rest."""
 DEAD_LETTER_RETRY_S: Final = 2.0
-RESERVED_S: Final = 10.0
-"""How long jobs wait for a member whose connection has ended, unless their timeout is shorter.
-It covers an outage of some seconds and the client's backoff, and delays a killed worker's jobs."""
-RESTART_RESERVED_S: Final = 15.0
-"""The same after a restart, from the first join: all members reconnect, some from other relays."""
-REQUEST_RESERVED_SHARE: Final = 0.25
-"""Of the time to a request's deadline; another member must still be able to answer it."""
-REQUEST_RESERVED_S_MIN: Final = 0.5
-"""Enough to reconnect after a proxy's reload."""
+BARE_MAX: Final = 8192
+"""The most bare leases of a group; a member gets none for further unknown jobs that it names."""
 PAYLOAD_WAIT_S: Final = 5.0
 """How long a payload may be on its way before its job is reported as blocked."""
 SMALL_BYTES_MAX: Final = 4096
@@ -117,9 +117,12 @@ class Dispatcher:
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
         self._restart_until: float | None = None
-        self._reservations: dict[ContentId, MemberRecord] = {}
-        self._failed_unread = OrderedDict[ContentId, tuple[float | None, str]]()
-        """Reserved jobs that failed before they were read: the end of each wait, and the error."""
+        self.bare: dict[ContentId, BareLease] = {}
+        self.behind_leases: dict[GroupJob, None] = {}
+        """The jobs that wait for the end of a bare lease."""
+        self._failed_unread = OrderedDict[ContentId, tuple[float | None, str] | None]()
+        """The jobs of bare leases that have failed, each with the end of its wait and its error,
+        or with None if its member has fallen silent."""
         self._named_unread = OrderedDict[bytes, None]()
         """The endings of ids that members have named while the group had no such job."""
         self.failed: list[GroupJob] = []
@@ -158,12 +161,14 @@ class Dispatcher:
     def add(self, job: GroupJob, now: float) -> None:
         """Take a job that may be delivered, once its payload is here and its delay is over."""
         if self._failed_unread and job.content_id in self._failed_unread:
-            due, job.error = self._failed_unread.pop(job.content_id)
-            job.is_early = job.is_copy = False  # a member has got it at another relay
-            self.nak(job, max(0.0, (due or now) - now), now, final=due is None)
-            return
-        if (member := self._reservations.get(job.content_id)) is not None:
-            self._hold(member, job, now)
+            job.may_repeat = True
+            if (failure := self._failed_unread.pop(job.content_id)) is not None:
+                due, job.error = failure
+                job.is_early = job.is_copy = False  # a member has got it at another relay
+                self.nak(job, max(0.0, (due or now) - now), now, final=due is None)
+                return
+        if self.bare and (lease := self.bare.get(job.content_id)) and not lease.is_void:
+            self._fill(lease, job, now)
             return
         if job.reserved_for and self._restore(job, now):
             return
@@ -180,6 +185,34 @@ class Dispatcher:
                 self.opening[job] = None
             else:
                 self.enqueue(job)
+
+    def _fill(self, lease: BareLease, job: GroupJob, now: float) -> None:
+        """Put a job in the place of its bare lease, whose timer goes on."""
+        assert lease.holder is not None
+        del self.bare[job.content_id]
+        self._hold(lease.holder, job, now)
+        job.held_since = lease.held_since
+        job.given_at = lease.given_at
+        job.resumed = lease.resumed
+
+    def hold_back(self, waiting_in: Callable[[GroupJob], int]) -> bool:
+        """Move the jobs that wait for bare leases out of the queues, and the others back.
+
+        ``waiting_in`` returns such records of a run, or for another job whether it waits. The
+        result says whether a job has left a queue.
+        """
+        for job in [each for each in self.behind_leases if not waiting_in(each)]:
+            del self.behind_leases[job]
+            self.enqueue(job)
+        count = len(self.behind_leases)
+        for run in [each for each in self.ready if each.run]:
+            if records := waiting_in(run):
+                self.divide(run, records)
+        for queue in (self.ready, self._suspects, self._last_attempts):
+            for job in [each for each in queue if not each.run and waiting_in(each)]:
+                queue.discard(job)
+                self.behind_leases[job] = None
+        return len(self.behind_leases) > count
 
     def enqueue(self, job: GroupJob) -> None:
         """Have a job wait for a member; a pack is then delivered whole."""
@@ -214,7 +247,7 @@ class Dispatcher:
 
     def is_queued(self, job: GroupJob) -> bool:
         """Return whether a job waits only for a member, or to be opened."""
-        places = self.ready, self._suspects, self._last_attempts, self.opening
+        places = self.ready, self._suspects, self._last_attempts, self.opening, self.behind_leases
         return any(job in each for each in places)
 
     @property
@@ -248,17 +281,26 @@ class Dispatcher:
         """Take a job from wherever it is."""
         job.due, job.reserved_for = 0.0, ""
         if (member := job.holder) is not None:
-            del member.jobs[job.content_id]
             member.runs.pop(job, None)
-            job.holder, member.active_at, member.isolated = None, now, False
-            member.reserved.discard(job.content_id)
-            self._forget_if_idle(member)
+            self._end_lease(job, now)
         else:
             self.ready.discard(job)
             self._suspects.discard(job)
             self._last_attempts.discard(job)
-            for place in (self.delayed, self.lacking, self.dead, self.expired, self.opening):
+            for place in self._other_places():
                 place.pop(job, None)
+
+    def _other_places(self) -> tuple[dict[GroupJob, Any], ...]:
+        """Return where a job can be that is neither in a queue nor with a member."""
+        return self.delayed, self.lacking, self.dead, self.expired, self.opening, self.behind_leases
+
+    def _end_lease(self, lease: Lease, now: float) -> None:
+        member = lease.holder
+        assert member is not None
+        del member.jobs[lease.content_id]
+        lease.holder, member.active_at, member.isolated = None, now, False
+        member.reserved.discard(lease.content_id)
+        self._forget_if_idle(member)
 
     def remove(self, job: GroupJob, now: float) -> None:
         """Forget a job."""
@@ -266,15 +308,27 @@ class Dispatcher:
         self._drop_payload(job)
         self.blocked.pop(job, None)
 
-    def clear(self) -> None:
-        """Revoke and forget all jobs."""
+    def forget_jobs(self, *, void: bool) -> None:
+        """Forget all jobs, and leave their members bare leases; ``void`` ones after a reset."""
         for member in {*self.members, *self._named.values()}:
-            self._revoke(member)
+            self._divide_all(member.runs)
+            for content_id, held in member.jobs.items():
+                member.jobs[content_id] = self.bare[content_id] = BareLease(
+                    content_id=content_id,
+                    holder=member,
+                    held_since=held.held_since,
+                    given_at=held.given_at,
+                    resumed=held.resumed,
+                    deadline=held.deadline,
+                    is_void=void or (isinstance(held, BareLease) and held.is_void),
+                )
+                held.holder = None
+                self.note_unread(content_id)
         self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
-        for place in (self.delayed, self.lacking, self.dead, self.blocked, self._failed_unread):
+        for place in (*self._other_places(), self.blocked):
             place.clear()
-        self.expired.clear()
-        self.opening.clear()
+        if void:
+            self._failed_unread.clear()
         self.kept_bytes = 0
 
     # Runs.
@@ -368,6 +422,10 @@ class Dispatcher:
         for member in () if known else self.members:
             self._tell_blocked(member, [notice])
 
+    def unblock(self, reason: str) -> None:
+        """Withdraw the notices that have a reason; a job that is still blocked gets a new one."""
+        self.blocked = {job: each for job, each in self.blocked.items() if each.reason != reason}
+
     def _tell_blocked(self, member: MemberRecord, notices: list[Blocked]) -> None:
         if member.name and notices:  # only a member with a name takes this notice
             member.output.blocked += notices[: GAPS_MAX - len(member.output.blocked)]
@@ -380,7 +438,7 @@ class Dispatcher:
     ) -> None:
         """Add a member, with what it still works on and the job of each, if that is known."""
         if self._restart_until is None:
-            self._restart_until = self._reservation_end(RESTART_RESERVED_S, now)
+            self._restart_until = now + lease_s(self.settings.ack_wait_ms, (), now)
         self.members[member] = None
         away_s = 0.0
         if (earlier := self._named.get(member.name)) is not None:
@@ -389,12 +447,12 @@ class Dispatcher:
         if member.name:
             self._named[member.name] = member
         for content_id, known in holding:
-            if known is None:
-                member.reservations.add(content_id)
-                self._reservations[content_id] = member
-                self.note_unread(content_id)
-            elif content_id in member.reserved:
-                member.reserved.remove(content_id)
+            if content_id in member.jobs:
+                member.reserved.discard(content_id)
+            elif content_id in self.bare:  # another member has named it first
+                continue
+            elif known is None or (member.missed_reset and self._is_free(known)):
+                self._add_bare(member, content_id, now)
             elif self._is_free(known):
                 self._take(known, now)
                 self._hold(member, known, now)
@@ -409,8 +467,16 @@ class Dispatcher:
         """Return whether a member of this name is connected, as far as the relay knows."""
         return self._named.get(name) in self.members
 
-    def _reservation_end(self, most_s: float, now: float) -> float:
-        return now + min(most_s, self.settings.ack_wait_ms / 1000)
+    def holders(self) -> list[MemberRecord]:
+        """Return the members that are connected, and the absent ones that have leases."""
+        return [*self.members, *(x for x in self._named.values() if x not in self.members)]
+
+    def _add_bare(self, member: MemberRecord, content_id: ContentId, now: float) -> None:
+        self.note_unread(content_id)
+        if len(self.bare) < BARE_MAX:
+            lease = BareLease(content_id=content_id, holder=member, held_since=now, given_at=now)
+            lease.is_void = member.missed_reset
+            member.jobs[content_id] = self.bare[content_id] = lease
 
     def _take_over(self, earlier: MemberRecord, member: MemberRecord, now: float) -> None:
         """Move the jobs of a name to its new connection."""
@@ -419,7 +485,7 @@ class Dispatcher:
         for job in member.jobs.values():
             job.holder = member
         member.reserved = set(member.jobs)
-        member.reserved_until = self._reservation_end(RESERVED_S, now)
+        member.reserved_until = now + lease_s(self.settings.ack_wait_ms, (), now)
         earlier.jobs, earlier.reserved = OrderedDict(), set()
         if earlier in self.members:  # the relay has not noticed yet that this connection is lost
             self._disconnect(earlier, now)
@@ -451,16 +517,21 @@ class Dispatcher:
 
     def _release_reserved(self, member: MemberRecord, now: float) -> None:
         for content_id in list(member.reserved):
-            self.release(member.jobs[content_id], 0.0, now)
+            if isinstance(lease := member.jobs[content_id], GroupJob):
+                self.release(lease, 0.0, now)
+            else:
+                self.end_bare(content_id, now)
 
-    def unreserve(self, member: MemberRecord, content_ids: Iterable[ContentId]) -> None:
-        """Forget that a member works on messages that the group has not read yet."""
-        for content_id in member.reservations.intersection(content_ids):
-            member.reservations.remove(content_id)
-            if self._reservations.get(content_id) is member:
-                del self._reservations[content_id]
+    def end_bare(self, content_id: ContentId, now: float) -> None:
+        """End a bare lease."""
+        self._end_lease(self.bare.pop(content_id), now)
 
-    def extend(self, job: GroupJob, member: MemberRecord, now: float) -> None:
+    def _lapse(self, content_id: ContentId) -> None:
+        """Forget the bare lease of a silent member; its job may have run."""
+        if not self.bare.pop(content_id).is_void:
+            self._note_failed(content_id, None)
+
+    def extend(self, job: Lease, member: MemberRecord, now: float) -> None:
         """Start the timer of a member's job again."""
         job.given_at = member.active_at = now
         job.resumed = False
@@ -474,8 +545,11 @@ class Dispatcher:
         self._fail(job, "reject" if final else "nak", delay_s, now)
 
     def nak_unread(self, content_id: ContentId, due: float | None, error: str) -> None:
-        """Do as `nak` does once a claimed job is read; a rejection has no ``due``."""
-        self._failed_unread[content_id] = due, error
+        """Do as `nak` does once the job of a bare lease comes; a rejection has no ``due``."""
+        self._note_failed(content_id, (due, error))
+
+    def _note_failed(self, content_id: ContentId, how: tuple[float | None, str] | None) -> None:
+        self._failed_unread[content_id] = how
         if len(self._failed_unread) > _FAILED_UNREAD_MAX:
             self._failed_unread.popitem(last=False)
 
@@ -495,14 +569,12 @@ class Dispatcher:
         if not member.name:
             self._fail_all(member, "disconnect", now)
         member.reserved = set(member.jobs)
-        left_s = min((job.deadline for job in member.jobs.values()), default=math.inf) - now
-        most_s = min(RESERVED_S, max(REQUEST_RESERVED_SHARE * left_s, REQUEST_RESERVED_S_MIN))
-        member.reserved_until = self._reservation_end(most_s, now)
+        deadlines = (job.deadline for job in member.jobs.values())
+        member.reserved_until = now + lease_s(self.settings.ack_wait_ms, deadlines, now)
         self._forget_if_idle(member)
         self.woken.discard(member)
 
     def _disconnect(self, member: MemberRecord, now: float) -> None:
-        self.unreserve(member, member.reservations)
         del self.members[member]
         member.left_at, member.window, member.output = now, 0, Output()
 
@@ -510,8 +582,7 @@ class Dispatcher:
         if not (member.jobs or member in self.members) and self._named.get(member.name) is member:
             del self._named[member.name]
 
-    def _revoke(self, member: MemberRecord) -> list[GroupJob]:
-        self.unreserve(member, member.reservations)
+    def _revoke(self, member: MemberRecord) -> list[Lease]:
         self._divide_all(member.runs)
         jobs = list(member.jobs.values())
         for job in jobs:
@@ -526,6 +597,9 @@ class Dispatcher:
     def _fail_all(self, member: MemberRecord, reason: str, now: float) -> None:
         jobs = self._revoke(member)
         for job in jobs:
+            if not isinstance(job, GroupJob):
+                self._lapse(job.content_id)
+                continue
             if not self.coordinates:
                 self.release(job, 0.0, now)
                 continue
@@ -533,15 +607,19 @@ class Dispatcher:
             job.suspect, job.error = not member.job_timers or job.attempts > 0, ""
             self._fail(job, reason if len(jobs) == 1 else "", 0.0, now)
 
-    def _time_out(self, member: MemberRecord, jobs: list[GroupJob], now: float) -> None:
+    def _time_out(self, member: MemberRecord, jobs: list[Lease], now: float) -> None:
         output, void = member.output, {job.content_id for job in jobs}
         output.cancel(void)
         output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-GAPS_MAX:]
         member.window = 0
         self.woken.add(member)
         for job in jobs:
-            job.error = ""
-            self._fail(job, "timeout", 0.0, now)
+            if isinstance(job, GroupJob):
+                job.error = ""
+                self._fail(job, "timeout", 0.0, now)
+            else:
+                self._end_lease(job, now)
+                self._lapse(job.content_id)
 
     def _fail(self, job: GroupJob, reason: str, delay_s: float, now: float) -> None:
         """Count an attempt; ``reason`` is empty if another job may have caused the failure."""
@@ -636,8 +714,6 @@ class Dispatcher:
     def _hold(self, member: MemberRecord, job: GroupJob, now: float) -> None:
         if not member.jobs:
             member.active_at = now
-        if member.reservations:
-            self.unreserve(member, [job.content_id])
         job.holder, job.given_at, job.due, job.reserved_for = member, now, 0.0, ""
         job.held_since, job.resumed = now, False
         job.is_early = job.is_copy = False  # a member may have got it at another relay
@@ -683,6 +759,6 @@ class Dispatcher:
             )
 
 
-def _sort_jobs(member: MemberRecord, jobs: Iterable[GroupJob]) -> None:
+def _sort_jobs(member: MemberRecord, jobs: Iterable[Lease]) -> None:
     by_timer = sorted(jobs, key=lambda job: job.given_at)
     member.jobs = OrderedDict((job.content_id, job) for job in by_timer)

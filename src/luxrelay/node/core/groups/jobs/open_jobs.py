@@ -27,7 +27,7 @@ from luxrelay.bus.records.order import message_order
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
-from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
+from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, sent_ms
 from luxrelay.node.core.groups.keys.order import EVERYTHING, KeyOrder
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
@@ -87,6 +87,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.dispatcher, self.lanes, self.schedule = dispatcher, lanes, schedule
         self.ids, self._handled, self.epoch_ms = ids, handled, epoch_ms
         self.finished = OrderedDict.fromkeys(x for lane in lanes.values() for x in lane.contested)
+        self.repeats_ms = 0
+        """A lost coordinator or member may have run the jobs that were sent up to this time."""
         self._new: list[GroupJob] = []
         self._read: list[GroupLaneState] = []
         self.held: dict[NamespaceId, None] = {}
@@ -114,6 +116,12 @@ class OpenJobs(dict[ContentId, GroupJob]):
     def is_new(self, content_id: ContentId) -> bool:
         """Return whether a content is neither a job nor lately finished."""
         return content_id not in self and content_id not in self.finished
+
+    def mark_repeats(self, until_ms: int) -> None:
+        """Raise `repeats_ms`; no delivery of such a job is a first attempt."""
+        self.repeats_ms = until_ms
+        for job in self.values():
+            job.may_repeat |= sent_ms(job.message) <= until_ms
 
     # Their beginning.
 
@@ -226,6 +234,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
 
     def _add(self, lane: GroupLaneState, job: GroupJob, saved: SavedJob | None, now: float) -> None:
         restore_job(job, lane.attempts.get(job.seq, 0), saved, now, self.epoch_ms)
+        job.may_repeat = sent_ms(job.message) <= self.repeats_ms
         if request := REQUEST_LINE.match(job.message.blob or b""):
             job.deadline = self.time_of(int(request[2]))
         self.packs.take(job, lane.packs.get(job.content_id))

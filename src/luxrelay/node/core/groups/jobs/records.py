@@ -27,8 +27,42 @@ Order = tuple[int, NamespaceId, int, ContentId]
 """Timestamp, lane, sequence and content: the order of history. A record's index follows the id."""
 
 
+@dataclass(slots=True, eq=False, kw_only=True)
+class Lease:
+    """What a member can hold, with the times that decide for how long."""
+
+    content_id: ContentId = ContentId(b"")  # noqa: RUF009  immutable
+    holder: MemberRecord | None = None
+    held_since: float = 0.0
+    """When its holder got it; neither a sign of progress nor a reconnect changes this."""
+    given_at: float = 0.0
+    """When its own timer last started."""
+    resumed: bool = False
+    """That was for a reconnect, and not for a sign of progress."""
+    deadline: float = math.inf
+    """When the caller stops waiting, if the job is a request."""
+    suspect: bool = False
+    """The job may have killed a member."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class BareLease(Lease):
+    """A lease on a job that the group has not read, or whose turn has not come.
+
+    The member got it from another coordinator, or before the group was reset or reordered.
+    """
+
+    is_void: bool = False
+    """The group was reset since, so the outcome does not count, and the job runs again."""
+    key: bytes | None = None
+    """The job's lane or the hash of its record key, as the group is ordered. It is None until it
+    has been looked up, and empty if the job has none."""
+    find_at: float = 0.0
+    """When that is tried a second time; 0 before the first."""
+
+
 @dataclass(slots=True, eq=False)
-class GroupJob:
+class GroupJob(Lease):
     """A message that was read and is not finished, a record of one, or a run of its records."""
 
     message: StoredMessage
@@ -36,24 +70,14 @@ class GroupJob:
     late: bool = False
     attempts: int = 0
     """Deliveries that have failed."""
-    suspect: bool = False
     reason: str = ""
     """How the last attempt ended, if that made it a dead letter."""
-    holder: MemberRecord | None = None
     error: str = ""
     """What a member has reported of the last failure."""
     contested: bool = False
     """Its slot may have another content."""
-    held_since: float = 0.0
-    """When its holder got it; neither a sign of progress nor a reconnect changes this."""
-    given_at: float = 0.0
-    """When its own timer last started."""
-    resumed: bool = False
-    """That was for a reconnect, and not for a sign of progress."""
     due: float = 0.0
     """The end of its delay; 0 without one."""
-    deadline: float = math.inf
-    """Of a request: when its caller stops waiting."""
     reserved_for: str = ""
     """The name of the member that had it before a restart, until the dispatcher has it."""
     lacks_payload: bool = False
@@ -82,7 +106,6 @@ class GroupJob:
     may_repeat: bool = False
     """It may have run without a counted attempt; that of a pack holds for its records."""
     seq: int = field(init=False)
-    content_id: ContentId = field(init=False)
 
     def __post_init__(self) -> None:
         _, _, self.seq, self.content_id = self.order
@@ -366,7 +389,7 @@ class Output:
         message = job.message
         if job.record is None or not (self.deliveries and self.deliveries[-1].message is message):
             self.size_bytes += len(message.blob or message.excerpt)
-        may_repeat = (job.pack.job if job.pack else job).may_repeat
+        may_repeat = job.may_repeat or (job.pack is not None and job.pack.job.may_repeat)
         attempt = max(job.attempts, may_repeat) + 1
         self.deliveries.append(Delivery(message, attempt, job.late, job.record, job.run))
 
@@ -387,12 +410,10 @@ class MemberRecord:
     name: str = ""
     job_timers: bool = False
     window: int = 0
-    jobs: OrderedDict[ContentId, GroupJob] = field(default_factory=OrderedDict)
-    """The one whose timer started first comes first."""
+    jobs: OrderedDict[ContentId, Lease] = field(default_factory=OrderedDict)
+    """Its leases; the one whose timer started first comes first."""
     runs: dict[GroupJob, None] = field(default_factory=dict)
     """Those of its jobs that are runs."""
-    reservations: set[ContentId] = field(default_factory=set)
-    """What it works on, and the group has not read yet."""
     reserved: set[ContentId] = field(default_factory=set)
     """Those of its jobs that this connection has not said it works on."""
     reserved_until: float = math.inf
@@ -400,6 +421,8 @@ class MemberRecord:
     """When its connection ended; None while it has one, or if that was before a restart."""
     replaced: bool = False
     """A newer connection has its name, so this one is to be ended."""
+    missed_reset: bool = False
+    """The group was reset while it was away, so what it has done before does not count."""
     isolated: bool = False
     """Its only job is a suspect."""
     active_at: float = 0.0

@@ -3,7 +3,8 @@
 from collections import OrderedDict
 from typing import Final
 
-from luxrelay.node.core.groups.keys.message_keys import ORDER_BYTES, time_of
+from luxrelay.node.core.groups.keys.message_keys import time_of
+from luxrelay.node.core.groups.keys.parks import ORDER_BYTES
 from luxrelay.node.store import StoredMessage
 
 KEYS_MAX: Final = 65_536

@@ -19,11 +19,13 @@ from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.errors import ClientRemoteError, GatewayError, StoreError
 from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
+from luxrelay.node.core.groups.peers.tips import Tips
 from luxrelay.node.core.groups.ports import Peers
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.storage.file import SavedGroup
 from luxrelay.node.core.groups.values import GroupKey, Park, ParkedKey
 from luxrelay.node.core.parts import RelayParts
+from luxrelay.node.core.subscriptions.gaps import CATCH_UP_WAIT_S
 
 WAIT_S_MIN: Final = 1.0
 """The peers get as long as a missing message does, but no less than this."""
@@ -87,7 +89,7 @@ class KeyDriver:
         state = self._state
         if self._is_alone:
             state.jobs.key_order.peers_asked_at = math.inf
-        delivers = delivers and state.dispatcher.settings.by_key and not self._has_ended
+        delivers = delivers and not self._has_ended
         if delivers == self.is_delivering:
             return False
         self.is_delivering = delivers
@@ -99,7 +101,7 @@ class KeyDriver:
 
     def after_dispatch(self) -> None:
         """Wake `run` if jobs wait for it."""
-        if self.is_delivering:
+        if self.is_delivering and self._state.dispatcher.settings.by_key:
             self._due.set()
 
     def end(self) -> bool:
@@ -119,15 +121,25 @@ class KeyDriver:
             tips = await self._peers.tips(self._key, deadline)
             self._overdue = self._lacking(self._overdue)
             tips = {name: seq for name, seq in tips.items() if name not in self._overdue}
-            with trio.move_on_at(deadline):
-                while tips := self._lacking(tips):
-                    await self._next_step()
+            tips = await self._wait_for(tips, deadline)
             if tips:
                 self._overdue |= dict(islice(tips.items(), OVERDUE_MAX - len(self._overdue)))
                 self._warn("a group goes on without messages that a peer has; they may come late")
             keys.peers_asked_at = asked_at
             self._step()
             await trio.lowlevel.checkpoint()
+
+    async def _wait_for(self, tips: Mapping[NamespaceId, int], deadline: float) -> Tips:
+        """Return what has not come by the deadline, or later while peers deliver older messages."""
+        latest = deadline + CATCH_UP_WAIT_S
+        while True:
+            with trio.move_on_at(deadline):
+                while self._lacking(tips):
+                    await self._next_step()
+            tips = self._lacking(tips)
+            if not (tips and deadline < latest and self._parts.feed.awaited_peers().is_behind):
+                return tips
+            deadline += WAIT_S_MIN
 
     async def _next_step(self) -> None:
         self._due = trio.Event()

@@ -22,8 +22,6 @@ from luxrelay.node.core.groups.values import (
 )
 from luxrelay.node.store import StoredMessage
 
-ORDER_BYTES: Final = 68
-"""Of a `message_order`, with which each place begins."""
 _RETRY: Final = b"\0"
 _OWN: Final = b"\1"
 """One of these follows, so that a retry goes before the later records of its job's pack."""

@@ -20,7 +20,7 @@ the first of its places on disk, and the driver makes that row due when its turn
 import math
 from bisect import insort
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final, Protocol
@@ -28,12 +28,12 @@ from typing import Final, Protocol
 from luxrelay.bus import ContentId
 from luxrelay.bus.model.groups import id_of_job
 from luxrelay.bus.records.index_sets import bits_of, indexes_of
-from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, sent_ms
+from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
 from luxrelay.node.core.groups.keys.begun import BegunKeys
 from luxrelay.node.core.groups.keys.early_acks import EarlyAcks
-from luxrelay.node.core.groups.keys.message_keys import ORDER_BYTES, entries_of
+from luxrelay.node.core.groups.keys.message_keys import entries_of
 from luxrelay.node.core.groups.keys.opening import OpeningKeys
-from luxrelay.node.core.groups.keys.parks import ParkedKeys
+from luxrelay.node.core.groups.keys.parks import ORDER_BYTES, ParkedKeys
 from luxrelay.node.core.groups.values import KeyEntry, MessageKeys
 
 RECORD_KEY_BYTES: Final = 256
@@ -48,6 +48,8 @@ _ROUNDING_S: Final = 0.002
 
 class HeldJobs(Protocol):
     """Where the jobs go whose turn has come."""
+
+    repeats_ms: int
 
     def allow(self, job: GroupJob, bits: int, late: int, now: float) -> None:
         """Offer a plain message, or some records of a pack."""
@@ -123,7 +125,6 @@ class KeyOrder:
         self._leaving: set[GroupJob] = set()
         self._begun = BegunKeys()
         self._frontier = NOTHING
-        self._repeats_ms = 0
         self._opening = OpeningKeys()
         self.early = EarlyAcks()
         self.idle: dict[GroupJob, None] = {}
@@ -155,7 +156,7 @@ class KeyOrder:
                 held.append(entry)
         self.size_bytes += RECORD_KEY_BYTES * len(found.keys)
         job.late |= found.is_late
-        job.may_repeat |= found.has_run or sent_ms(job.message) <= self._repeats_ms
+        job.may_repeat |= found.has_run
         if job.pack is None:
             self.idle[job] = None
         else:
@@ -219,17 +220,18 @@ class KeyOrder:
             return None
         return key, message.found.place[:ORDER_BYTES]
 
+    def records_with(self, job: GroupJob, keys: Container[bytes | None]) -> int:
+        """Return the bits of the records of a job or a run that have some keys."""
+        if (message := self._messages.get(job.pack.job if job.pack else job)) is None:
+            return 0
+        own = message.found.keys
+        return bits_of(x for x in indexes_of(job.run) or [job.record or 0] if own.get(x, 0) in keys)
+
     # Turns.
 
     def take_over(self, newest_ms: int) -> None:
         """Begin to coordinate; any key may have run a job that is dated up to a time."""
         self._begun = BegunKeys(newest_ms)
-
-    def mark_repeats(self, until_ms: int) -> None:
-        """Learn that a lost coordinator may have run the jobs that were sent up to a time."""
-        self._repeats_ms = until_ms
-        for job in self._messages:
-            job.may_repeat |= sent_ms(job.message) <= until_ms
 
     @property
     def awaits_peers(self) -> bool:
@@ -323,7 +325,7 @@ class KeyOrder:
                 finished.append(content_id)
                 continue
             allowed |= bit
-            if self._begun.begin(keys[index], place, job.message, self._repeats_ms):
+            if self._begun.begin(keys[index], place, job.message, self._jobs.repeats_ms):
                 late |= bit
         message.held &= ~bits
         message.begun |= bits

@@ -16,6 +16,10 @@ from luxrelay.node.core.groups.values import Park
 
 PARKS_MAX: Final = 16_384
 """Parked keys of a group, and released ones besides. A further key's job waits for its letter."""
+ORDER_BYTES: Final = 68
+"""Of a `message_order`, with which each place begins."""
+NO_PLACE: Final = bytes(ORDER_BYTES)
+"""The place of a job that was retried before a reset, after which its original runs again."""
 
 
 class ParkedKeys:
@@ -86,11 +90,27 @@ class ParkedKeys:
             self._keys[active.key] -= 1
             if not self._keys[active.key]:
                 del self._keys[active.key]
-        retry_ms = 0 if park.is_skipped else park.released_ms
-        self.newly_released[park.key] = max(retry_ms, self.newly_released.get(park.key, 0))
+        self._note_release(park)
         heappush(self._released, (park.released_ms, name))
         if len(self._released) > PARKS_MAX:
             del self._all[heappop(self._released)[1]]
+
+    def _note_release(self, park: Park) -> None:
+        retry_ms = 0 if park.is_skipped else park.released_ms
+        self.newly_released[park.key] = max(retry_ms, self.newly_released.get(park.key, 0))
+
+    def release_again(self) -> None:
+        """Fill `newly_released` for a `KeyOrder` that begins without a memory of the retries."""
+        for _, park in self._all.values():
+            if park.released_ms:
+                self._note_release(park)
+
+    def after_reset(self) -> ParkedKeys:
+        """Return what a reset leaves: no parked key, and the letters whose retries are void."""
+        released = (park for _, park in self._all.values() if park.released_ms)
+        parks = ParkedKeys()
+        parks.merge(each._replace(place=NO_PLACE, is_skipped=True) for each in released)
+        return parks
 
     def since(self, version: int) -> list[Park]:
         """Return those that have changed after a version, the earliest first."""

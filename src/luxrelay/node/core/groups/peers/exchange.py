@@ -19,13 +19,14 @@ from luxrelay.bus.model.groups import (
     ERROR_CHARS_MAX,
     GROUP_NAME,
     KEY_HASH_BYTES,
+    MEMBER_NAME,
     WAIT_MS_MAX,
 )
 from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
-from luxrelay.node.core.groups.keys.message_keys import ORDER_BYTES
+from luxrelay.node.core.groups.keys.parks import ORDER_BYTES
 from luxrelay.node.core.groups.values import (
     ID_KEY_BYTES,
     RECORD_IDS_MAX,
@@ -61,6 +62,8 @@ FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 PARKS_SENT_MAX: Final = 2048
 """Parked keys in a frame."""
+HOLDERS_MAX: Final = 4096
+"""Names of members in a frame; a group with more sends only so many, and the number of all."""
 RETRIED_MAX: Final = 8192
 """Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288
@@ -111,6 +114,8 @@ class GroupOffer(NamedTuple):
     parks: Sequence[Park] = ()
     repeats_ms: int = 0
     """See `GroupMachine.repeats_ms`."""
+    holders: Sequence[str] = ()
+    """The names of the members that may have leases; only in the last frames of a round."""
 
 
 class Frame(NamedTuple):
@@ -176,6 +181,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         told_periods=(pb.GroupLostPeriod(**each._asdict()) for each in offer.told_periods),
         parks=(pb.GroupPark(**each._asdict()) for each in offer.parks),
         repeats_ms=offer.repeats_ms,
+        holders=offer.holders,
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
@@ -233,6 +239,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and all(len(each.encode()) <= MAX_PATH_BYTES for each in texts)
         and GROUP_NAME.fullmatch(state.name)
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
+        and all(MEMBER_NAME.fullmatch(each) for each in state.holders if each)
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) + len(state.packs) <= FAILURES_MAX
         and max(state.old_member_changes, state.repeats_ms) <= _NUMBER_MAX
@@ -276,6 +283,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         told_periods=list(map(_to_period, state.told_periods)) or (),
         parks=list(map(_to_park, state.parks)) or (),
         repeats_ms=state.repeats_ms,
+        holders=list(state.holders) or (),
     )
 
 

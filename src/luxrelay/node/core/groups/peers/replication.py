@@ -5,8 +5,8 @@ finished since the last, from a journal in memory. Then, for lanes of which the 
 something, it sends the finished ranges; the peer answers with those that it lacks, and gets their
 content ids from the store. The attempts that have failed follow, the dead letters that were put
 back, and the losses that members have confirmed. A round's last frame says how many members each
-group has, and how many jobs they have. A group's parked keys go before every frame about it, or a
-peer could take over with a dead letter's job finished and its key free.
+group has, who they are, and how many jobs they have. A group's parked keys go before every frame
+about it, or a peer could take over with a dead letter's job finished and its key free.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import batched, islice
+from itertools import accumulate, batched, islice
 from typing import Final, Protocol
 
 import trio
@@ -138,6 +138,8 @@ class _ReplicationPeer:
     again_at: float = 0.0
     spans_at: float = 0.0
     due: trio.Event = field(default_factory=trio.Event)
+    hurry: trio.Event = field(default_factory=trio.Event)
+    """Ends the pause between two rounds."""
     begun: int = 0
     ended: int = 0
     """The numbers of the last round that was begun, and of the last that the peer has answered."""
@@ -280,8 +282,16 @@ class Replication:
         link = self._links[peer]
         wanted, link.again_at = link.begun + 1, 0.0
         link.due.set()
+        link.hurry.set()
         while link.ended < wanted and not link.declines:
             await link.has_ended.wait()
+
+    async def flush_all(self) -> None:
+        """Do as `flush` does for each peer that is neither away nor silent."""
+        async with trio.open_nursery() as nursery:
+            for link in self._connected():
+                if self._peers and self._peers.host.silent_s(link.peer) < SILENT_S:
+                    nursery.start_soon(self.flush, link.peer)
 
     async def run(self, faults: Faults) -> None:
         """Exchange until cancelled, and then send what is left."""
@@ -324,8 +334,10 @@ class Replication:
         with suppress(_UnlistedError):
             while True:
                 link.due = trio.Event()
+                link.hurry = trio.Event()
                 await self._round(link, stream, leaving=False)
-                await trio.sleep(ROUND_S)
+                with trio.move_on_after(ROUND_S):
+                    await link.hurry.wait()
                 waits = link.unsettled or link.failures.waits
                 busy = waits or any(x.members for x in self._groups.runners.values())
                 with trio.move_on_after(AGAIN_S if busy else _IDLE_S):
@@ -382,7 +394,7 @@ class Replication:
             link.failures.repeat()
         # Counted first: whoever has left by now has all its acknowledgements in the journal.
         changed |= {key for key, runner in runners.items() if leaving or runner.members}
-        heads = list(filter(None, map(self._groups.offer, changed)))
+        heads = [self._with_holders(x) for x in map(self._groups.offer, changed) if x is not None]
         await self._send_journal(link, stream)
         for at in range(0, len(lanes), exchange.LANES_MAX):
             await self._settle(link, stream, lanes[at : at + exchange.LANES_MAX])
@@ -395,11 +407,17 @@ class Replication:
         )
         link.offered = offered
         while True:
-            part, heads = heads[: exchange.LANES_MAX], heads[exchange.LANES_MAX :]
+            count = _fitting(heads)
+            part, heads = heads[:count], heads[count:]
             part = [each._replace(members=0) if leaving else each for each in part]
             await self._call(link, stream, Frame(part, last=True, answers=0 if heads else answers))
             if not heads:
                 return
+
+    def _with_holders(self, offer: GroupOffer) -> GroupOffer:
+        if (runner := self._groups.runners.get(offer.record.key)) is None:
+            return offer
+        return offer._replace(holders=runner.holders.names()[: exchange.HOLDERS_MAX])
 
     async def _send_journal(self, link: _ReplicationPeer, stream: RelayStream) -> None:
         left = len(link.journal)
@@ -587,9 +605,10 @@ class Replication:
             answer = await self._groups.merge(believed)
             if answer is not None and (answer.lanes or answer.failures):
                 answers.append(answer)
+            if frame.last and answer is not None:
+                self._groups.runners[key].expect(link.peer, offer)
             if frame.last and answer is not None and offer.members:
                 link.members[key] = offer.members, offer.running
-                self._groups.runners[key].expect(offer.members)
             elif frame.last and key in link.members:
                 del link.members[key]
                 self._expect_return([key], link.heard_at)
@@ -601,6 +620,12 @@ class Replication:
         marks = await link.absence.answer(frame.missed_ms)
         link.due.set()
         return Frame(answers, marks=marks)
+
+
+def _fitting(offers: Sequence[GroupOffer]) -> int:
+    """Return how many of the first offers one frame has room for."""
+    names = accumulate(len(each.holders) for each in offers[: exchange.LANES_MAX])
+    return sum(count <= exchange.HOLDERS_MAX for count in names)
 
 
 def _tells_of_deletions(answer: LaneOffer) -> bool:

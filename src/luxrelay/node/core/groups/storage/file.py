@@ -96,7 +96,9 @@ class SavedGroup:
     """In a line, only those that have changed."""
     repeats_ms: int = 0
     is_delivering: bool = False
-    """It is ordered by key and hands out jobs, so this state may be behind."""
+    """It hands out jobs, so this state may be behind."""
+    holders: Sequence[str] | None = None
+    """The names of the members that may have leases; None if they are as in the line before."""
 
 
 class GroupFile:
@@ -176,7 +178,7 @@ def read_group(path: Path) -> SavedGroup:
             store_id=str(last["store"]),
             checked_ms=int(last["checked_ms"]),
             counts=Counts(
-                **{name: int(count) for name, count in last["counts"].items()},
+                **{name: int(count) for name, count in last["counts"].items() if name != "members"},
                 elsewhere=Totals(*map(int, last.get("counted_elsewhere", ()))),
             ),
             lanes={_name(k): _lane(_name(k), *v) for k, v in lanes.items()},
@@ -196,6 +198,7 @@ def read_group(path: Path) -> SavedGroup:
             parks=[_park(row) for each in states for row in each.get("parks", ())] or (),
             repeats_ms=int(last.get("repeats_ms", 0)),
             is_delivering=bool(last.get("is_delivering")),
+            holders=_holders(states),
         )
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
@@ -218,6 +221,11 @@ def _park(row: Sequence[Any]) -> Park:
 def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
     rows = next((each["told"] for each in reversed(states) if "told" in each), None)
     return None if rows is None else [_loss(_name(lane), *rest) for lane, *rest in rows]
+
+
+def _holders(states: Sequence[dict[str, Any]]) -> list[str] | None:
+    names = next((each["holders"] for each in reversed(states) if "holders" in each), ())
+    return list(map(str, names)) or None
 
 
 def _running(states: Sequence[dict[str, Any]]) -> dict[ContentId, Slot] | None:
@@ -337,6 +345,8 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
     }
     if saved.told is not None:
         value["told"] = [[lane.hex(), *rest] for lane, *rest in saved.told]
+    if saved.holders is not None:
+        value["holders"] = saved.holders
     if saved.running is not None:
         value["running"] = [[x.hex(), lane.hex(), seq] for x, (lane, seq) in saved.running.items()]
     return value | {key: each for key, each in given.items() if each}

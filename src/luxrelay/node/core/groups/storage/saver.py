@@ -43,6 +43,7 @@ class Saver:
         self._on_saved = on_saved
         self._lock = trio.Lock()
         self._due, self._urgent = trio.Event(), trio.Event()
+        self._has_saved = trio.Event()
         self._failing = self._deleted = self._whole = False
         self.begun = self.saved = 0
         """The numbers of the last write that was begun, and of the last that is durable."""
@@ -54,6 +55,11 @@ class Saver:
         if urgent:
             self._urgent.set()
         return self.begun + 1
+
+    async def wait(self, save: int) -> None:
+        """Return once a result of `request` is durable, or while the disk refuses."""
+        while self.saved < save and not self._failing:
+            await self._has_saved.wait()
 
     async def run(self) -> None:
         """Save what is requested, until cancelled."""
@@ -106,6 +112,9 @@ class Saver:
         except GatewayError:
             self._whole = True  # the lanes that had changed are in no line
             raise
+        finally:
+            self._has_saved.set()
+            self._has_saved = trio.Event()
         self.saved = self.begun
         self._on_saved()
         table_saved()  # last: a queue must know the new state before the old one's rows may go

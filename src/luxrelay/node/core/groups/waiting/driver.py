@@ -20,6 +20,7 @@ from luxrelay.node.core.groups.jobs.census import JobCensus
 from luxrelay.node.core.groups.jobs.open_packs import records_in
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.keys.message_keys import entries_of, keys_of
+from luxrelay.node.core.groups.keys.parks import NO_PLACE
 from luxrelay.node.core.groups.lanes import reading
 from luxrelay.node.core.groups.lanes.lane_reader import READ_MAX
 from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
@@ -320,7 +321,8 @@ class WaitingDriver:
                 found[message.header.content_id] = self.ids.look_up_records(own, ids)
             if keys := self._keys_of(message):
                 own = found.get(message.header.content_id, JobMetadata(None))
-                found[message.header.content_id] = own._replace(keys=keys)
+                is_foreign = own.is_foreign or keys.place.startswith(NO_PLACE)
+                found[message.header.content_id] = own._replace(keys=keys, is_foreign=is_foreign)
         return found
 
     def _keys_of(self, message: StoredMessage) -> MessageKeys | None:

@@ -1,17 +1,19 @@
 """One random history of a group that is ordered by key, and the laws that it has to keep.
 
 Senders publish plain messages and packs that mix keys. Two relays acknowledge each, and the third
-gets it later. Workers succeed and fail, an operator retries or skips dead letters, and
-the coordinator is killed. A job *precedes* another of its key if one process sent it first, or if
-it was acknowledged before the other was sent.
+gets it later. Workers succeed and fail, an operator retries or skips dead letters or resets the
+group, and the coordinator is killed or stopped. Workers come back after different times. A job
+*precedes* another of its key if one process sent it first, or if it was acknowledged before the
+other was sent.
 
-1. Under one coordinator, no two jobs of a key run at once.
+1. No two jobs of a key run at once, whatever happens to the coordinator or the group.
 2. A job begins only when all that precede it have succeeded, were skipped, or were refused.
 3. A job that begins after a newer one of its key is late or no first attempt. Until a failover, no
    other is late.
 4. A job that has succeeded before is no first attempt.
 5. Every job ends, except behind a dead letter that nobody has dealt with.
 6. Of jobs that wait, only so many are in memory.
+7. After a reset, every job runs once more, and a retry from before it does not.
 """
 
 import random
@@ -31,6 +33,7 @@ from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.order import record_order
 from luxrelay.bus.records.pack import pack
 from luxrelay.node.core.access.auth import Caller, Scope
+from luxrelay.node.core.groups.jobs.records import BareLease
 from luxrelay.node.core.groups.lanes import lane_reader
 from luxrelay.node.core.groups.waiting import driver
 from luxrelay.node.core.groups.waiting import jobs as waiting
@@ -40,7 +43,7 @@ from .relays import Relay, now_ms, until, without_threads
 CALLER = Caller(key=b"operator", scopes=frozenset({Scope.READ, Scope.PUBLISH}), name="operator")
 IN_MEMORY_MAX = 4
 WINDOW = 8
-END_S = 40
+END_S = 60
 
 
 @dataclass(eq=False)
@@ -55,6 +58,7 @@ class Job:
     is_apart: bool = False
     """It is a partner's late message, or has a delay, so it precedes and follows nothing."""
     acknowledged: float = float("inf")
+    is_slow: bool = False
     has_ended: bool = False
     has_succeeded: bool = False
 
@@ -94,13 +98,13 @@ class History:
         self.jobs = {}
         self.of_key = {}
         self.running = {}
-        """For each key, the runs that have begun under this coordinator and not ended."""
+        """For each key, the runs that have begun and not ended."""
         self.newest = {}
         self.letters = {}
         self.retries = set()
         self.ticks = count()
-        self.coordinator = self.nursery = None
-        self.failovers = 0
+        self.coordinator = self.nursery = self.serving = None
+        self.failovers = self.resets = 0
         self.story = []
 
     def new_key(self):
@@ -140,6 +144,10 @@ class History:
                 await self.kill_coordinator()
             self.nursery.start_soon(self.operate, Sender(self))
             await self.wait_for_end(lambda job: job.has_ended)
+            if rng.random() < 0.3:
+                await self.reset()
+                await self.wait_for_end(lambda job: job.has_ended)
+                await trio.sleep(1)  # for what should not run
             self.nursery.cancel_scope.cancel()
 
     async def wait_for_end(self, is_ended):
@@ -171,7 +179,7 @@ class History:
         await trio.sleep(self.rng.random())
         await self.publish(sender, [self.rng.choice(self.keys)], is_refused=True)
 
-    async def publish(self, sender, keys, *, age_ms=0, delay_ms=0, is_refused=False):
+    async def publish(self, sender, keys, *, age_ms=0, delay_ms=0, is_refused=False, is_slow=False):
         rng = self.rng
         if len(keys) == 1:
             blob = wrap(rng.randbytes(8), MessageEnvelope(key=keys[0], delay_ms=delay_ms))
@@ -186,6 +194,7 @@ class History:
             order = (header.timestamp + delay_ms).to_bytes(8) + record_order(header, index)[8:]
             fails = rng.choice(self.failures)
             job = Job(scoped, sender, next(self.ticks), order, fails, is_refused)
+            job.is_slow = is_slow or rng.random() < 0.02
             job.is_apart = bool(age_ms or delay_ms)
             self.jobs[id_of_job(header.content_id, index if len(keys) > 1 else None)] = job
             self.of_key.setdefault(scoped, []).append(job)
@@ -223,13 +232,11 @@ class History:
             await self.kill_coordinator()
 
     async def kill_coordinator(self):
-        await until(self.is_known_to_serve, 0.3)
-        await trio.sleep(0.05)
+        await until(self.is_serving, 0.3)
         lost, self.coordinator = self.coordinator, None
         self.story.append(f"{trio.current_time():.3f} killed {lost.peer_id}")
         self.failovers += 1
-        self.running = {}
-        await lost.kill()
+        await (lost.kill() if self.rng.random() < 0.7 else lost.stop())
         successor = self.rng.choice(self.relays)
         if successor is not lost:
             self.coordinator = successor
@@ -238,14 +245,29 @@ class History:
         await trio.sleep(1.5)  # for its refill
         self.coordinator = successor
 
-    def is_known_to_serve(self):
-        """Return whether the peers have heard of its members, as an election would see to."""
-        key = self.topic, "g"
-        others = (each for each in self.relays if each is not self.coordinator)
-        runner = self.coordinator.groups.runners.get(key)
-        if not (runner and runner.keys.is_delivering):
-            return False
-        return all(each.groups._replication.members(key) for each in others)
+    def is_serving(self):
+        """Return whether the coordinator has confirmed a join."""
+        return self.coordinator.groups is self.serving
+
+    async def reset(self):
+        """Reset the group while the newest jobs of some keys run."""
+        self.failures = [0]
+        await self.publish(Sender(self), self.rng.sample(self.keys, 2), is_slow=True)
+        await trio.sleep(2 * self.rng.random())
+        await self.coordinator.groups.reset(self.topic, "g", "earliest")
+        self.follow_reset()
+
+    def follow_reset(self):
+        """Begin the laws again if the group has been reset."""
+        runner = self.coordinator.groups.runners[self.topic, "g"]
+        if runner.record.generation.number > self.resets:
+            self.resets += 1
+            self.story.append(f"{trio.current_time():.3f} reset")
+            self.newest = {}
+            self.letters = {}
+            for job in self.jobs.values():
+                job.has_ended = job.has_succeeded = job.is_slow = False
+                job.fails = 0
 
     def note_letter(self, header, blob):
         letter = letter_of_line(blob)
@@ -280,7 +302,8 @@ class History:
 
     # The laws.
 
-    def begin(self, delivery):
+    def begin(self, delivery, *, is_void):
+        self.follow_reset()
         job = self.jobs[delivery.content_id]
         self.story.append(f"{trio.current_time():.3f} {job.key} {job.sent} {delivery[1:]}")
         is_first = delivery.attempt == 1
@@ -290,6 +313,9 @@ class History:
             return job
         assert not self.running.get(job.key), f"law 1: {job}"
         self.running[job.key] = {job}
+        if is_void:
+            return job
+        assert not (self.resets and job.has_succeeded), f"law 7: {job}"
         for other in () if job.is_apart else self.of_key[job.key]:
             is_own = other.sender is job.sender and other.sent < job.sent
             if (is_own or other.acknowledged < job.sent) and not other.is_apart:
@@ -331,6 +357,7 @@ class Worker:
         while True:
             await until(lambda: history.coordinator, 0.05)
             await self._serve(history.coordinator)
+            await trio.sleep(history.rng.choice([0, 0, 6]) * history.rng.random())
 
     async def _serve(self, relay):
         history = self._history
@@ -350,6 +377,8 @@ class Worker:
             runner = await groups._admit(CALLER, request)
         runner.letters.tokens.add(CALLER)
         member = runner.join(request, lambda: self._due.set())  # noqa: PLW0108
+        await runner.holders.announce()
+        history.serving = groups
         self._unsent.append(MemberReport(window=self._window, records=True))
         while history.coordinator is relay and relay.groups is groups:
             self._due = trio.Event()
@@ -359,17 +388,22 @@ class Worker:
                 runner.report(member, report)
             for delivery in member.drain().deliveries:
                 self._holding.add(delivery.content_id)
-                history.nursery.start_soon(self._work, delivery, history.begin(delivery))
+                is_void = isinstance(member.jobs.get(delivery.content_id), BareLease)
+                job = history.begin(delivery, is_void=is_void)
+                history.nursery.start_soon(self._work, delivery, job, history.resets - is_void)
             with trio.move_on_after(0.5):
                 await self._due.wait()
 
-    async def _work(self, delivery, job):
+    async def _work(self, delivery, job, resets):
         history = self._history
         running = history.running.get(job.key, set())
-        await trio.sleep(history.rng.choice([0.005, 0.005, 0.05, 0.2]))
+        is_slow, job.is_slow = job.is_slow, False
+        await trio.sleep(8 if is_slow else history.rng.choice([0.005, 0.005, 0.05, 0.2]))
         running.discard(job)
         name = delivery.content_id
-        if job.is_refused:
+        if resets < history.resets:
+            report = MemberReport(ack=[name])
+        elif job.is_refused:
             job.has_ended = True
             report = MemberReport(reject=[name], errors={name: REFUSED_JOB + "no writer"})
         elif job.fails:

@@ -184,6 +184,14 @@ class Relay:
         shutil.rmtree(self._folder)
         left.rename(self._folder)
 
+    async def stop(self):
+        """End it in good order."""
+        self._stop.cancel()
+        await self._stopped.wait()
+        self.is_up = False
+        for stream in self.host.streams:
+            stream.cut()
+
     def take(self, header, blob, parent):
         """Store a message; without a blob, only its header."""
         was_stored = self.store.has(header.content_id)

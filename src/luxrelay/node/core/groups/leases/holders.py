@@ -1,0 +1,75 @@
+"""`LeaseHolders`: tells a group's file and its peers which members may have leases."""
+
+from collections import Counter
+from collections.abc import Callable, Container, Sequence
+from typing import Final
+
+import trio
+
+from luxrelay.node.core.groups.jobs.records import MemberRecord
+from luxrelay.node.core.groups.ports import Peers
+from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.storage.saver import Saver
+from luxrelay.node.core.groups.values import GroupRecord
+
+ANNOUNCE_S: Final = 1.5
+"""How long a join waits for the disk and the peers, because a client gives up one that is slow."""
+
+
+class LeaseHolders:
+    """Serves one group, on the loop.
+
+    Args:
+        state: The group.
+        connected: The members that this relay serves.
+        saver: Writes the group's file.
+        peers: The other relays.
+        record: Returns the group's.
+
+    """
+
+    def __init__(
+        self,
+        state: GroupMachine,
+        connected: Container[MemberRecord],
+        saver: Saver,
+        peers: Peers,
+        record: Callable[[], GroupRecord],
+    ) -> None:
+        self._state = state
+        self._connected = connected
+        self._saver = saver
+        self._peers = peers
+        self._record = record
+        self._saved = self._told = self.names()
+
+    def names(self) -> list[str]:
+        """Return the members that the next coordinator has to wait for."""
+        holders = self._state.dispatcher.holders()
+        own = Counter(each.name for each in holders if each.jobs or each in self._connected)
+        return sorted((own | Counter(self._state.awaited.names)).elements())
+
+    async def announce(self) -> None:
+        """Return once the file and the peers have the names, or have had their time."""
+        with trio.move_on_after(ANNOUNCE_S):
+            save = self._saver.request(urgent=True)
+            await self._peers.flush_all()
+            await self._saver.wait(save)
+
+    def follow(self) -> None:
+        """Pass the names on if they have changed, so that nobody waits for an ended lease."""
+        if (names := self.names()) != self._told:
+            self._told = names
+            self._peers.changed(self._record(), (), ())
+        if names != self._saved:
+            self._saver.request()
+
+    def end(self) -> None:
+        """Learn that the relay stops in good order, so that no idle member gets a lease."""
+        self._connected = ()
+        self.follow()
+
+    def to_save(self, *, whole: bool) -> Sequence[str] | None:
+        """Return `names`, or None if a line of the file need not repeat them."""
+        before, self._saved = self._saved, self.names()
+        return self._saved if whole or self._saved != before else None
