@@ -39,6 +39,20 @@ def test_a_due_job_is_announced_well_before_it_expires(works, join, remedy):
     assert said(relay, "group-expiring") == []
 
 
+@pytest.mark.parametrize("in_memory", [512, 0])
+def test_so_is_a_job_that_waits_between_its_attempts(works, monkeypatch, eventually, in_memory):
+    monkeypatch.setattr(jobs, "IN_MEMORY_MAX", in_memory)
+    relay = works()
+    relay.send(sender(), b"fails")
+    member = relay.socket(1, maxAttempts=0)
+    failed = member.until("message")[-1]["contentId"]
+    member.send(type="report", nak={failed: TTL_MS})
+    eventually(lambda: relay.status().delayed)
+    relay.pass_time(TTL_MS // 2)
+    (warning,) = said(relay, "group-expiring")
+    assert "repair what makes that job fail" in warning
+
+
 def test_a_delay_is_no_cause_until_the_job_has_been_due_for_long(works):
     relay = works()
     relay.send(sender(), wrap(b"later", MessageEnvelope(delay_ms=TTL_MS // 2)))

@@ -108,6 +108,8 @@ def _sooner_or_longer(runner: GroupRunner) -> str:
         sooner = "start its workers"
     elif runner.overview.blocked() or runner.overview.overdue():
         sooner = "free the job that is blocked or hangs"
+    elif runner.overview.expiring and runner.overview.is_expiring_job_failing:
+        sooner = "repair what makes that job fail, or limit the group's max_attempts"
     elif runner.keys.parked():
         sooner = "retry or skip the dead letters of its parked keys"
     elif runner.record.settings.ordered:

@@ -220,6 +220,7 @@ class GroupMember(Activity):
         """Do as `take` does if a message is ready; None if only the loop can."""
         state, now = self.state, self._monotonic()
         if state.phase is not MemberPhase.ACTIVE or not self._queue or self._last_call.raised:
+            self._prefetch.stop(now)  # or the wait for the relay would count as work
             return None
         if now - state.returned_at >= state.hold_s(self.ack_wait_s):
             return None
@@ -418,13 +419,15 @@ class GroupMember(Activity):
         ahead = self._prefetch.ahead // self._records_per_job
         if self._in_flight_max:
             ahead = len(self._held) + max(ahead, self.state.waiting)
+            if self._is_wide:  # its free slots wait in turn, so only one of them is counted
+                ahead = max(ahead, self._in_flight_max)
         most = self._in_flight_max or WINDOW_MAX
         if self._prefetch.ahead > most and self._is_wide:
             most = WIDE_WINDOW_MAX
         return max(1, min(ahead, most))
 
     def widen(self) -> None:
-        """Fetch beyond ``in_flight_max`` for a fast application that never collects jobs."""
+        """Keep all slots of a worker busy, and fetch beyond them while its handler is fast."""
         self._is_wide = True
 
     # The stream.

@@ -129,22 +129,21 @@ def settings_for(
     """
     _require_hosted(request.topic, hosts, "join.topic")
     settings = replace(before, **settings_given(request))
-    if not settings.max_attempts:
-        return replace(settings, dead_letters="")
     if caller.senders is not None and request.dead_letters is None:
         # Such a token cannot write dead letters, even if the saved group names a topic for them.
         return replace(settings, dead_letters="")
-    if settings.dead_letters:
+    if settings.dead_letters and (settings.max_attempts or request.dead_letters):
         _require_writable(caller, settings.dead_letters, hosts)
         return settings
-    default = request.topic + DEAD_LETTERS
-    if len(default.encode()) > MAX_PATH_BYTES:
+    # Without a limit of attempts only a rejection needs the topic, so any reader may join.
+    topic = settings.dead_letters or request.topic + DEAD_LETTERS
+    if len(topic.encode()) > MAX_PATH_BYTES:
         return settings
     try:
-        _require_writable(caller, default, hosts)
+        _require_writable(caller, topic, hosts)
     except GatewayError:  # nobody asked for it, and the group loses nothing without it
-        return settings
-    return replace(settings, dead_letters=default)
+        topic = ""
+    return replace(settings, dead_letters=topic)
 
 
 def require_dead_letters(caller: Caller, topic: str) -> None:

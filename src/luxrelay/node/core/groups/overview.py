@@ -54,6 +54,7 @@ class GroupOverview:
         self._clock = trio.lowlevel.current_clock()
         self.expiring: tuple[MsgHeader, int] | None = None
         """The oldest job and when it expires, if it has waited for long; see `check_expiring`."""
+        self.is_expiring_job_failing = False
         self._checked_ms = 0
         self.filled_percent = 0
         """Of a queue's quota, by the group's unfinished jobs; 0 while the queue has much room."""
@@ -117,7 +118,11 @@ class GroupOverview:
             self.expiring = None
         elif self.expiring or abs(self._parts.clock_ms() - self._checked_ms) >= pause_ms:
             self._checked_ms, status = self._parts.clock_ms(), self.status(record, 0)
-            job = status.oldest if status.due else None
+            # A job that waits between its attempts is not due, and expires all the same.
+            failed = self._waiting.census.oldest_failed(self._checked_ms)
+            jobs = filter(None, (failed, status.oldest if status.due else None))
+            job = max(jobs, key=lambda each: each.age_ms, default=None)
+            self.is_expiring_job_failing = job is failed
             if job is not None and _EXPIRING_SHARE * job.age_ms >= ttl_ms:
                 self.expiring = job.header, job.header.timestamp + ttl_ms
             else:

@@ -115,6 +115,8 @@ def _queue_release(waiting: WaitingDriver, saved: SavedGroup) -> QueueRelease:
 class GroupRunner:
     """One group at run time; all methods but `status` and `released` are called on the loop."""
 
+    _last_use: Callable[[], Awaitable[None]] | None = None
+
     def __init__(
         self,
         parts: RelayParts,
@@ -501,8 +503,10 @@ class GroupRunner:
             return self._search_lanes
         if self._leases.is_due:
             return self._leases.find
-        if self._state.dispatcher.dead and self._may_deliver():
-            return lambda: self.letters.publish(self.record)
+        has_letters = self._state.dispatcher.dead and self._may_deliver()
+        # Letters take every other turn, or a flood of failures would keep all else unread.
+        if has_letters and self._last_use != self._publish_letters:
+            return self._publish_letters
         if self._expiry_at <= trio.current_time():
             return self._expire
         if self._state.dispatcher.expired and self._state.reports.withheld():
@@ -511,9 +515,14 @@ class GroupRunner:
             return self._use_table
         if self._state.reader.wants_read:
             return self._read
+        if has_letters:
+            return self._publish_letters
         # Last, since a member can always name more ids; each check for expiry does it too.
         is_due = self._state.returning.has_news and self._state.losses.lanes
         return self._finish_returned if is_due else None
+
+    async def _publish_letters(self) -> None:
+        await self.letters.publish(self.record)
 
     async def _use_table(self) -> None:
         if (step := self._waiting.next_step()) is not None:
@@ -526,6 +535,7 @@ class GroupRunner:
                 with trio.move_on_at(self._expiry_at):
                     await self._work_due.wait()
                 continue
+            self._last_use = step
             try:
                 async with self._reading():
                     await step()

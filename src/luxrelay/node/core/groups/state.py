@@ -16,6 +16,7 @@ Does no I/O.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from typing import Final
 
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import MemberReport
@@ -54,6 +55,9 @@ from luxrelay.node.core.groups.waiting.ids import JobIds
 from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
 from luxrelay.node.store import NamespaceHead
 
+ROUNDS_MAX: Final = 16
+"""How often one dispatch goes on with what it has freed; the loop's next turn does the rest."""
+
 
 class GroupMachine:
     """One group. After any input, call `dispatch` and send the members' output.
@@ -88,6 +92,7 @@ class GroupMachine:
         """What was acknowledged or made a dead letter here; the driver empties it."""
         self.awaited = AwaitedMembers()
         self._awaited_until: float | None = None
+        self._goes_on_at: float | None = None
         self._away_at_reset: set[str] = set()
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
@@ -260,15 +265,18 @@ class GroupMachine:
             return min(unnoted, self.jobs.unread_from(waiting=True))
 
         held_max = self._limits.unacknowledged_max
-        while True:
+        self._goes_on_at = now
+        for _ in range(ROUNDS_MAX):
             self.jobs.key_order.release(frontier, now)
-            self.jobs.packs.open(now, held_max, expired_ms)
+            if not self.jobs.packs.open(now, held_max, expired_ms):
+                return
             has_room_again = self._hold_back()
             if not waits:
                 until = self._schedule.oldest() if self.reader.can_read() else None
                 self.dispatcher.dispatch(now, until, held_max, expired_ms)
             # A copy ends as soon as its turn comes, which is then the next job's.
             if not (self.jobs.key_order.note_ended() or has_room_again):
+                self._goes_on_at = None
                 return
 
     def _hold_back(self) -> bool:
@@ -316,11 +324,10 @@ class GroupMachine:
             self.jobs.key_order.detach(job)
             self.jobs.give_up_ids(job)
 
-    def dead_with_keys(self) -> list[GroupJob]:
-        """Return the jobs whose dead letters will park a key."""
-        for job in self.dispatcher.dead:
-            self._detach_refused(job)  # it has its key again if it was read again
-        return list(filter(self.jobs.key_order.key_of, self.dispatcher.dead))
+    def parks_key(self, job: GroupJob) -> bool:
+        """Return whether a job's dead letter will park a key."""
+        self._detach_refused(job)  # it has its key again if it was read again
+        return self.jobs.key_order.key_of(job) is not None
 
     def park(self, job: GroupJob, letter_id: ContentId, now_ms: int) -> None:
         """Park the key of a job whose dead letter is stored; `dead_lettered` must follow."""
@@ -365,7 +372,8 @@ class GroupMachine:
     def wake_at(self) -> float | None:
         """Return when `wake` is due, in monotonic seconds."""
         times = [self.dispatcher.wake_at(), self._awaited_until, self._schedule.wake_at()]
-        return min((x for x in (*times, self.jobs.packs.wake_at) if x is not None), default=None)
+        times += self._goes_on_at, self.jobs.packs.wake_at
+        return min((each for each in times if each is not None), default=None)
 
     def wake(self, now: float, now_ms: int) -> None:
         """End the timeouts, delays and waits that are over."""

@@ -93,6 +93,23 @@ class JobCensus:
                 found.append(self._status(_Due(row.since_ms, seq, name, row.attempts), now_ms))
         return _oldest(found)
 
+    def oldest_failed(self, now_ms: int) -> JobStatus | None:
+        """Return the oldest of each lane's first job that has failed; blocks."""
+        found = []
+        for name, lane in list(self._group.lanes.items()):
+            seqs = [*lane.attempts, *(pack.seq for pack in lane.packs.values() if pack.attempts)]
+            seqs += (x.seq for x in list(lane.jobs.values()) if any(y.attempts for y in x.parts))
+            if lane.on_disk.failed:
+                seqs.append(lane.on_disk.first)
+            first = of_seqs(seqs)[:1]
+            with suppress(StoreError):
+                for each in islice(
+                    reading.messages_in(self._store, name, first, now_ms, page=1), 1
+                ):
+                    age_ms = max(0, now_ms - since_ms(each, now_ms))
+                    found.append(JobStatus(header=each.header, age_ms=age_ms))
+        return _oldest(found)
+
     def count(self, heads: Sequence[NamespaceHead], now: float, now_ms: int) -> JobFigures:
         """Count all jobs, given the heads of the topic's lanes; blocks."""
         group, oldest, due = self._group, [self.oldest_read(now, now_ms)], list[_Due]()

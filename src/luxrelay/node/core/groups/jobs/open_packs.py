@@ -32,11 +32,26 @@ from luxrelay.node.store import StoredMessage
 
 BEGUN_WAIT_S: Final = 60.0
 """Enough for a worker to restart."""
+OPENED_MAX: Final = 2048
+"""The most records that one call of `OpenPacks.open` looks at, so that the relay's loop goes on."""
 
 
 def records_in(message: StoredMessage) -> int:
     """Return a bit for each record that a message has; 0 unless it is a pack or an excerpt."""
     return bits_of(pack_indexes(message))
+
+
+def _repeats_in(pack: PackOfJobs) -> int:
+    """Return the records whose ids have run."""
+    return bits_of(index for index, record in pack.ids.items() if record.is_finished)
+
+
+def _with_state(pack: PackOfJobs, records: int) -> int:
+    """Return those of some records that have failed, were with a member or may have a copy."""
+    if not (pack.attempts or pack.states or pack.ids):
+        return 0
+    own = set(indexes_of(records))
+    return bits_of(pack.attempts.keys() & own | pack.states.keys() & own | pack.ids.keys() & own)
 
 
 class OpenPacks:
@@ -172,7 +187,7 @@ class OpenPacks:
 
     def drop_repeats(self, pack: PackOfJobs) -> None:
         """Finish the records of a pack that is not open whose ids have run."""
-        repeats = bits_of(index for index, record in pack.ids.items() if record.is_finished)
+        repeats = _repeats_in(pack)
         self._ids.duplicates += repeats.bit_count()
         self._ids.remove_records(pack, repeats)
         pack.keep(~repeats)
@@ -239,14 +254,15 @@ class OpenPacks:
 
     # Opening.
 
-    def open(self, now: float, held_max: int, expired_ms: int) -> None:
-        """Make the jobs that the members have room for; call it before each dispatch."""
+    def open(self, now: float, held_max: int, expired_ms: int) -> bool:
+        """Make the jobs that the members have room for; return False if it has stopped early."""
         dispatcher = self._dispatcher
         if not self._packs:
             self.wake_at = None
-            return
+            return True
         self._follow_members(now)
         wanted = min(held_max, sum(member.room for member in dispatcher.members))
+        left = OPENED_MAX
         while dispatcher.opening or self.waiting:
             if dispatcher.opening:
                 self._begin(dispatcher.take_pack(), now)
@@ -259,8 +275,13 @@ class OpenPacks:
                 continue
             # So many go before every later message, which therefore overtakes no record.
             if (count := wanted - dispatcher.ready.count_up_to(pack.job)) <= 0:
-                return
-            self._make(pack, lowest(pack.free, count), now)
+                break
+            if left <= 0:  # copies take no room, so the members' windows are no bound
+                return False
+            records = lowest(pack.free, count)
+            left -= records.bit_count()
+            self._make(pack, records, now)
+        return True
 
     def allow(self, pack: PackOfJobs, records: int, late: int = 0) -> None:
         """Let records that were `PackOfJobs.held` be delivered, some of them as late."""
@@ -332,17 +353,21 @@ class OpenPacks:
         """Offer unmade records, as one run if they need nothing of their own."""
         single, finished = records, 0
         if not self._dispatcher.was_named(pack.job):
-            single &= pack.late | bits_of([*pack.attempts, *pack.states, *pack.ids])
+            single &= pack.late | _with_state(pack, records)
         for job in pack.make(records & ~single):
             self._offer(job, now)
+        has_repeats = False
         for index in indexes_of(single):
             if id_of_job(pack.job.content_id, index) in self._acknowledged:
                 finished |= 1 << index
             elif (record := pack.ids.get(index)) is not None and record.is_finished:
-                self._ids.duplicates += 1
-                finished |= 1 << index
+                has_repeats = True
             else:
                 self._offer(self._make_job(pack, index, now), now)
+        if has_repeats:  # all at once, since they need no turn in their key or lane
+            repeats = _repeats_in(pack) & pack.unmade & ~finished
+            self._ids.duplicates += repeats.bit_count()
+            finished |= repeats
         if not pack.free:
             self.waiting.discard(pack.job)
         if finished:

@@ -1,6 +1,8 @@
 """`GroupLetters`: makes the dead letters of one group, and notices when they are evicted."""
 
 from functools import partial
+from itertools import islice
+from typing import Final
 
 import trio
 
@@ -19,6 +21,9 @@ from luxrelay.node.core.groups.warnings import GroupWarnings
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.store import NamespaceHead
+
+_LOOKED_AT_MAX: Final = 1024
+"""The most jobs that one step handles, so that the relay's loop goes on."""
 
 
 class GroupLetters:
@@ -62,11 +67,18 @@ class GroupLetters:
             self._warnings.warn(words, why=fault)
 
     def _with_room_to_park(self) -> list[GroupJob]:
-        """Block the jobs whose keys cannot be parked, so that they hold them; return the others."""
-        fault = f"the group has {PARKS_MAX:,} parked keys; retry or skip their dead letters"
-        for job in self._state.dead_with_keys()[self._state.parks.room :]:
-            self._state.dead_lettered(job, trio.current_time(), fault=fault)
-        return list(self._state.dispatcher.dead)
+        """Return the first jobs, and block those whose keys cannot be parked and so stay held."""
+        state, batch = self._state, []
+        room = state.parks.room
+        for job in list(islice(state.dispatcher.dead, _LOOKED_AT_MAX)):
+            parks_key = state.parks_key(job)
+            if room or not parks_key:
+                room -= parks_key
+                batch.append(job)
+            elif not state.parks.room:
+                fault = f"the group has {PARKS_MAX:,} parked keys; retry or skip their dead letters"
+                state.dead_lettered(job, trio.current_time(), fault=fault)
+        return batch
 
     async def check_evictions(self) -> None:
         """Make room in the dead-letter topic, and count what it has lost since the last call."""

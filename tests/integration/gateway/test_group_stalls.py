@@ -1,0 +1,50 @@
+"""No input lets one group keep the relay's loop, or one kind of work keep a group."""
+
+import threading
+
+import pytest
+
+from luxrelay import Group
+from luxrelay.bus.records.fields import encode_fields
+from luxrelay.bus.records.pack import new_pack
+from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
+from luxrelay.node.core.groups.letters import dead_letters
+
+from .conftest import TOPIC
+from .test_consumer_groups import WAIT_S, one, relays  # noqa: F401
+from .test_group_keys import finish, publish, shop, worker  # noqa: F401
+
+# ruff: noqa: F811  the fixtures are imported
+
+
+@pytest.mark.parametrize("ordered", ["key", True])
+def test_the_repeats_in_a_pack_end_together(shop, monkeypatch, ordered):
+    ends, end = [], OpenPacks._end
+    monkeypatch.setattr(OpenPacks, "_end", lambda *given: ends.append(end(*given)))
+    shop.relay.publish(new_pack(([b"a0"] * 1000, [encode_fields(id="1", key="a")] * 1000)))
+    shop.relay.publish(new_pack(([b"a1"] * 2, [encode_fields(id="2", key="a")] * 2)))
+    with shop.client.subscribe(TOPIC, group=Group("billing", ordered=ordered)) as jobs:
+        assert finish(jobs, 2) == ["a0", "a1"]
+    assert len(ends) <= 4
+
+
+def test_other_keys_are_read_between_two_batches_of_dead_letters(shop, monkeypatch, eventually):
+    turns, store = threading.Semaphore(0), dead_letters.DeadLetters.publish
+
+    def one_letter(letters, group, jobs):
+        turns.acquire(timeout=WAIT_S)
+        return store(letters, group, jobs[:1])
+
+    monkeypatch.setattr(dead_letters.DeadLetters, "publish", one_letter)
+    publish(shop, "a0", "b0", "c0", "d0")
+    with worker(shop) as jobs:
+        for job in [one(jobs) for _ in range(4)]:
+            job.reject()
+        eventually(lambda: shop.relay.status().running == 0)
+        publish(shop, "e0")
+        turns.release(3)
+        try:
+            assert one(jobs).text == "e0"
+            assert shop.relay.status().dead_lettered < 4
+        finally:
+            turns.release()
