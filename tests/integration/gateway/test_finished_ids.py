@@ -99,7 +99,7 @@ def test_a_copy_waits_for_its_first_in_a_run(relay, packed, monkeypatch):
     if packed:
         send(relay, *FORTY[5:30])
     else:
-        relay.publish(wrap(b"copy", MessageEnvelope(id=FORTY[7])))
+        relay.publish(wrap(b"copy", MessageEnvelope(id=FORTY[7], key=FORTY[7])))
     relay.checked()
     finish(relay, socket, jobs)
     assert relay.status().duplicates == (25 if packed else 1)
