@@ -56,6 +56,8 @@ export interface Limits {
   readonly defaultReplicas: number;
   /** See `Outbox.milliseconds`. */
   readonly milliseconds: Milliseconds;
+  /** How many records a pack may have under the caller's own rate, and under that of a topic whose policy sets none. */
+  readonly packRecordsMax: { readonly sender: number; readonly namespace: number };
 }
 
 /** What a publisher needs of a topic's policies. */
@@ -63,8 +65,12 @@ export interface TopicPolicy {
   readonly hash: string;
   /** The mode of one that declares the topic encrypted; empty if none does. */
   readonly encryption: string;
-  /** Whether senders may pack unasked. */
+  /** Whether senders may pack unasked, within the bursts of their rates. */
   readonly packs: boolean;
+  /** Why they may not, or only in the first format. */
+  readonly packObstacle?: string;
+  /** How many records a pack may have under the policy's rate, if it sets one. */
+  readonly packRecordsMax?: number | undefined;
   /** The newest that the topic's readers are known to have. */
   readonly packFormat: PackFormat;
   readonly compress: boolean;
@@ -72,6 +78,23 @@ export interface TopicPolicy {
 
 /** Until a relay has answered. */
 export const NO_POLICY: TopicPolicy = { hash: "", encryption: "", packs: false, packFormat: 1, compress: false };
+
+/** A policy with these two rates sets none. */
+const ANY_MESSAGES_PER_S = 2 ** 32 - 1;
+const ANY_BYTES_PER_S = Number.MAX_SAFE_INTEGER;
+const OBSTACLE_CHARS_MAX = 300;
+
+/** A pack stays within the burst, and takes at most a second to earn. A value that is missing or 0 limits nothing. */
+function packRecordsMax(...rateAndBurst: unknown[]): number {
+  return Math.min(...rateAndBurst.map(Number).filter((each) => each >= 1));
+}
+
+function policyRecordsMax(policy: unknown): number | undefined {
+  const rate = object(object(policy ?? {})["rateLimit"] ?? {});
+  const perS = Number(rate["messagesPerSecond"] ?? ANY_MESSAGES_PER_S);
+  if (perS < ANY_MESSAGES_PER_S) return packRecordsMax(perS, rate["burstMessages"]);
+  return Number(rate["bytesPerSecond"]) < ANY_BYTES_PER_S ? Infinity : undefined;
+}
 
 export interface LaneEnd {
   readonly lane: string;
@@ -252,6 +275,10 @@ export class Gateway {
         positionsMax: integer(value["positionsMax"]),
         defaultReplicas: defaultReplicas(value),
         milliseconds: millisecondsOf(value),
+        packRecordsMax: {
+          sender: packRecordsMax(value["senderMessagesPerS"], value["senderBurstMessages"]),
+          namespace: packRecordsMax(value["namespaceMessagesPerS"], value["namespaceBurstMessages"]),
+        },
       };
     });
   }
@@ -273,7 +300,9 @@ export class Gateway {
       return {
         hash: hex(array(value["policyHashes"])[0], 32),
         encryption: encryption.slice(0, 32),
-        packs: value["packs"] === true,
+        packs: value["packs"] === true || value["packsWithinBurst"] === true,
+        packObstacle: string(value["packObstacle"] ?? "").slice(0, OBSTACLE_CHARS_MAX),
+        packRecordsMax: policyRecordsMax(array(value["policies"] ?? [])[0]),
         packFormat: integer(value["packFormat"] ?? 1) > 1 ? 2 : 1,
         compress: value["compress"] === true,
       };

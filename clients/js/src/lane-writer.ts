@@ -12,6 +12,7 @@
 
 import type { Activity } from "./activity.js";
 import { CAN_COMPRESS } from "./blob/body.js";
+import { oldRow } from "./blob/cell.js";
 import { signPack } from "./blob/excerpt.js";
 import { SEED_BYTES } from "./blob/leaves.js";
 import { Packer, type PackRules, plainBlob } from "./blob/write.js";
@@ -117,10 +118,11 @@ export class LaneWriter {
   #savedSeq = 0;
   #hasStored = false;
   #name = "";
-  #limits: Pick<Limits, "boundNetwork" | "publishItemsMax" | "bodyBytesMax"> = {
+  #limits: Pick<Limits, "boundNetwork" | "publishItemsMax" | "bodyBytesMax" | "packRecordsMax"> = {
     boundNetwork: "",
     publishItemsMax: 1,
     bodyBytesMax: 0,
+    packRecordsMax: { sender: Infinity, namespace: Infinity },
   };
   #spools: readonly Spool[] = [];
   #policy = NO_POLICY;
@@ -297,7 +299,22 @@ export class LaneWriter {
   get #packRules(): PackRules | undefined {
     const { packs, packFormat: format, compress } = this.#policy;
     if (!this.#wantsPacks || !(this.#options.pack ?? packs)) return undefined;
-    return { format, compress: compress && format > 1 && CAN_COMPRESS, bytesMax: this.outbox.packBytesMax };
+    const { sender, namespace } = this.#limits.packRecordsMax;
+    const recordsMax = Math.min(sender, this.#policy.packRecordsMax ?? namespace);
+    return { format, compress: compress && format > 1 && CAN_COMPRESS, bytesMax: this.outbox.packBytesMax, recordsMax };
+  }
+
+  /** Warns, once, if the relay keeps records plain that would be packed. */
+  #reportObstacle([first, second]: readonly Queued[]): void {
+    const { packObstacle } = this.#policy;
+    if (!packObstacle || !first || !second || first.isAwaited || !this.#wantsPacks) return;
+    const rules = this.#packRules;
+    if (rules && (rules.format > 1 || (!first.delayMs && oldRow(first)))) return;
+    if (!this.#options.activity.noteObstacle(packObstacle)) return;
+    const { name } = this.#relays.current.topic;
+    this.#options.warn(
+      new Error(`records of ${name} are not packed, so sending is many times slower: ${packObstacle}`),
+    );
   }
 
   /** Returns how long so many records may wait for more. A lone one leaves at once, and so does a full pack. */
@@ -312,6 +329,7 @@ export class LaneWriter {
     if (!waiting.length) return;
     this.#takenAt = performance.now();
     this.#hadSeveral = waiting.length > 1;
+    this.#reportObstacle(waiting);
     const { window } = this.#relays.current.http.state.uplink;
     const batch: Entry[] = [];
     let bytes = 0;

@@ -304,9 +304,7 @@ def assemble(
         repairer=repairer,
     )
     tables, table_streams = tables_of(base, checks.fitness, refill)
-    eraser, erasure_streams = erasure_of(
-        base, feed, refill, ingest, links.partners, changes=changes.exchange
-    )
+    eraser, erasure_streams = erasure_of(base, feed, refill, ingest, changes=changes.exchange)
 
     parts = Parts(
         identity=identity,

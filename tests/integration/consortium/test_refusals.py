@@ -4,7 +4,7 @@ import signal
 import time
 
 import pytest
-from packed import id_of, payloads_of, signed_pack
+from packed import signed_pack
 from partner_lies import frame, mark, new_sender, now_ms, signed
 from tests.history.relays import wait_for
 
@@ -81,30 +81,6 @@ def test_thousands_of_refused_payloads_come_and_an_erased_one_does_not(firms, ca
     wait_for(lambda: carrier.payloads(ORDERS) == payloads, "the payloads", every_s=2)
     assert not carrier.messages(erased)
     assert not said(carrier, "declined") + said(shipper, "member-refuses")
-
-
-@pytest.mark.long
-def test_the_rest_of_a_pack_is_reported_and_comes_once_both_firms_have_erased(firms):
-    (shipper,), (carrier,) = map(firms.found, ("shipper", "carrier"))
-    firms.start(shipper)
-    signer = LaneSigner(new_sender(), topic_namespace(ORDERS))
-    with shipper.application() as client:
-        client.publish(ORDERS, b"plain")
-    records = signed_pack(signer, b"secret", b"kept")
-    with shipper.client() as raw:
-        assert raw.publish([records])[0].stored
-    assert shipper.erase("--message", id_of(records, 0)).returncode == 0
-    firms.start(carrier)
-
-    until_said(carrier, "declined", f"it has erased {id_of(records, 0)}")
-    until_said(shipper, "member-refuses", "the rest of a pack")
-    assert carrier.payloads(ORDERS) == {b"plain"}
-
-    assert carrier.erase("--message", id_of(records, 0), "--allow-unmatched").returncode == 0
-    wait_for(lambda: len(carrier.messages(ORDERS)) == 2, "the rest", 90)
-    served = [payloads_of(x.header, x.blob, x.excerpt) for x in carrier.messages(ORDERS)]
-    assert sorted(served) == [[b"kept"], [b"plain"]]
-    wait_for(lambda: not said(carrier, "declined"), "no warning", 90)
 
 
 def test_a_pack_of_the_new_format_crosses_once_the_partner_is_switched(firms):

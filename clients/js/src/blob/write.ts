@@ -30,6 +30,8 @@ export interface PackRules {
   readonly compress: boolean;
   /** Of a pack with several records. */
   readonly bytesMax: number;
+  /** What the sender's and the topic's rates allow at once. */
+  readonly recordsMax?: number;
 }
 
 /** The blob of the first `count` of some records. */
@@ -99,9 +101,9 @@ export class Packer {
 
   /** Returns a blob that begins with one of the records. Those that are not `mayJoin` have a message of their own. */
   cut<T extends Draft>(drafts: readonly T[], first: number, rules: PackRules, mayJoin: (draft: T) => boolean): Cut {
-    const { format, compress, bytesMax } = rules;
+    const { format, compress, bytesMax, recordsMax = RECORDS_MAX } = rules;
     const head = drafts[first] as T;
-    for (let countMax = RECORDS_MAX; ;) {
+    for (let countMax = Math.min(recordsMax, RECORDS_MAX); ;) {
       const [rows, size] = this.#fitting(drafts.slice(first, first + countMax), rules, mayJoin);
       const isLone = rows.length < 2;
       if (isLone && !(compress && size > SAVED_BYTES_MIN)) break;

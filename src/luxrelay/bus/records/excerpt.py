@@ -149,6 +149,15 @@ class Excerpt:
         return key.verify(_signed_hash(self._version, fields, self._tree.root()), self._signature)
 
 
+def is_rest_of_pack(header: MsgHeader, data: bytes) -> bool:
+    """Return whether an excerpt is genuine, shows a record and omits one."""
+    try:
+        excerpt = Excerpt.decode(header, data)
+    except ProofError:
+        return False
+    return 0 < len(excerpt.rows) < excerpt.count
+
+
 def sign_pack(
     blob: bytes,
     key: SigningKey,

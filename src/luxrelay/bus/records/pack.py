@@ -244,16 +244,18 @@ def pack(rows: Sequence[Row]) -> bytes:
     return b"".join((_HEAD, PACK_MARKERS[0], counts, ends, *cells))
 
 
-def packs(rows: Sequence[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
+def packs(
+    rows: Sequence[Row], bytes_max: int, records_max: int = RECORDS_MAX
+) -> Iterator[tuple[bytes, int]]:
     """Yield as few blobs as hold the records, each with its count; a lone one may be larger."""
     columns = (map(len, map(itemgetter(column), rows)) for column in range(2))
     payload_ends, attribute_ends = (list(accumulate(sizes, initial=0)) for sizes in columns)
-    for first, end in _cuts(payload_ends, attribute_ends, bytes_max):
+    for first, end in _cuts(payload_ends, attribute_ends, bytes_max, records_max):
         yield pack(rows[first:end]), end - first
 
 
 def _cuts(
-    payload_ends: Sequence[int], attribute_ends: Sequence[int], bytes_max: int
+    payload_ends: Sequence[int], attribute_ends: Sequence[int], bytes_max: int, records_max: int
 ) -> Iterator[tuple[int, int]]:
     """Yield the first record of each pack and the one after its last.
 
@@ -267,7 +269,7 @@ def _cuts(
         return _OLD_FIXED_BYTES + ends + payload_ends[end] - payload_ends[first] + attributes
 
     while first < total:
-        candidates = range(first + 1, min(total, first + RECORDS_MAX) + 1)
+        candidates = range(first + 1, min(total, first + records_max) + 1)
         end = first + max(1, bisect_right(candidates, bytes_max, key=size))
         yield first, end
         first = end

@@ -40,6 +40,7 @@ class Packer:
         *,
         version: int,
         bytes_max: int,
+        records_max: int = RECORDS_MAX,
         compress: bool = False,
         delay_ms: int = 0,
         lone_is_plain: bool = True,
@@ -51,14 +52,17 @@ class Packer:
             cells: Their `encode_fields`; None if none has any.
             version: The format that the relay offers; 0 for plain messages.
             bytes_max: Of a pack with several records.
+            records_max: Of a pack.
             compress: Whether the topic allows that.
             delay_ms: Of all the records.
             lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
         """
         if version > 1:
-            found = self._new_packs(payloads, cells, bytes_max, compress, delay_ms)
+            found = self._new_packs(
+                payloads, cells, bytes_max, records_max, compress=compress, delay_ms=delay_ms
+            )
         elif version and not delay_ms:
-            found = _old_packs(payloads, cells, bytes_max)
+            found = _old_packs(payloads, cells, bytes_max, records_max)
         else:
             found = repeat((b"", 1), len(payloads))
         # What the caller keeps free of a pack's limit is also needed in the largest blob.
@@ -81,6 +85,8 @@ class Packer:
         payloads: Sequence[bytes],
         cells: Sequence[bytes] | None,
         bytes_max: int,
+        records_max: int,
+        *,
         compress: bool,
         delay_ms: int,
     ) -> Iterator[tuple[bytes, int]]:
@@ -89,11 +95,11 @@ class Packer:
         ends = [0]
         room = bytes_max - FIXED_BYTES
         first = 0
-        count_max = RECORDS_MAX
+        count_max = records_max
         while first < len(payloads):
             tries = compress and not self._untried
             aim = min(EXPANDED_BYTES_MAX, _AIM * self._ratio * room) if tries else 0
-            ends += islice(later_ends, first + RECORDS_MAX + 1 - len(ends))
+            ends += islice(later_ends, first + records_max + 1 - len(ends))
             end = bisect_right(ends, ends[first] + max(room, aim), first) - 1
             end = max(first + 1, min(end, first + count_max))
             columns = payloads[first:end], cells[first:end] if cells else None
@@ -109,11 +115,11 @@ class Packer:
                 continue
             yield blob, end - first
             first = end
-            count_max = RECORDS_MAX
+            count_max = records_max
 
 
 def _old_packs(
-    payloads: Sequence[bytes], cells: Sequence[bytes] | None, bytes_max: int
+    payloads: Sequence[bytes], cells: Sequence[bytes] | None, bytes_max: int, records_max: int
 ) -> Iterator[tuple[bytes, int]]:
     """Yield packs of format 1, and an empty blob for each record that it cannot hold."""
     converted = map(lru_cache(old_cell), cells) if cells else repeat(b"")
@@ -122,16 +128,16 @@ def _old_packs(
         if has_id:
             yield from ((b"", 1) for _ in run)
         else:
-            yield from _cut(cast("Iterator[Row]", run), bytes_max)
+            yield from _cut(cast("Iterator[Row]", run), bytes_max, records_max)
 
 
-def _cut(later: Iterator[Row], bytes_max: int) -> Iterator[tuple[bytes, int]]:
+def _cut(later: Iterator[Row], bytes_max: int, records_max: int) -> Iterator[tuple[bytes, int]]:
     """Yield as `packs` does, but look only at the records of the next few packs."""
     rows: list[Row] = []
     while rows := rows + list(islice(later, 2 * RECORDS_MAX - len(rows))):
         is_last = len(rows) < 2 * RECORDS_MAX
         done = 0
-        for blob, count in packs(rows, bytes_max):
+        for blob, count in packs(rows, bytes_max, records_max):
             yield blob, count
             done += count
             if done >= RECORDS_MAX and not is_last:

@@ -168,10 +168,12 @@ class LaneStatus:
     encryption: str = ""
     """The policy's ``encryptionMode``; empty for plaintext."""
     packs: bool = False
-    """Senders may pack records unasked."""
+    """Senders may pack records unasked, within the bursts of their rates."""
     pack_format: int = 1
     """The newest format of packs that the relay takes, and this release knows."""
     compress: bool = False
+    pack_obstacle: str = ""
+    """Why the relay allows no packs, or only the first format; empty if it does not say."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from luxrelay.base.parsing.text import clean
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head, SeqRange
@@ -17,9 +18,10 @@ from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.core.ports import LaneStatus, Limits, RelayHead, peer_id_of
 from luxrelay.client.wire.fitness import impairments_of
 
-Rules = tuple[bytes, tuple[int, int] | None, str, bool, int, bool]
+Rules = tuple[bytes, tuple[int, int] | None, str, bool, int, bool, str]
 """The fields of a `LaneStatus` that are the topic's, from ``policy_hash`` on."""
 _CURSOR_BYTES_MAX: Final = 256
+_OBSTACLE_CHARS_MAX: Final = 300
 _MODE_CHARS_MAX: Final = 32
 _TIME: Final = re.compile(r"[0-9]{1,15}")
 
@@ -65,7 +67,7 @@ def rules(parent: NamespaceId) -> Call[Rules]:
 
     def read(answer: GatewayResponse) -> Rules:
         if answer.status == 404:  # an open relay takes it all the same; another one will say so
-            return default_policy_hash(parent), None, "", False, 1, False
+            return default_policy_hash(parent), None, "", False, 1, False, ""
         return _rules_of(json.loads(answer.body))
 
     return Call(
@@ -80,9 +82,11 @@ def _rules_of(parsed: Mapping[str, Any]) -> Rules:
     rate = next(((int(r["messagesPerSecond"]), int(r["burstMessages"])) for r in rates), None)
     modes = (str(each["encryptionMode"])[:_MODE_CHARS_MAX] for each in parsed["policies"])
     encryption = next((x for x in modes if x != "plaintext"), "")
-    packs, compress = (parsed.get(name) is True for name in ("packs", "compress"))
+    packs = parsed.get("packs") is True or parsed.get("packsWithinBurst") is True
+    compress = parsed.get("compress") is True
+    obstacle = clean(str(parsed.get("packObstacle", "")), _OBSTACLE_CHARS_MAX)
     pack_format = max(1, min(int(parsed.get("packFormat", 1)), NEWEST_FORMAT))
-    return from_hex(first, HASH_BYTES), rate, encryption, packs, pack_format, compress
+    return from_hex(first, HASH_BYTES), rate, encryption, packs, pack_format, compress, obstacle
 
 
 def status_of(entry: Mapping[str, Any]) -> LaneStatus:

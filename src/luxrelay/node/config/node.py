@@ -113,9 +113,8 @@ class NodeConfig:
     on the open network."""
     packs: bool = setting(False, key="node.packs")
     """Let senders put the records that queue up into one signed message. It does not apply on
-    the open network, with fees or a provider, or to a topic that is thinned, shared with partners,
-    or has a set rate of messages (of its policy, or for senders or namespaces in [limits]): there
-    namespace.packs decides."""
+    the open network, with fees or a provider, or to a thinned topic: there namespace.packs
+    decides. A shared topic needs it at every firm, with node.pack_format = 2."""
     pack_format: int = setting(1, key="node.pack_format", low=1, high=2)
     """The newest format of packs that senders may use. Format 2 is compressed, and also holds ids
     and delays. Set it once every relay and every reader runs 0.9.0 or later; older ones cannot

@@ -1,9 +1,6 @@
 """Builds a relay's parts for erasure."""
 
-from collections.abc import Sequence
-
 from luxrelay.bus import SignatureScheme
-from luxrelay.bus.erasure.orders import Order
 from luxrelay.node.changes.exchange import ChangeExchange
 from luxrelay.node.cluster.erasure.bare_packs import BarePacks
 from luxrelay.node.cluster.erasure.book import OrderAuthority, OrderBook
@@ -12,7 +9,6 @@ from luxrelay.node.cluster.erasure.lookup import OrderLookup
 from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
 from luxrelay.node.cluster.erasure.spare_orders import SpareOrders
 from luxrelay.node.cluster.erasure.streams import ErasureStreams
-from luxrelay.node.cluster.link.partner_links import PartnerLinks
 from luxrelay.node.cluster.refill import StartupRefill
 from luxrelay.node.core.commit.pipeline import Ingest
 from luxrelay.node.core.feed import CommitFeed
@@ -27,7 +23,6 @@ def erasure_of(
     feed: CommitFeed,
     refill: StartupRefill,
     ingest: Ingest,
-    partners: PartnerLinks,
     *,
     changes: ChangeExchange,
 ) -> tuple[Eraser, ErasureStreams]:
@@ -37,15 +32,10 @@ def erasure_of(
     book = OrderBook(file, OrderAuthority.of(config), base.clock.now_ms)
     damaged = damaged_copy((config.data_dir / STORE_FOLDER).resolve())
 
-    def swept(orders: Sequence[Order]) -> None:
-        feed.forget_previews()
-        if any(each.may_name_record for each in orders):
-            partners.records_erased()
-
     peers, spare = listed_peers(config), None
     if base.roster and config.copies_dir and peers <= {base.host.peer_id}:
         spare = SpareOrders(OrderFile(config.copies_dir / ORDERS_FILE), book)
-    eraser = Eraser(base.store, book, damaged, swept, spare)
+    eraser = Eraser(base.store, book, damaged, lambda _: feed.forget_previews(), spare)
     ingest.commits.subscribe(eraser.uncut.committed)
     # The id of a relay ends with its Ed25519 key.
     relays = (*peers, base.host.peer_id)

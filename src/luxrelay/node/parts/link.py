@@ -2,6 +2,7 @@
 
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.answers import DisplacedLoss
@@ -24,6 +25,7 @@ from luxrelay.node.lifecycle.repair import names_peers
 from luxrelay.node.mesh.gossip.envelopes import GossipIngest
 from luxrelay.node.net.driver import GossipDriver
 from luxrelay.node.parts.foundation import BaseParts
+from luxrelay.node.parts.packs import allows_shared_packs
 from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.node.parts.subscription_config import headers_only_of
 from luxrelay.node.store.durability import copies
@@ -132,4 +134,4 @@ def _terms_of(base: BaseParts) -> OwnTerms:
     now = base.topics.config
     names = [x.content_topic for x in now.namespaces]
     names += [f"{each.text}*" for each in now.topic_rules.prefixes]
-    return OwnTerms(settings, of_topic, now.patterns, names)
+    return OwnTerms(settings, of_topic, now.patterns, names, partial(allows_shared_packs, base))

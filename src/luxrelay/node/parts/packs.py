@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
-from luxrelay.bus import NamespaceId
+from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.constants import MAX_U32
 from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.records.pack import NEWEST_FORMAT
@@ -19,39 +20,100 @@ from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.peering import takes_new_packs
 from luxrelay.node.store.topic_rules import TopicRule
 
+_OLD_FORMAT: Final = f"node.pack_format is not {NEWEST_FORMAT} at the relay"
+_PEER_FORMAT: Final = f"a peer of the relay is away, or its node.pack_format is not {NEWEST_FORMAT}"
+_PARTNER_FORMAT: Final = f"a partner is away, or its node.pack_format is not {NEWEST_FORMAT}"
+
 
 def pack_offer_of(
     base: BaseParts, ingest: Ingest, rates: NodeRates
 ) -> Callable[[NamespaceId], PackOffer]:
     """Return what the relay offers the senders of a topic; any thread may ask."""
-    config = base.config
     is_taken_by_peers = _peers_take_new_packs(base)
-    # A fee for each message would cover hundreds of records.
-    charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
-    by_default = config.packs and not (config.peering.on_open_network or charges)
-
-    def packs_by_default(topic: NamespaceId) -> bool:
-        policy = next(iter(ingest.validator.policies(topic).values()), None)
-        if _limits_messages(rates.config, policy):
-            return False
-        # Thinning would keep every Nth pack.
-        return by_default and topic not in base.store.config.thin_ratios
 
     def offer(topic: NamespaceId) -> PackOffer:
         name = base.names.get(topic)
-        entry = base.topics.entries.get(topic)
-        rules: list[NamespaceEntry | TopicRule] = [entry] if entry else []
-        rules += base.topics.config.topic_rules.matches(name) if name else []
-        chosen = _first(each.packs for each in rules)
-        # The readers of a partner may know no records, unless the operator says so.
-        is_shared = _may_be_shared(base, name)
-        unasked = not is_shared and packs_by_default(topic) if chosen is None else chosen
-        is_taken = takes_new_packs(config) and is_taken_by_peers()
-        if not is_taken or (is_shared and not _partners_take_new_packs(base)):
-            return PackOffer(unasked)
-        return PackOffer(unasked, NEWEST_FORMAT, _first(x.compress for x in rules) is not False)
+        rules = _rules_of(base, topic, name)
+        is_chosen = _first(each.packs for each in rules) is True
+        obstacle = _own_obstacle(base, topic, name)
+        sharing = _sharing_obstacle(base, name) if _may_be_shared(base, name) else ""
+        if not is_chosen:
+            obstacle = obstacle or sharing
+        old_format = ""
+        if not takes_new_packs(base.config):
+            old_format = _OLD_FORMAT
+        elif not is_taken_by_peers():
+            old_format = _PEER_FORMAT
+        elif sharing and not _partners_take_new_packs(base):
+            old_format = _PARTNER_FORMAT
+        policy = next(iter(ingest.validator.policies(topic).values()), None)
+        return PackOffer(
+            unasked=not obstacle and (is_chosen or not _limits_messages(rates.config, policy)),
+            within_burst=not obstacle,
+            format=1 if old_format else NEWEST_FORMAT,
+            compress=not old_format and _first(x.compress for x in rules) is not False,
+            obstacle=obstacle or old_format,
+        )
 
     return offer
+
+
+def allows_shared_packs(base: BaseParts, name: str) -> bool:
+    """Return whether this relay's files let the senders of every firm pack in a topic."""
+    return takes_new_packs(base.config) and not _own_obstacle(base, topic_namespace(name), name)
+
+
+def _rules_of(base: BaseParts, topic: NamespaceId, name: str) -> list[NamespaceEntry | TopicRule]:
+    """Return the tables that apply to a topic, the one that counts first."""
+    entry = base.topics.entries.get(topic)
+    patterns = base.topics.config.topic_rules.matches(name) if name else []
+    return [entry, *patterns] if entry else [*patterns]
+
+
+def _own_obstacle(base: BaseParts, topic: NamespaceId, name: str) -> str:
+    """Return why this relay's settings allow no packs in a topic; empty if they do."""
+    config = base.config
+    if (chosen := _first(each.packs for each in _rules_of(base, topic, name))) is not None:
+        return "" if chosen else "the topic has packs = false"
+    # A fee for each message would cover hundreds of records; thinning would keep every Nth pack.
+    charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
+    obstacles = {
+        "node.packs is not set at the relay": not config.packs,
+        "the relay is on the open network": config.peering.on_open_network,
+        "the relay charges a fee for each message": charges,
+        "the topic is thinned": topic in base.store.config.thin_ratios,
+    }
+    return next((text for text, applies in obstacles.items() if applies), "")
+
+
+def _sharing_obstacle(base: BaseParts, name: str) -> str:
+    """Return why the firms that may get a topic do not all allow packs; empty if they do.
+
+    It names no member, because end users get the text too.
+    """
+    membership, links = base.membership, base.links
+    if not name:
+        return "the topic may be shared, and the relay does not know its name"
+    if not takes_new_packs(base.config):
+        return f"the topic is shared, and {_OLD_FORMAT}"
+    for firm in membership.members:
+        if firm.name == membership.own_firm or not membership.shares_with(firm.name, name):
+            continue
+        if not membership.partners:
+            return "the topic is shared, and the roster does not list this relay"
+        peers = list(map(PeerId, firm.peers))
+        selections = [x.selection for x in map(links.backlogs.get, peers) if x is not None]
+        if selections and not any(each.matches(name) for each in selections):
+            continue  # its operator does not share the topic
+        # A relay that is away or spare must not slow all firms, so those that were heard decide.
+        if not (consents := [x for x in map(links.consents.get, peers) if x is not None]):
+            return "the topic is shared with a firm that the relay has not heard since its start"
+        if not all(each.allows(name) for each in consents):
+            return (
+                "the topic is shared with a firm that has not allowed packs: each relay needs "
+                f"0.10.0 or later, node.packs = true and node.pack_format = {NEWEST_FORMAT}"
+            )
+    return ""
 
 
 def _peers_take_new_packs(base: BaseParts) -> Callable[[], bool]:
@@ -85,7 +147,7 @@ def _first(choices: Iterable[bool | None]) -> bool | None:
 
 
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:
-    """Return whether the operator or the owner has set a rate; a pack could exceed it for long."""
+    """Return whether the operator or the owner has set a rate, which a large pack exceeds."""
     layers = {Layer.SENDER: limits.sender, Layer.NAMESPACE: limits.namespace}
     # Trusted sources skip a rate that is not set, which only limits untrusted senders.
     chosen = (rate for layer, rate in layers.items() if layer not in limits.trusted_skip)

@@ -124,13 +124,16 @@ class Courier:
             key_is_new=sender.key_is_new,
             rng=core.runtime.rng,
         )
-        if sender.packs_unasked:
-            self.backlog.packing = Packing(sender.is_busy)
+        self.backlog.packing = Packing(
+            sender.is_busy if sender.packs_unasked else None,
+            partial(sender.report_obstacle, topic or parent.hex()),
+        )
         self.recorder = sender.recorder(self.backlog)
         self.end = LaneEnd(core, sender, self.relays, self.backlog, self.recorder)
         self.timestamps = Timestamps(core, sender.config.clock_ms, self.backlog)
         self.submitter = Submitter(core, sender, self.relays, self.backlog, departing)
         self._pace = LanePace()
+        self._limits = Limits()
         self._topic = topic
         self._encryption = ""
         """The mode of the topic's policy, once a relay has named one."""
@@ -372,7 +375,8 @@ class Courier:
         wanted = self.submitter.window
         if self.backlog.signed:
             wanted = max(wanted, min(len(self.backlog.disputed()), self.submitter.window_max))
-        while not (allowed := self._pace.allowed(wanted, runtime.now()))[0]:
+        pace, backlog = self._pace, self.backlog
+        while not (allowed := pace.allowed(wanted, runtime.now(), backlog.next_records))[0]:
             await runtime.sleep(allowed[1])
         congestion, uplink, count = self._core.congestion, self.uplink, allowed[0]
         if congestion.window < math.inf:
@@ -557,13 +561,19 @@ class Courier:
         ask = partial(self._relay.lane_status, self.backlog.signer.parent, self._lane)
         status = await patiently(self._runtime, ask)
         self.backlog.packing.note_answer(self._runtime.now(), status)
+        self._follow_rates(status.rate)
         return status
+
+    def _follow_rates(self, policy_rate: tuple[int, int] | None) -> None:
+        self._pace.follow(self._limits, policy_rate)
+        self.backlog.packing.records_max = self._pace.pack_records_max
 
     def _follow_limits(self, limits: Limits, policy_rate: tuple[int, int] | None) -> None:
         self.timestamps.adopt(self._index, moved=not self.state.holds_at(self._relay))
         if not self._sender.key_is_new:
             self.timestamps.sign_for(limits)
-        self._pace.follow(limits, policy_rate)
+        self._limits = limits
+        self._follow_rates(policy_rate)
         announced = self._core.announced_replicas(self._index)
         self.submitter.follow(limits, announced)
         self.backlog.require_signers(self._sender.signers_where(announced))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from luxrelay.bus import FeePayer, MsgHeader, SigningKey
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client.config import PublisherConfig
+from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.lanes.backlog import PublishBacklog
 from luxrelay.client.core.lanes.encryption import EncryptedTopics
 from luxrelay.client.core.lanes.packing import BUSY_FROM, PAUSE_S
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 REPLICAS_WAIT_S: Final = 2.0
 """How long a relay first waits for replicas before it answers; it doubles with each shortfall."""
+_OBSTACLES_MAX: Final = 16
 _SIGNED_MAX: Final = 8192
 _signed: Final[OrderedDict[bytes, object]] = OrderedDict()
 """The newest messages that lanes of this process have signed."""
@@ -80,6 +82,15 @@ class SenderContext:
     """A lane has begun without enough heads; with many topics, one warning speaks for all."""
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
+    pack_obstacles: set[str] = field(default_factory=set)
+    """Those that were logged; with many topics, one warning speaks for all."""
+
+    def report_obstacle(self, topic: str, obstacle: str) -> None:
+        """Log, once, why a lane cannot pack its records."""
+        if obstacle not in self.pack_obstacles and len(self.pack_obstacles) < _OBSTACLES_MAX:
+            self.pack_obstacles.add(obstacle)
+            words = "records of %s are not packed, so sending is many times slower: %s"
+            LOG.warning(words, topic, obstacle)
 
     def note_sent(self, records: int, now: float) -> None:
         """Count records that are about to be queued."""

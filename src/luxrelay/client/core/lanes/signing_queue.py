@@ -129,6 +129,14 @@ class SigningQueue:
             return False
         return self.records - sum(each.count for each in self.signed) > 1
 
+    @property
+    def next_records(self) -> int:
+        """How many records its next message has at most."""
+        if not self._has_records or not len(self):
+            return 1
+        first = self.signed[0] if self.signed else self._unsigned[0]
+        return first.count if first.run is None or self.packing.is_on else 1
+
     def _enter(self, message: QueuedMessage) -> None:
         self.records += message.count
         self.size_bytes += message.size_bytes
@@ -172,6 +180,7 @@ class SigningQueue:
 
     def _to_cut_again(self, message: QueuedMessage) -> Run | None:
         is_large = message.count > 1 and message.size_bytes > self.packing.bytes_max
+        is_large |= message.count > self.packing.records_max
         return Run.of_pack(message.payload) if is_large or self._is_unoffered(message) else None
 
     def _is_unoffered(self, message: QueuedMessage) -> bool:

@@ -366,6 +366,8 @@ def policies_json(found: Policies) -> dict[str, Any]:
             for each in found.closures
         ],
         "packs": found.packs.unasked,
+        "packsWithinBurst": found.packs.within_burst,
+        "packObstacle": found.packs.obstacle,
         "packFormat": found.packs.format,
         "compress": found.packs.compress,
         "retirements": [

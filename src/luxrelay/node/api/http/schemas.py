@@ -481,6 +481,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             ),
             "closures": list_of(_object({"policyHash": bytes_in_hex(32), "messages": _COUNT})),
             "packs": {"type": "boolean"},
+            "packsWithinBurst": {"type": "boolean"},
+            "packObstacle": _TEXT,
             "packFormat": {"type": "integer"},
             "compress": {"type": "boolean"},
             "retirements": list_of(_object({"address": bytes_in_hex(20), "messages": _COUNT})),

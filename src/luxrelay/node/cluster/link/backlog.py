@@ -252,6 +252,13 @@ class PeerBacklog:
             for entry in _entries(batch, rows):
                 self.offer_whole(entry, accepted_by(entry.lane))
 
+    def offer_packs(self, batch: Batch, now: float) -> None:
+        """Offer a peer of the cluster the completed packs, of which it may have only a part."""
+        rows = [row for row in range(len(batch)) if batch.excerpt(row) or batch.records([row]) > 1]
+        terms = self.terms({batch.parents[row] for row in rows}, now)
+        if entries := [each for each in _entries(batch, rows) if each.parent in terms]:
+            self.offer_again(entries)
+
     def offer_whole(self, entry: Entry, by: AcceptedBy) -> None:
         """Offer a partner one such message."""
         self.owed.owe_again([entry], by)

@@ -1,4 +1,4 @@
-"""`Declined`: what partners have sent that this relay does not take, and why.
+"""`Declined`: what partners have sent that this relay does not take, and what they left out.
 
 The firms then differ in a shared topic, so both operators must know. These are warnings only,
 because a partner must not be able to make a relay unhealthy.
@@ -6,16 +6,18 @@ because a partner must not be able to make a relay unhealthy.
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
 from luxrelay.base.parsing.text import clean
-from luxrelay.bus import Code, NamespaceId, topic_namespace
+from luxrelay.bus import Code, ContentId, NamespaceId, topic_namespace
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.core.topics.policy_store import PolicyStore
 
 MEMBER_TOPICS_MAX: Final = 16
+MEMBER_PACKS_MAX: Final = 64
+"""The newest packs of a member whose omitted records are reported."""
 REPORTED_S: Final = 30.0
 """How long a refusal is reported if the partner sends the message again every few seconds."""
 FINAL_REPORTED_S: Final = 3600.0
@@ -33,6 +35,7 @@ class RefusalCause(StrEnum):
     CLOCK = "clock"
     PAYLOAD = "payload"
     ERASED = "erased"
+    """Only relays of 0.9.0 give it."""
     FULL = "full"
     DISK = "disk"
     OTHER = "other"
@@ -85,10 +88,7 @@ ADVICE: Final = {
     ),
     RefusalCause.ERASED: (
         "they are the rest of a pack, in which only the sending firm has erased records",
-        (
-            "agree on the erasure; the rest comes once the receiver has erased the same records, "
-            "with `luxrelay node erase --allow-unmatched --message ID`"
-        ),
+        "upgrade the receiver; the rest comes then",
     ),
     RefusalCause.FULL: (
         "the receiver has no room for them in its quota or store",
@@ -106,6 +106,22 @@ _GIVE_POLICY: Final = (
     "if you trust its owner, get the file from that member and give it to this relay: as the "
     "policy_file of a [[namespace]], or with `luxrelay namespace follow --policy-file`"
 )
+
+_AGREE_ON_ERASURE: Final = (
+    "ask that member whether it has erased them, and if so erase them here too, with `luxrelay "
+    "node erase --allow-unmatched --message ID`; until then they come from any peer that has them"
+)
+
+
+class OmittedRecords(NamedTuple):
+    """The records that a member has left out of a pack, and that no order here names."""
+
+    topic: str
+    records: int
+    ids: Sequence[str]
+    """The first of them."""
+    is_open: Callable[[], bool]
+    """Returns False once they have come, or are erased here too."""
 
 
 class LinkRefusal(NamedTuple):
@@ -129,6 +145,7 @@ class Declined:
         self._topics: dict[str, list[str]] = {}
         self._refusals: dict[tuple[str, RefusalCause, bool], tuple[str, str, float]] = {}
         """The last topic and detail, and until when they are reported."""
+        self._omitted: dict[str, dict[ContentId, tuple[OmittedRecords, float]]] = {}
         self._lock = threading.Lock()
 
     def policy(self, member: str, name: str) -> None:
@@ -147,12 +164,15 @@ class Declined:
         """Drop what a member has sent; it does so again on its next stream."""
         with self._lock:
             self._topics.pop(member, None)
+            self._omitted.pop(member, None)
             self._refusals = {k: v for k, v in self._refusals.items() if k[0] != member}
 
-    def forget_cause(self, cause: RefusalCause) -> None:
-        """Drop the refusals of one cause, before all members send those messages again."""
+    def omitted(self, member: str, pack_id: ContentId, records: OmittedRecords) -> None:
+        """Note a pack of which a member has sent only a part."""
+        until = self._clock() + FINAL_REPORTED_S
         with self._lock:
-            self._refusals = {k: v for k, v in self._refusals.items() if k[1] is not cause}
+            packs = self._omitted.get(member, {}) | {pack_id: (records, until)}
+            self._omitted[member] = dict(list(packs.items())[-MEMBER_PACKS_MAX:])
 
     def causes(self, member: str) -> dict[RefusalCause, str]:
         """Return why a member's messages are refused, each cause with the last topic."""
@@ -166,6 +186,17 @@ class Declined:
         chains = self._policies.chains
         return [x for x in self._topics.get(member, ()) if topic_namespace(x) not in chains]
 
+    def _omissions(self) -> Iterator[Problem]:
+        now = self._clock()
+        for member, packs in self._omitted.copy().items():
+            if found := [each for each, until in packs.values() if now < until and each.is_open()]:
+                text = (
+                    f"the member {member} has sent packs without {sum(x.records for x in found):,} "
+                    f"of their records, such as {', '.join(found[0].ids)} in "
+                    f"{clean(found[0].topic, 200)}"
+                )
+                yield Problem("member-erased", text, _AGREE_ON_ERASURE, failing=False)
+
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each member and cause."""
         for member in self._topics.copy():
@@ -176,6 +207,7 @@ class Declined:
                     "which this relay lacks, so it refuses the messages under that policy"
                 )
                 yield Problem("policy", text, _GIVE_POLICY, failing=False)
+        yield from self._omissions()
         for (member, cause), (name, detail) in self._current().items():
             if not (cause is RefusalCause.POLICY and name in self._lacking(member)):
                 words, remedy = ADVICE[cause]

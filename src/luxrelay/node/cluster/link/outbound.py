@@ -74,6 +74,8 @@ class LinkServer:
             if commit.completed:
                 accepted_by = self._parts.store._deliveries.accepted_by  # noqa: SLF001
                 backlog.completed(commit.completed, now, accepted_by)
+                if self._parts.membership.closed and not backlog.is_partner:
+                    backlog.offer_packs(commit.completed, now)
             if backlog.displaced_revision != revision:
                 backlog.wake(WorkKind.COMPARE)
 

@@ -14,7 +14,6 @@ import trio
 from luxrelay.base.observers import Observers
 from luxrelay.gossip import PeerId
 from luxrelay.node.cluster.link import wire
-from luxrelay.node.cluster.link.declined import RefusalCause
 from luxrelay.node.cluster.link.inbound import LinkReader, SharedWork
 from luxrelay.node.cluster.link.outbound import LinkServer
 from luxrelay.node.cluster.link.parts import StreamParts
@@ -130,11 +129,6 @@ class PartnerLinks:
         """Have each partner compare all its messages with this relay's."""
         for reader in self.readers.values():
             reader.store_reopened()
-
-    def records_erased(self) -> None:
-        """Have the declined rests of packs sent again, for new orders may justify them."""
-        self._parts.declined.forget_cause(RefusalCause.ERASED)
-        self.compare_again()
 
     def _enter(self, link: InboundLink, state: State) -> None:
         link.state = state

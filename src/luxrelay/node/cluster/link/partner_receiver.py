@@ -1,8 +1,8 @@
 """`PartnerReceiver`: answers the frames of another firm's relay, which may lie.
 
 It takes whole messages of the shared topics, if today's policies and fees admit them, and the rest
-of a pack if its own erasure orders name the other records. No answer depends on what the relay has
-of any other topic, so a partner cannot probe for one.
+of a pack, which the whole pack replaces if any peer has that. No answer depends on what the relay
+has of any other topic, so a partner cannot probe for one.
 
 Source: docs/development/link.md.
 """
@@ -15,10 +15,12 @@ from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.policies.signed_policy import SignedPolicy, check_first
+from luxrelay.bus.records.excerpt import is_rest_of_pack
 from luxrelay.bus.records.pack import record_id
-from luxrelay.errors import PolicyError, ProofError
+from luxrelay.bus.seq_ranges import inside
+from luxrelay.errors import PolicyError
 from luxrelay.node.cluster.link import wire
-from luxrelay.node.cluster.link.declined import LinkRefusal, RefusalCause
+from luxrelay.node.cluster.link.declined import LinkRefusal, OmittedRecords, RefusalCause
 from luxrelay.node.cluster.link.parts import StreamParts
 from luxrelay.node.cluster.link.peer import LinkPeer
 from luxrelay.node.cluster.link.pushes import is_whole
@@ -69,7 +71,7 @@ class PartnerReceiver(Receiver):
     def _left_out(self, batch: Batch) -> dict[int, LinkRefusal]:
         beyond_share = self._parts.store._lanes_beyond_share  # noqa: SLF001  no user needs it
         refused = beyond_share(*batch.provenance) if batch.provenance else set()
-        left_out, erasures = dict[int, LinkRefusal](), self._parts.store.erasures
+        left_out: dict[int, LinkRefusal] = {}
         for row, (header, topic) in enumerate(zip(batch.headers, batch.parents, strict=True)):
             # A header alone could withhold its payload for good, or name a private message's.
             if not is_whole(batch, row):
@@ -77,10 +79,10 @@ class PartnerReceiver(Receiver):
                 left_out[row] = LinkRefusal(
                     topic, header.timestamp, RefusalCause.OTHER, detail=detail
                 )
-            elif (excerpt := batch.excerpt(row)) and not erasures.justifies(header, excerpt):
-                detail = self._erased_there(header, excerpt)
+            elif (excerpt := batch.excerpt(row)) and not self._is_genuine(header, excerpt):
+                detail = "they came with a forged excerpt"
                 left_out[row] = LinkRefusal(
-                    topic, header.timestamp, RefusalCause.ERASED, detail=detail
+                    topic, header.timestamp, RefusalCause.OTHER, detail=detail
                 )
             elif header.namespace_id in refused:
                 detail = "that member has used up its part of store.lanes_max"
@@ -89,22 +91,35 @@ class PartnerReceiver(Receiver):
                 )
         return left_out
 
-    def _erased_there(self, header: MsgHeader, excerpt: bytes) -> str:
-        """Return which records the partner has left out of a pack, and no order here names."""
+    def _is_genuine(self, header: MsgHeader, excerpt: bytes) -> bool:
         self._peer.charge(Price.SIGNATURE + price_of_bytes(len(excerpt)))
-        try:
-            others = self._parts.store.erasures.unordered(header, excerpt)
-        except ProofError:
-            return "they came with a forged excerpt"
-        ids = ", ".join(record_id(header.content_id, x).hex() for x in others[:_NAMED_MAX])
-        return ids and f"they are the rest of a pack, in which it has erased {ids}"
+        return is_rest_of_pack(header, excerpt)
 
     def _commit(self, batch: Batch) -> Commit:
         commit = super()._commit(batch)
         # Other threads verify the signatures of a large batch, so their time is not measured.
         failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
         self._peer.charge(failed * Price.SIGNATURE)
+        for row, header in enumerate(batch.headers if batch.excerpts else ()):
+            if batch.excerpt(row):
+                self._report_omitted(Entry.of(batch.parents[row], header))
         return commit
+
+    def _report_omitted(self, entry: Entry) -> None:
+        """Warn the operator for as long as the relay lacks records that a partner has left out."""
+        lacking = self._partial_packs.lacking(entry.lane, entry.seq, entry.content_id)
+        if not lacking:
+            return
+        store = self._parts.store
+
+        def is_open() -> bool:  # a health check reads no row
+            is_partial = inside(store.head(entry.lane).partly_erased, entry.seq)
+            return is_partial and not lacking <= store.erasures.records_of(entry.content_id)
+
+        ids = [record_id(entry.content_id, x).hex() for x in sorted(lacking)[:_NAMED_MAX]]
+        name = self._parts.names.name_of(entry.parent)
+        omitted = OmittedRecords(name, len(lacking), ids, is_open)
+        self._parts.declined.omitted(self._peer.member, entry.content_id, omitted)
 
     def _refused(self, refusals: Sequence[LinkRefusal], names: Mapping[NamespaceId, str]) -> None:
         super()._refused(refusals, names)
@@ -147,7 +162,7 @@ class PartnerReceiver(Receiver):
         if (topic := store._topic_of(entry.content_id)) is not None:  # noqa: SLF001
             wanted, content_id = parts.ingest.wanted, entry.content_id
             lacks_payload = content_id in wanted.unfetched or wanted.lists((content_id, False))
-            if topic != entry.parent or lacks_payload:
+            if topic != entry.parent or lacks_payload or self._lacks_records(entry):
                 return True
             refusal = LinkRefusal(topic, entry.timestamp, RefusalCause.PAYLOAD, certain=False)
             return self._is_bare(entry.timestamp, content_id) and refusal

@@ -35,6 +35,7 @@ from luxrelay.node.core.commit.batch import Batch, Commit
 from luxrelay.node.core.commit.receipt_requests import ReceiptDigests, Signed
 from luxrelay.node.core.log import field_log
 from luxrelay.node.net.addresses import peer_text
+from luxrelay.node.store.partial_packs import PartialPacks
 from luxrelay.sync.messages import WireMessage
 
 log = field_log(logging.getLogger("luxrelay.node._topic_stream"))
@@ -78,6 +79,7 @@ class Receiver:
         self._parts = parts
         self._peer = peer
         self._routes = StatedRoutes(parts, peer)
+        self._partial_packs = PartialPacks(parts.store)
         self._declined = 0
         self.lacking = 0
         """Messages of patterns that the last comparison found, and that could not be stored yet."""
@@ -293,6 +295,10 @@ class Receiver:
     def _fate(self, commit: Commit, row: int, *, crowded: bool) -> Disposition:
         batch, verdict = commit.batch, commit.verdicts[row]
         header, parent = batch.headers[row], batch.parents[row]
+        if verdict.code is Code.DUPLICATE and not is_whole(batch, row):
+            # The fetcher asks for no pack that is stored in part.
+            lacks = self._lacks_records(Entry.of(parent, header))
+            return Disposition.WHOLE if lacks else Disposition.SETTLED
         if not verdict.accepted:
             return (
                 Disposition.AGAIN
@@ -322,7 +328,10 @@ class Receiver:
         rows, reached = parts.store.timeline(after, last, _ROWS_MAX, parts.clock_ms())
         topics = {parent for parent, _ in rows}
         ours = {each for each in topics if selection.share(each, parts.names.name_of(each))}
-        keys = self._held([key for parent, key in rows if parent in ours])
+        rows = [(parent, key) for parent, key in rows if parent in ours]
+        if parts.membership.closed:
+            rows = [(x, key) for x, key in rows if not self._lacks_records(Entry.decode(x + key))]
+        keys = self._held([key for _, key in rows])
         equal = bytes([reached == last and wire.digest(keys) == digest])
         return equal + len(keys).to_bytes(4)
 
@@ -331,7 +340,16 @@ class Receiver:
         return keys
 
     def _wants(self, entry: Entry, now_ms: int) -> bool | LinkRefusal:
-        return not self._parts.store.has(entry.content_id) and self._lacks(entry, now_ms)
+        if self._parts.store.has(entry.content_id):
+            return self._lacks_records(entry)
+        return self._lacks(entry, now_ms)
+
+    def _lacks_records(self, entry: Entry) -> bool:
+        """Return whether a stored pack is only the rest that some partner has sent."""
+        lacking = self._partial_packs.lacking
+        return self._parts.membership.closed and bool(
+            lacking(entry.lane, entry.seq, entry.content_id)
+        )
 
     def _lacks(self, entry: Entry, now_ms: int) -> bool | LinkRefusal:
         """Return whether a message that is not stored is needed, or why it would be refused."""

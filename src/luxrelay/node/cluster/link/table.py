@@ -13,6 +13,7 @@ from typing import Final
 from luxrelay.bus import NamespaceId
 from luxrelay.gossip import PeerId
 from luxrelay.node.cluster.link.backlog import PeerBacklog
+from luxrelay.node.cluster.link.pack_consent import PackConsent
 from luxrelay.node.cluster.link.selection import Share
 from luxrelay.node.core.commit.batch import Commit, Origin
 from luxrelay.node.core.feed import AwaitedPeers
@@ -104,6 +105,13 @@ class LinkTable:
         """Apart, because no part may wait for a partner or rely on one; replaced whole."""
         self.backlogs: dict[PeerId, PeerBacklog] = {}
         """Of the peers that have subscribed; replaced whole, so that readers need no lock."""
+        self.consents: dict[PeerId, PackConsent] = {}
+        """What each partner has last said of packs, also while it is away; replaced whole."""
+
+    def note_consent(self, peer: PeerId, consent: PackConsent) -> None:
+        """Record a partner's consent, and forget that of relays which have left the roster."""
+        kept = {k: v for k, v in self.consents.items() if k in self.partners}
+        self.consents = kept | {peer: consent}
 
     def link(self, peer: bytes) -> InboundLink:
         """Return the subscription at any peer."""

@@ -38,6 +38,8 @@ class StatedTerms:
     """By sample."""
     refused: Mapping[RefusalCause, str] = field(default_factory=dict)
     """Why it does not take messages of the partner's firm, each cause with a topic."""
+    packs: Mapping[str, bool] = field(default_factory=dict)
+    """By sample, whether it allows other firms to pack unasked. A relay of 0.9.0 gives none."""
 
     def encode(self) -> bytes:
         """Return the frame."""
@@ -48,7 +50,13 @@ class StatedTerms:
         """Parse a frame; raises only `FrameError`."""
         with suppress(ValueError):
             match parse_json(frame):
-                case {"settings": dict(settings), "topics": dict(topics), "refused": dict(refused)}:
+                case {
+                    "settings": dict(settings),
+                    "topics": dict(topics),
+                    "refused": dict(refused),
+                    **rest,
+                }:
+                    packs = given if isinstance(given := rest.get("packs"), dict) else {}
                     samples = islice(topics.items(), 2 * SAMPLES_MAX)
                     known = {each.value: each for each in RefusalCause}
                     return cls(
@@ -59,6 +67,7 @@ class StatedTerms:
                             for k, v in refused.items()
                             if is_name(v)
                         },
+                        {k: v is True for k, v in islice(packs.items(), 2 * SAMPLES_MAX)},
                     )
         raise FrameError("the frame is malformed", where="terms of a partner")
 
@@ -101,6 +110,7 @@ class OwnTerms:
     """Those that have values of their own."""
     names: Sequence[str]
     """The topics that do, and a name for each such prefix."""
+    allows_packs: Callable[[str], bool]
 
     def told(
         self,
@@ -113,11 +123,13 @@ class OwnTerms:
         common = _common(crossing, selection.patterns)
         candidates = [*common, *_common(common, self.patterns), *self.names]
         own = islice(filter(selection.matches, dict.fromkeys(candidates)), SAMPLES_MAX)
-        samples = dict.fromkeys([*own, *filter(selection.matches, theirs.topics)])
+        both = dict.fromkeys([*own, *filter(selection.matches, theirs.topics)])
+        samples = list(both)[: 2 * SAMPLES_MAX]
         return StatedTerms(
             self.settings if samples else {},
-            {each: self.of_topic(each) for each in islice(samples, 2 * SAMPLES_MAX)},
+            {each: self.of_topic(each) for each in samples},
             {cause: name for cause, name in refused.items() if selection.matches(name)},
+            {each: self.allows_packs(each) for each in samples},
         )
 
 

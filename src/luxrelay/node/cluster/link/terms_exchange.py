@@ -1,6 +1,6 @@
 """`TermsExchange`: sends each partner this relay's terms when they change, and reports theirs.
 
-What a partner says only causes warnings.
+What a partner says causes warnings, and decides whether senders pack in the topics that it gets.
 """
 
 from collections.abc import Iterator
@@ -13,6 +13,7 @@ from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.base.parsing.text import clean
 from luxrelay.gossip import PeerId
 from luxrelay.node.cluster.link.declined import ADVICE
+from luxrelay.node.cluster.link.pack_consent import PackConsent
 from luxrelay.node.cluster.link.parts import StreamParts
 from luxrelay.node.cluster.link.peer import LinkPeer
 from luxrelay.node.cluster.link.selection import Selection
@@ -86,7 +87,8 @@ class TermsExchange:
                 if ours != sent:
                     with trio.fail_after(_SEND_S):
                         await stream.send_all(encode_frame((sent := ours).encode()))
-            await trio.sleep(_LOOK_S)
+            # Senders do not pack until the terms have crossed, which need the subscription.
+            await trio.sleep(_LOOK_S if backlog is not None else _LOOK_S / 10)
 
     async def _hear(self, stream: RelayStream) -> None:
         if (partner := self._parts.peer(stream.peer)) is None or not partner.member:
@@ -99,6 +101,8 @@ class TermsExchange:
                 while frames := decoder.take(1):
                     terms = partner.measured(partial(StatedTerms.decode, frames[0]))
                     self._heard[partner.id] = terms
+                    consent = partner.measured(partial(PackConsent, terms.packs))
+                    self._table.note_consent(partner.id, consent)
                     await trio.sleep(_LOOK_S / 2)
         if self._heard.get(partner.id) is terms:  # or its next stream has replaced them
             del self._heard[partner.id]

@@ -96,7 +96,7 @@ class Batch:
     """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
     excerpts: dict[ContentId, bytes] = field(default_factory=dict)
     """What partly erased packs have in place of their blobs. A peer's are unverified until the
-    commit, which leaves only those that the relay's erasure orders justify."""
+    commit, which leaves only those that the relay may store."""
 
     def __len__(self) -> int:
         return len(self.headers)

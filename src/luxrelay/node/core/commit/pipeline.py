@@ -17,6 +17,7 @@ from luxrelay.base.observers import Observers
 from luxrelay.bus import Code, ContentId, MsgHeader, NamespaceId, Verdict
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.model.publishing import QuotaUse
+from luxrelay.bus.records.excerpt import is_rest_of_pack
 from luxrelay.bus.verdict import ACCEPTED, ignore
 from luxrelay.errors import StoreError
 from luxrelay.node.core.blobs.arrivals import BlobArrivals
@@ -105,17 +106,25 @@ def _provenance(batch: Batch, is_shared: Callable[[NamespaceId], bool]) -> Prove
     return Provenance({**unknown, **stated}, firms)
 
 
-def _leave_out_erased(batch: Batch, verdicts: Sequence[Verdict], erasures: Erasures) -> None:
+def _leave_out_erased(
+    batch: Batch,
+    verdicts: Sequence[Verdict],
+    erasures: Erasures,
+    is_shared: Callable[[NamespaceId], bool] | None,
+) -> None:
     """Put excerpts in place of partly erased packs, before peers and readers see the batch.
 
-    A peer's excerpt that the orders do not justify is dropped, so the blob is still wanted.
+    A peer's excerpt that the orders do not justify is dropped, so the blob is still wanted. In a
+    shared topic it is kept: another firm may have erased the records, and its orders do not cross.
     """
     offered, batch.excerpts = batch.excerpts, {}
-    for row, header in enumerate(batch.headers if erasures.count else ()):
+    for row, header in enumerate(batch.headers):
         if not verdicts[row].accepted:
             continue
-        excerpt = offered.get(header.content_id, b"")
-        if batch.blobs[row] or not (excerpt and erasures.justifies(header, excerpt)):
+        excerpt = b"" if batch.blobs[row] else offered.get(header.content_id, b"")
+        if excerpt and is_shared is not None and is_shared(batch.parents[row]):
+            excerpt = excerpt if is_rest_of_pack(header, excerpt) else b""
+        elif excerpt and not erasures.justifies(header, excerpt):
             excerpt = b""
         if rest := erasures.rest_of(header, batch.blobs[row], excerpt) or excerpt:
             batch.blobs[row], batch.excerpts[header.content_id] = None, rest
@@ -249,7 +258,7 @@ class Ingest:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
         if (erasures := self._store.erasures).count or batch.excerpts:
-            _leave_out_erased(batch, verdicts, erasures)
+            _leave_out_erased(batch, verdicts, erasures, self._is_shared)
         if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
             displaced = self._put(checked, verdicts, now_ms)
         else:

@@ -39,6 +39,7 @@ from luxrelay.bus.crypto import ed25519
 from luxrelay.bus.crypto.kzg_blob import has_proofs
 from luxrelay.bus.fees.fee import FeeKind
 from luxrelay.bus.finality import FinalityOracle
+from luxrelay.bus.records.pack import format_of
 from luxrelay.bus.rules.limits import _LaneBuckets
 from luxrelay.bus.rules.semantics import (
     ADMISSION_RULES,
@@ -69,6 +70,7 @@ from luxrelay.node.core.commit.lanes import (
 from luxrelay.node.core.commit.rates import NodeRates, size_of
 from luxrelay.node.core.provider.checks import Confirm, ProviderChecks
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.partial_packs import PartialPacks
 
 DUPLICATE: Final = ignore(Code.DUPLICATE, "the message is stored already (LP-6421 §3.2)")
 ERASED: Final = ignore(
@@ -121,6 +123,9 @@ class KnownMessages(Protocol):
     def has_payload(self, content_id: ContentId, *, sidecar: bool = False) -> bool:
         """Return True when the message is stored with its blob, or with its sidecar."""
 
+    def is_extended_by(self, header: MsgHeader, blob: bytes | None, excerpt: bytes) -> bool:
+        """Return True when a blob or an excerpt has records that the stored excerpt lacks."""
+
     def encoded_header(self, content_id: ContentId) -> bytes | None:
         """Return the header that is stored with a content, or None."""
 
@@ -144,6 +149,7 @@ class StoreKnowledge:
     def __init__(self, store: RelayStore) -> None:
         self.has = store.has
         self.has_payload = store.has_payload
+        self.is_extended_by = PartialPacks(store).is_extended_by
         self.encoded_header = store.encoded_header
         self.predecessor = store.predecessor
         # Not the contiguous head: a missing beginning stays open for a time to live, and must not
@@ -511,10 +517,12 @@ class Validator:
         return ACCEPTED
 
     def _completes(self, batch: Batch, row: int) -> bool:
-        """Return True when the row brings the blob or sidecar that a stored header still lacks."""
-        header = batch.headers[row]
-        brings_blob = batch.blobs[row] or batch.excerpt(row)
-        if brings_blob and not self._known.has_payload(header.content_id):
+        """Return True when the row brings a payload or records that a stored header still lacks."""
+        header, blob, excerpt = batch.headers[row], batch.blobs[row], batch.excerpt(row)
+        if (blob or excerpt) and not self._known.has_payload(header.content_id):
+            return True
+        is_packed = excerpt or (blob and format_of(blob))
+        if is_packed and self._known.is_extended_by(header, blob, excerpt):
             return True
         return (
             batch.sidecars[row] is not None

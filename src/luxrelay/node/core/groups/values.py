@@ -701,6 +701,8 @@ class GroupPage(NamedTuple):
     """The queue waits for this group, which has therefore finished what was released."""
     metadata: Mapping[ContentId, JobMetadata] = {}
     """Of those that have an id or a delay."""
+    omitted: Mapping[ContentId, frozenset[int]] = {}
+    """The records that a partner has left out of packs, and that no order here names."""
 
     @property
     def more(self) -> bool:

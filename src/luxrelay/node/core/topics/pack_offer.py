@@ -8,5 +8,9 @@ class PackOffer(NamedTuple):
 
     unasked: bool = False
     """Senders may pack without being told to by their program."""
+    within_burst: bool = False
+    """So may those that keep each pack within the bursts of their rates."""
     format: int = 1
     compress: bool = False
+    obstacle: str = ""
+    """Why they may not, or else why the format is not the newest; a sender logs it."""

@@ -20,7 +20,7 @@ def firm(ttls=(), **settings):
     def of_topic(name):
         return {"ttl_ms": next((ttls[x] for x in ttls if TopicPattern.parse(x).matches(name)), 10)}
 
-    return OwnTerms(settings, of_topic, list(ttls), [])
+    return OwnTerms(settings, of_topic, list(ttls), [], lambda _: True)
 
 
 def differences(*firms):
@@ -47,7 +47,7 @@ def test_other_rules_with_the_same_effect_are_no_difference():
 
 @pytest.mark.parametrize(("jobs_ms", "differs"), [(70, False), (5, True)])
 def test_a_queue_may_keep_its_jobs_for_longer(jobs_ms, differs):
-    queue = OwnTerms({}, lambda _: {"ttl_ms": jobs_ms, "queue": True}, [], [])
+    queue = OwnTerms({}, lambda _: {"ttl_ms": jobs_ms, "queue": True}, [], [], lambda _: True)
     assert list(map(bool, differences(queue, firm()))) == [differs] * 2
 
 

@@ -8,7 +8,7 @@ The driver passes no notice between `next_reads` and `read`, since a page that w
 before the commit would close the slot again.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from luxrelay.bus import NamespaceId
@@ -39,6 +39,15 @@ LANE_READ_MAX: Final = 8
 lane, because one sender must not use up the group's limit."""
 PACKS_BYTES_MAX: Final = 64 * 1024 * 1024
 """Of the packs in memory, which keep their payloads until their last record is finished."""
+
+
+def _omissions(page: GroupPage, messages: Iterable[StoredMessage]) -> Iterator[Gap]:
+    """Yield a gap for each pack that lacks jobs which only a partner calls erased."""
+    head = page.head
+    for each in messages:
+        if records := tuple(sorted(page.omitted.get(each.header.content_id, ()))):
+            seq = each.seq
+            yield Gap(head.namespace_id, seq, seq, "missing", None, head.parent, records=records)
 
 
 class GroupReader:
@@ -180,6 +189,8 @@ class GroupReader:
         self._jobs.make(page, messages, was_missing, now, now_ms)
         if gaps and lane.packs:
             self._reports.note_packs(name, lane.packs.values())
+        if page.omitted and not is_row:
+            gaps += _omissions(page, messages)
         lane.forget_read()
         if moved := before != (progress.position, progress.unread):
             self._lanes.changed.add(name)

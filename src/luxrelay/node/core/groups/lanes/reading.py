@@ -25,6 +25,7 @@ from luxrelay.node.core.groups.values import (
 )
 from luxrelay.node.core.subscriptions.reading import READ_BYTES, all_heads, released_in
 from luxrelay.node.store import NamespaceHead, NamespaceQuery, RelayStore, StoredMessage, layout
+from luxrelay.node.store.partial_packs import PartialPacks
 from luxrelay.node.store.ranges import ReleasedRange, spans
 from luxrelay.node.store.reading.merge import LaneFrom
 
@@ -250,6 +251,10 @@ def pages(
             passed = end.first_seq - 1 if end.first_seq else end.expired_seq
             head = replace(head, floor=passed) if passed < head.floor else head
         page = GroupPage(messages[name], head, end.next_ms, stalled=bool(end.cursor))
+        if excerpts := [each.header for each in messages[name] if each.excerpt]:
+            lacking = PartialPacks(store).lacking
+            omitted = {x.content_id: lacking(name, x.seq, x.content_id) for x in excerpts}
+            page = page._replace(omitted=omitted)
         if name in released:
             page = page._replace(released=released[name], is_queue=is_queue)
         found[name] = _with_losers(store, read, page, now_ms) if has_losers else page
