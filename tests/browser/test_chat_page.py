@@ -251,8 +251,10 @@ def test_a_missing_token_is_explained_and_a_corrected_one_taken(
     reader: Reader, browser: Any
 ) -> None:
     open_chat(browser, f"http://localhost:{reader.port}/#relay={reader.gateway}")
-    write(browser, "without a token")  # `luxrelay dev` lets its own machine read
-    browser.until(f"{LINES}.some(line => line[1].includes('#token='))", 60)
+    # `luxrelay dev` lets its own machine read.
+    browser.until(f"{LINES}.some(line => line[1].includes('only read; add #token='))", 60)
+    write(browser, "without a token")
+    browser.until("document.querySelector('input').value === 'without a token'", 60)
 
     browser.evaluate(f"window.isOld = true; location.href = {json.dumps(reader.address())}")
     browser.until("!window.isOld && document.querySelector('button')?.disabled === false", 120)

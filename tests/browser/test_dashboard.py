@@ -358,6 +358,7 @@ def test_a_frozen_relay_is_noticed_by_its_page_and_by_a_peers(
         assert browser.evaluate(says("stale", "No connection"))
         at_peer.until(says("alarm-list", "o connection to harbour"), seconds=90)
         assert at_peer.evaluate(says("peers", "0 of 1"))
+        assert at_peer.evaluate(texts("#peer-rows tr")) == []
     finally:
         node.process.send_signal(signal.SIGCONT)
     browser.until(f"{READY} && {element('stale')}.hidden", seconds=60)

@@ -1,25 +1,41 @@
-// Calls of the relay's public API, with the user's token.
+// Every call that the page makes to the relay, with the user's token.
 
 import { at, say, visible } from "./dom.js";
 
 const TYPING_MS = 250, REQUEST_MS = 15_000, BUSY_TRIES = 5;
 
-export function authorization() {
+/** Without this, the relay refuses an answer that has a pack of format 2. The page parses no blob, so any format will do. */
+const ACCEPT = "application/json; packs=2";
+
+/** Returns the status and the JSON of a call. Every address is relative to the page, which a proxy may serve below a path. */
+export async function call(path, query = {}, signal = undefined, headers = {}) {
   const token = sessionStorage.getItem("token");
-  return token ? { Authorization: `Bearer ${token}` } : {};
+  const answer = await fetch(`${path}?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`, {
+    headers: { Accept: ACCEPT, ...(token && { Authorization: `Bearer ${token}` }), ...headers },
+    cache: "no-store",
+    signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_MS)].filter(Boolean)),
+  });
+  // A proxy's refusal is no JSON.
+  const body = answer.ok ? await answer.json() : await answer.json().catch(() => ({}));
+  signal?.throwIfAborted();
+  return { ok: answer.ok, status: answer.status, retryAfterS: Number(answer.headers.get("Retry-After")), body };
+}
+
+/** Opens the WebSocket that sends the relay's state. */
+export function watch() {
+  const token = sessionStorage.getItem("token");
+  const protocols = token ? ["luxrelay.v1", "luxrelay.token." + token] : ["luxrelay.v1"];
+  return new WebSocket(new URL("dashboard/live", location.href).href.replace(/^http/, "ws"), protocols);
 }
 
 /** Returns the JSON of a call; waits while the relay asks for that. */
 export async function get(path, query, signal, headers = {}) {
-  const url = `${path}?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`;
   for (let tries = 1; ; tries += 1) {
-    const answer = await fetch(url, { headers: { ...authorization(), ...headers }, cache: "no-store", signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_MS)]) });
-    const body = await answer.json();
-    signal.throwIfAborted();
-    if (answer.ok) return body;
-    if (answer.status === 401) dispatchEvent(new Event("token-refused"));
-    if (answer.status !== 429 || tries === BUSY_TRIES) throw new Error(body.detail || body.title);
-    await new Promise((resume) => setTimeout(resume, 1000 * Math.min(5, Number(answer.headers.get("Retry-After")) || 1)));
+    const { ok, status, retryAfterS, body } = await call(path, query, signal, headers);
+    if (ok) return body;
+    if (status === 401) dispatchEvent(new Event("token-refused"));
+    if (status !== 429 || tries === BUSY_TRIES) throw new Error(body.detail || body.title || `status ${status}`);
+    await new Promise((resume) => setTimeout(resume, 1000 * Math.min(5, retryAfterS || 1)));
   }
 }
 

@@ -19,11 +19,14 @@ export function amount(value) {
   return value >= 100 || Number.isInteger(value) ? whole.format(value) : one.format(value);
 }
 
+/** Rounds as the command line does, so that both show the same quota. */
+const tenths = new Intl.NumberFormat("en", { maximumFractionDigits: 1, roundingMode: "halfEven" });
+
 export function size(bytes) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
   while (bytes >= 1024 && unit < units.length - 1) { bytes /= 1024; unit += 1; }
-  return (unit && bytes < 100 ? one : whole).format(bytes) + " " + units[unit];
+  return tenths.format(bytes) + " " + units[unit];
 }
 
 export function span(seconds) {
@@ -95,7 +98,7 @@ export function topicLink(name, id, text = visible(name) || short(id), cursor = 
   return link;
 }
 
-/** Gives an element these children, but keeps the nodes that it can: focus, selection and a click survive the update. */
+/** Gives an element these children, but keeps the nodes that it can: focus, selection, a click and an unfolded payload survive the update. */
 export function update(parent, children) {
   children.forEach((fresh, i) => {
     const old = parent.childNodes[i];
@@ -103,6 +106,7 @@ export function update(parent, children) {
     else if (old.nodeName !== fresh.nodeName) old.replaceWith(fresh);
     else if (old.nodeType === Node.TEXT_NODE) old.data === fresh.data || (old.data = fresh.data);
     else if (!old.isEqualNode(fresh)) {
+      if (old.open) fresh.open = true;
       for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
       for (const { name, value } of fresh.attributes) old.setAttribute(name, value);
       update(old, [...fresh.childNodes]);

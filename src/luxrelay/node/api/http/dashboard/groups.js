@@ -17,15 +17,17 @@ function condition(group) {
 
 function whereabouts(job, group) {
   if (job.holder !== null) return `held by ${job.holder || "a member"} for ${span(job.heldMs / 1000)}`;
+  if (job.isParked) return "parked behind a dead letter";
   if (job.attempts) return `waiting after ${counted(job.attempts, "failed attempt")}`;
   return !group.coordinator && !group.members && group.peerMembers ? "a peer's dashboard shows who holds it" : "waiting";
 }
 
-/** Returns the keys that have been parked longest, as links to the dead letters. */
+/** Returns the keys that have been parked longest, each as a link to its dead letter. */
 function parkedList({ parked, parkedKeys, deadLetters, deadLettersId }, now) {
-  const items = parked.map(({ key, parkedAt }) => {
+  const items = parked.map(({ key, parkedAt, letterCursor, jobs, hasUnreadJobs }) => {
     const name = key === null ? "a key whose dead letter is gone" : visible(key.length > KEY_CHARS_MAX ? key.slice(0, KEY_CHARS_MAX) + "…" : key);
-    return make("li", "", topicLink(deadLetters, deadLettersId, name), make("small", "", `parked ${ago(parkedAt, now)}`));
+    const behind = `${hasUnreadJobs ? "at least " : ""}${counted(jobs, "job")} behind it`;
+    return make("li", "", topicLink(deadLetters, deadLettersId, name, letterCursor), make("small", "", `parked ${ago(parkedAt, now)}, ${behind}`));
   });
   if (parkedKeys > parked.length) items.push(make("li", "", make("small", "", `and ${whole.format(parkedKeys - parked.length)} more`)));
   return make("ul", "parked", ...items);

@@ -4,7 +4,7 @@ import { afterTyping, get, oneAtATime } from "./api.js";
 import { ago, at, counted, dated, make, numberCell, placeOf, say, short, swatch, update, visible, whole } from "./dom.js";
 import { contains, labelNodes, patternOf, payloadNodes } from "./records.js";
 import { openSettings } from "./settings.js";
-import { openTable, refreshTable } from "./table.js";
+import { openTable, showTable } from "./table.js";
 
 const PAGE_MESSAGES = 50;
 const SEARCH_PAGE_MESSAGES = 500;
@@ -120,7 +120,7 @@ export const refreshTopic = oneAtATime("newer", async (signal) => {
   const [topic, shown, list] = [opened, newest, at("history")];
   if (!topic) return;
   if (at("senders").open) showSenders();
-  refreshTable();
+  showTable();
   await markRetried(signal);
   if (shown === undefined) return say("newer", "");
   const { messages: [last] } = await get("v1/history", { ...topic, limit: 1 }, signal);

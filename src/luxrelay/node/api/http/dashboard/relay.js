@@ -153,9 +153,9 @@ export function showRelay(state) {
   at("peers").className = lacking.length ? "warn" : "";
   const meshes = Object.values(net.mesh);
   const meshed = meshes.length ? Math.max(...meshes) : 0;
-  say("mesh-sum", net.connected ? `(${whole.format(meshed)} in the mesh)` : "");
+  say("mesh-sum", net.connected && !lacking.length ? `(${whole.format(meshed)} in the mesh)` : "");
   say("peers-note", lacking.length ? `not connected: ${lacking.map((id) => net.listed[id]).join(", ")}` : net.connected ? `${counted(meshes.length, "topic")}, ${whole.format(net.pending)} in validation` : "");
-  for (const each of document.querySelectorAll(".of-peers")) each.hidden = !net.connected;
+  for (const each of document.querySelectorAll(".of-peers")) each.hidden = net.connected <= absent.filter(isOpen).length;
   say("stored", amount(store.messages));
   say("stored-max", store.messages === 1 ? "signed message" : "signed messages");
   const used = Math.min(100, 100 * store.sizeBytes / store.maxBytes);
@@ -252,7 +252,7 @@ function showConsortium(consortium, now) {
 }
 
 function showPeers(net, members) {
-  const rows = net.peers.map((peer) => {
+  const rows = net.peers.filter(({ peerId }) => !net.unreached.includes(peerId)).map((peer) => {
     const line = make("tr");
     const id = peerCell(peer.peerId, members.get(peer.peerId));
     const terms = make("td");

@@ -1,6 +1,6 @@
 // The dashboard of a relay: the connection, the token, and what needs attention.
 
-import { authorization } from "./api.js";
+import { call, watch } from "./api.js";
 import { at, clock, make, say, span, update, visible } from "./dom.js";
 import { showGroups } from "./groups.js";
 import { openTopic, refreshTopic } from "./history.js";
@@ -70,13 +70,12 @@ function take(event) {
 /** Returns what the token may read, `all` or some `topics`; or else the `refusal` to show. */
 async function access(token) {
   if (token !== null && !TOKEN.test(token)) return { refusal: "That is no token. Paste it without quotes or spaces." };
-  const ask = (path) => fetch(path, { headers: authorization(), cache: "no-store", signal: AbortSignal.timeout(SILENCE_MS) });
-  const whole = page.isLimited ? undefined : await ask("v1/peers");
+  const whole = page.isLimited ? undefined : await call("v1/peers");
   if (whole?.ok) return { allowed: "all" };
-  const some = !whole || whole.status === 403 ? await ask("v1/directory?limit=1") : whole;
+  const some = !whole || whole.status === 403 ? await call("v1/directory", { limit: 1 }) : whole;
   if (some.ok) return { allowed: "topics" };
   if (![400, 401, 403, 431].includes(some.status)) throw new Error(`status ${some.status}`);
-  const { detail } = await some.json().catch(() => ({}));
+  const { detail } = some.body;
   return { refusal: token === null ? "" : `The relay refused this token${detail ? `: ${visible(detail)}` : ""}.` };
 }
 
@@ -84,10 +83,11 @@ async function connect() {
   const token = sessionStorage.getItem("token");
   const { allowed, refusal } = await access(token).catch(() => ({}));
   at("sign-out").hidden = token === null || refusal !== undefined;
+  at("sign-in").hidden = token !== null || !allowed;
   if (refusal !== undefined) return lock(refusal);
   if (!allowed) return retry();
   const isFirst = at("main").hidden;
-  at("door").hidden = true;
+  if (isFirst) at("door").hidden = true;
   at("main").hidden = false;
   at("main").classList.toggle("limited", allowed === "topics");
   if (isFirst) openTopic();
@@ -98,9 +98,7 @@ async function connect() {
     setTimeout(connect, REFRESH_MS);
     return isFirst && searchTopics();
   }
-  const protocols = token ? ["luxrelay.v1", "luxrelay.token." + token] : ["luxrelay.v1"];
-  // Every address is relative to the page, which a proxy may serve below a path.
-  const socket = new WebSocket(new URL("dashboard/live", location.href).href.replace(/^http/, "ws"), protocols);
+  const socket = watch();
   page.socket = socket;
   page.heard = Date.now();
   socket.onmessage = take;
@@ -128,8 +126,18 @@ at("door").addEventListener("submit", (event) => {
   event.preventDefault();
   sessionStorage.setItem("token", at("token").value.trim());
   at("token").value = "";
-  connect();
+  // A page that was open without a token begins again with it.
+  if (at("main").hidden) connect();
+  else location.reload();
 });
+
+for (const id of ["sign-in", "settings-sign-in"]) {
+  at(id).addEventListener("click", () => {
+    say("door-title", "Sign in");
+    at("door").hidden = false;
+    at("token").focus();
+  });
+}
 
 at("sign-out").addEventListener("click", () => {
   sessionStorage.removeItem("token");

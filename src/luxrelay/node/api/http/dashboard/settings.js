@@ -40,7 +40,8 @@ function settingsRow(topic) {
 export const showSettings = oneAtATime("settings-note", async (signal) => {
   if (!at("settings").open) return;
   // The relay's refusal would be taken for the end of the session.
-  if (!sessionStorage.getItem("token")) return say("settings-note", "The relay shows these only to a token; luxrelay topic describe prints them.");
+  at("settings-sign-in").hidden = Boolean(sessionStorage.getItem("token"));
+  if (!at("settings-sign-in").hidden) return say("settings-note", "Sign in with a token to see the settings.");
   const topics = (await get("v1/cluster/topics", { name: opened }, signal)).topics.filter(({ carriedBy }) => carriedBy);
   update(at("setting-rows"), topics.slice(0, SHOWN_MAX).map(settingsRow));
   at("setting-table").hidden = !topics.length;

@@ -25,7 +25,8 @@ function noteOf({ records, more, isErased, incomplete }, key) {
   return [records.length ? some : absence, incomplete && `This relay may lack records: ${visible(incomplete)}.`].filter(Boolean).join(" ");
 }
 
-const showTable = oneAtATime("values-note", async (signal) => {
+/** Also runs for a topic without a table, since one may be turned on at any time. */
+export const showTable = oneAtATime("values-note", async (signal) => {
   if (!opened) return;
   // Spaces may belong to a key.
   const key = at("key").value;
@@ -33,11 +34,7 @@ const showTable = oneAtATime("values-note", async (signal) => {
   at("values").hidden = !table;
   if (!table) return;
   say("values-title", `Newest record of each key (${counted(table.keys, "key")}, with deleted ones)`);
-  // An update would fold a payload that somebody has unfolded.
-  if (!at("value-list").querySelector("[open]") || at("value-list").dataset.key !== key) {
-    update(at("value-list"), table.records.map((each) => valueRow(each, Boolean(key))));
-  }
-  at("value-list").dataset.key = key;
+  update(at("value-list"), table.records.map((each) => valueRow(each, Boolean(key))));
   say("values-note", noteOf(table, key));
 });
 
@@ -50,7 +47,5 @@ export function openTable(topic) {
   showTable();
 }
 
-export const refreshTable = () => at("values").open && showTable();
-
 afterTyping("key", () => showTable());
-at("values").addEventListener("toggle", refreshTable);
+at("values").addEventListener("toggle", () => at("values").open && showTable());
