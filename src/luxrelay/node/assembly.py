@@ -42,6 +42,7 @@ from luxrelay.node.core.commit.tracing import Traces
 from luxrelay.node.core.feed import CommitFeed
 from luxrelay.node.core.fitness.monitor import FitnessMonitor
 from luxrelay.node.core.limits.load import PublishLoad
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.provider.checks import ProviderChecks
 from luxrelay.node.core.resolved.keeper import ResolvedKeeper
@@ -177,6 +178,7 @@ class Parts:
     peer_fitness: PeerFitness
     disk: DiskWatch
     memory: MemoryWatch
+    reader_memory: ReaderMemory
     displacements: Displacements
     displaced_sync: DisplacedSync
     first: FirstCatchUp
@@ -365,6 +367,7 @@ def assemble(
         peer_fitness=checks.peers,
         disk=checks.disk,
         memory=checks.memory,
+        reader_memory=base.reader_memory,
         network=network_health_of(base, ingest.counts, driver),
         displacements=Displacements(store, base.hosted, base.clock.now_ms),
     )

@@ -53,6 +53,7 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         store=node.store,
         ingest=node.client_ingest,
         load=node.load,
+        reader_memory=node.reader_memory,
         is_shared=node.membership.shares,
         membership=node.membership,
         replicas=node.replicas,

@@ -50,6 +50,7 @@ from luxrelay.node.core.fitness.assessment import Offers
 from luxrelay.node.core.fitness.monitor import FitnessMonitor
 from luxrelay.node.core.history.archive_fallback import OlderMessages
 from luxrelay.node.core.limits.load import PublishLoad
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import BannedPeer, PeerControl, RelayParts
 from luxrelay.node.core.relay import Relay
@@ -209,6 +210,7 @@ class RunningGateway:
         parts = RelayParts(
             replicas=self._replicas(),
             blocks=_block_calls(self.folder),
+            reader_memory=ReaderMemory(self.config.answers_bytes_max),
             store=self.store,
             ingest=self.client_ingest,
             feed=self.feed,
@@ -279,6 +281,7 @@ class RunningGateway:
             store=self.store,
             feed=self.feed,
             work=WorkerPool(8, 1_000),
+            memory=self.relay.memory,
             limits=SubscriptionLimits(**limits),
             clock_ms=now_ms,
             in_order=self.validator.in_order,

@@ -6,19 +6,20 @@ import pytest
 import trio
 
 from luxrelay import Client, Group
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import MsgHeader, SigningKey
 from luxrelay.bus.records.dead_letter import REFUSED_JOB
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
 from luxrelay.cli.main import main
+from luxrelay.client import LaneSigner
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.core.groups import runner
-from luxrelay.node.core.groups.keys import parks
+from luxrelay.node.core.groups.keys import parked_jobs, parks
 from luxrelay.node.core.groups.waiting import jobs as waiting
 from luxrelay.node.health.groups import group_problems
 
-from .conftest import TOPIC, now_ms
+from .conftest import PARENT, TOPIC, now_ms
 from .test_consumer_groups import PRIVATE, WAIT_S, delivered, one, relays  # noqa: F401
 from .test_retries import Shop
 
@@ -289,3 +290,45 @@ def test_a_group_starts_and_is_reset_at_a_time(shop, monkeypatch):
     assert main(["group", "reset", TOPIC, "billing", "--to", second.isoformat(), *admin]) == 0
     with shop.client.subscribe(TOPIC, group="billing", start=third) as jobs:
         assert finish(jobs, 2) == ["a1", "a2"]
+
+
+def test_the_list_counts_the_jobs_behind_each_parked_key(shop, eventually, capsys):
+    """Also those in the failed job's own pack, and those that came while no worker was there."""
+    keys = "abaab"
+    cells = [encode_fields(key=key) for key in keys]
+    signer = LaneSigner(SigningKey.generate(), PARENT)
+    shop.relay.stand.publish([signer.sign(new_pack(([b"job"] * 5, cells)), now_ms())])
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+        park(shop, jobs, eventually)
+
+    def listed():
+        answer = shop.relay.stand.fetch("/v1/groups", Authorization=f"Bearer {shop.relay.token}")
+        return answer.json["groups"][0]
+
+    def counts():
+        return {x["key"]: (x["jobs"], x["hasUnreadJobs"]) for x in listed()["parked"]}
+
+    assert counts() == {"a": (2, False), "b": (1, False)}
+    publish(shop, *(f"b{number}" for number in range(9)), "c0")
+    assert counts() == {"a": (2, False), "b": (10, False)}
+    assert listed()["oldest"]["isParked"]
+    assert all(len(each["letterCursor"]) == 136 for each in listed()["parked"])
+    assert main(["group", "list", "--gateway", shop.relay.stand.address]) == 0
+    printed = capsys.readouterr().out
+    assert "'a' (2 jobs behind it)" in printed
+    assert "'b' (10 jobs behind it)" in printed
+
+
+def test_a_long_backlog_behind_a_parked_key_is_counted_in_steps(shop, eventually, monkeypatch):
+    monkeypatch.setattr(parked_jobs, "READ_MAX", 4)
+    publish(shop, *(f"a{number}" for number in range(7)))
+    with worker(shop) as jobs:
+        park(shop, jobs, eventually)
+    relay = shop.relay.stand.relay
+
+    def count():
+        (parks,) = relay.parked_jobs.describe(relay.groups.statuses(), now_ms()).values()
+        return sum(parks.jobs.values()), parks.has_unread
+
+    assert [count() for _ in range(3)] == [(3, True), (6, False), (6, False)]

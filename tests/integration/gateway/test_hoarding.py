@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from luxrelay.node.core.limits import reader_memory
+
 from .conftest import PARENT, RunningGateway
 from .test_skin_trials import HOST, UPGRADE, all_of, connect, frame, websocket
 
@@ -131,29 +133,30 @@ def test_what_is_no_request_is_counted_too(stand_with: Maker) -> None:
 
 
 def test_answers_that_nobody_takes_are_bounded_and_hoarders_lose_first(
-    stand_with: Maker, eventually: Callable[..., Any]
+    stand_with: Maker, eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The oldest answer of whoever has most ends; who reads gets his."""
+    monkeypatch.setattr(reader_memory, "PATIENCE_S", 0.2)
     size = 40 * KIB
     stand = stand_with(answers_bytes_max=4 * 1024 * KIB)
     room = stand.config.answers_bytes_max // 4
     signer = stand.store_line(1)
     stand.publish([signer.sign(b"x" * size, int(time.time() * 1000)) for _ in range(16)])
     path = f"/v1/namespaces/{signer.namespace_id.hex()}/messages?limit=100"
-    unread = stand.service.public.unread(known=False)
+    unread = stand.relay.memory
     with ExitStack() as kept:
         for number in range(6):
             stream = kept.enter_context(small_window(stand, "127.9.0.1"))
             stream.sendall(f"GET {path} HTTP/1.1\r\n".encode() + HOST + b"\r\n")
             eventually(lambda number=number: asked(stand) == number + 1)
-        assert eventually(lambda: unread.held + unread.ended)
-        assert unread.held <= max(room, 2 * 16 * size)
-        assert unread.ended >= 4
+        assert eventually(lambda: unread.held_bytes + unread.evicted)
+        assert unread.held_bytes <= max(room, 2 * 16 * size)
+        assert unread.evicted >= 4
         answer = stand.fetch(path)
         assert len(answer.json["messages"]) == 17
         told = stand.fetch(path, Authorization=f"Bearer {stand.token('read')}")
         assert len(told.json["messages"]) == 17
-    assert eventually(lambda: unread.held == 0)
+    assert eventually(lambda: unread.held_bytes == 0)
 
 
 def asked(stand: RunningGateway) -> int:

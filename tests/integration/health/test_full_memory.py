@@ -3,7 +3,8 @@
 import re
 import sys
 import urllib.request
-from contextlib import closing
+from contextlib import ExitStack, closing
+from urllib.error import HTTPError
 
 import pytest
 from clusters import Cluster  # in tests/support
@@ -14,6 +15,7 @@ from luxrelay.bus import topic_namespace
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import PublishError
+from luxrelay.node.api.http.anonymous_streams import FULL_MEMORY_SLOTS
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 
@@ -51,6 +53,31 @@ def test_publishers_move_to_a_peer_and_readers_stay(tmp_path, eventually):
 
         with Client(full.gateway, token) as client, client.subscribe(TOPIC) as reader:
             assert reader.receive(90).text == "on two disks"
+
+
+def test_only_so_many_further_streams_are_taken(new_node, eventually):
+    node = new_node("node")
+    node.topics = [TOPIC]
+    node.sections["node"]["memory_bytes_max"] = LIMIT_BYTES
+    node.sections["gateway"] = {"listen": "127.0.0.1:0", "accepts_per_s": 10_000}
+    fill(node, messages([b"a job"], parent=topic_namespace(TOPIC)))
+    token, _ = TokenFile(node.folder / "data", 1).new("app", ("read",), now_ms())
+    at = node.start()
+    eventually(lambda: "memory-full" in problems(at))
+    url, headers = (
+        f"http://{at.gateway}/v1/events?topic={TOPIC}",
+        {"Authorization": f"Bearer {token}"},
+    )
+
+    def follow():
+        return urllib.request.urlopen(urllib.request.Request(url, None, headers), timeout=90)
+
+    with ExitStack() as streams:
+        for _ in range(FULL_MEMORY_SLOTS):
+            streams.enter_context(follow())
+        with pytest.raises(HTTPError, match="503") as refusal:
+            follow()
+        assert b"memory is full" in streams.enter_context(refusal.value).read()
 
 
 def test_a_rejected_job_still_becomes_a_dead_letter(new_node, eventually):

@@ -1,4 +1,4 @@
-"""The memory that this process uses, and the amount beyond which the system would kill it."""
+"""The memory that this process uses, and the amount beyond which the system would stop it."""
 
 import os
 import sys
@@ -8,8 +8,11 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 _ROOT: Final = Path("/")
-_LIMIT_FILES: Final = {"": "memory.max", "memory": "memory.limit_in_bytes"}
-"""By the name of the hierarchy, which is empty for cgroup v2."""
+_LIMIT_FILES: Final = {"": ("memory.max", "memory.high"), "memory": ("memory.limit_in_bytes",)}
+"""The files of each hierarchy, whose name is empty for cgroup v2.
+
+Above ``memory.high`` the kernel throttles a process so heavily that it no longer answers.
+"""
 
 
 def used_bytes() -> int:
@@ -58,4 +61,5 @@ def _limit_files(root: Path) -> Iterator[Path]:
         if hierarchy in _LIMIT_FILES:
             group = PurePosixPath(name.lstrip("/"))
             for each in (group, *group.parents):
-                yield root / "sys/fs/cgroup" / hierarchy / each / _LIMIT_FILES[hierarchy]
+                folder = root / "sys/fs/cgroup" / hierarchy / each
+                yield from (folder / file for file in _LIMIT_FILES[hierarchy])

@@ -145,11 +145,8 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
 
 
 def _parked_text(row: dict[str, Any]) -> str:
-    """Name the first parked keys; one whose letter is gone has only that letter's id."""
-    names = [
-        f"that of the letter {x['letterId'][:14]}" if x["key"] is None else repr(x["key"][:40])
-        for x in row["parked"]
-    ]
+    """Name the first parked keys."""
+    names = list(map(_parked_key_text, row["parked"]))
     more = row["parkedKeys"] - len(names)
     return f"parked keys: {', '.join(names)}" + f" and {more} more" * bool(more)
 
@@ -161,13 +158,24 @@ def _counts(row: dict[str, Any]) -> list[object]:
     return [row[name] for name in _COUNTS]
 
 
+def _parked_key_text(parked: dict[str, Any]) -> str:
+    """Name a key and its jobs; one whose letter is gone has only that letter's id."""
+    key = parked["key"]
+    name = f"that of the letter {parked['letterId'][:14]}" if key is None else repr(key[:40])
+    if (jobs := parked.get("jobs")) is None:  # a relay of 0.9.0
+        return name
+    bound = "at least " if parked["hasUnreadJobs"] else ""
+    return f"{name} ({bound}{jobs:,} job{'s' * (jobs != 1)} behind it)"
+
+
 def _oldest(row: dict[str, Any]) -> tuple[str, str]:
     """Return the age and the holder of the oldest job."""
     if not (job := row.get("oldest")):
         return "-", "-"
-    return rounded_duration_text(job["ageMs"]), "-" if job["holder"] is None else job[
-        "holder"
-    ] or "a member"
+    age = rounded_duration_text(job["ageMs"])
+    if job["holder"] is None:
+        return age, "a parked key" if job.get("isParked") else "-"
+    return age, job["holder"] or "a member"
 
 
 def _read(answer: GatewayResponse) -> list[dict[str, Any]]:

@@ -65,6 +65,12 @@ class GatewayStats:
     positions: int = gauge(
         "luxrelay_gateway_positions", "Positions in lanes that the relay keeps for subscriptions."
     )
+    reader_bytes: int = gauge(
+        "luxrelay_gateway_reader_bytes", "Memory that waits for readers; see answers_bytes_max."
+    )
+    readers_evicted: int = counter(
+        "luxrelay_gateway_readers_evicted", "Slow readers disconnected to free that memory."
+    )
 
     @classmethod
     def none(cls) -> GatewayStats:
@@ -131,9 +137,11 @@ class GatewayService:
         admin_app = RoutedApp(admin, relay, anonymous=frozenset(), listen=config.admin_listen)
         pace = (lambda: 1.0) if meter is None else meter.pace
         self.public = GatewayPort(
-            config.listen, self._public_app, config, bodies, tls=tls, pace=pace
+            config.listen, self._public_app, config, bodies, memory=relay.memory, tls=tls, pace=pace
         )
-        self.admin = GatewayPort(config.admin_listen, admin_app, config, tls=tls, pace=pace)
+        self.admin = GatewayPort(
+            config.admin_listen, admin_app, config, memory=relay.memory, tls=tls, pace=pace
+        )
 
     async def run(self, *, task_status: ReadyReport[Addresses] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; ``task_status`` gets the addresses, empty for what is off.
@@ -172,4 +180,6 @@ class GatewayService:
             older=relay.history.stats(),
             groups=relay.recent_groups(),
             positions=relay.positions,
+            reader_bytes=relay.memory.held_bytes,
+            readers_evicted=relay.memory.evicted,
         )

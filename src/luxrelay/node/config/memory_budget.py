@@ -1,7 +1,8 @@
-"""Divides a relay's memory among the store's caches and its lanes.
+"""Divides a relay's memory among the store's caches, its lanes and its readers.
 
 A stored message takes no memory, apart from caches of a fixed size. A lane does, so the memory
-limits their number. From 2 GiB on, each share is above the store's own default, which then applies.
+limits their number. From 2 GiB on, each share of the store is above its own default, which then
+applies.
 """
 
 from typing import Final, NamedTuple, Self
@@ -22,12 +23,13 @@ def memory_limit_bytes(configured_bytes: int) -> int:
 
 
 class MemoryBudget(NamedTuple):
-    """The most that each part of the store gets by default."""
+    """The most that each part gets by default."""
 
     hot_bytes: int
     rocksdb_bytes: int
     """For the write buffers, and as much again for the block cache."""
     lanes: int
+    reader_bytes: int
 
     @classmethod
     def of(cls, configured_bytes: int) -> Self:
@@ -35,4 +37,4 @@ class MemoryBudget(NamedTuple):
         limit = memory_limit_bytes(configured_bytes)
         # The other half is for the caches, subscribers and requests.
         lanes = (limit - _IDLE_BYTES) // 2 // _LANE_BYTES
-        return cls(limit // 16, limit // 32, max(lanes, _LANES_MIN))
+        return cls(limit // 16, limit // 32, max(lanes, _LANES_MIN), limit // 8)

@@ -56,7 +56,12 @@ def _fit_memory(values: dict[str, Any], document: Document) -> None:
         )
         return
     budget = MemoryBudget.of(configured_bytes)
-    for key, most in ("store.hot_bytes_max", budget.hot_bytes), ("store.lanes_max", budget.lanes):
+    shares = {
+        "store.hot_bytes_max": budget.hot_bytes,
+        "store.lanes_max": budget.lanes,
+        "gateway.answers_bytes_max": budget.reader_bytes,
+    }
+    for key, most in shares.items():
         if not document.sets(key):
             values[key] = min(values[key], most)
 

@@ -138,10 +138,11 @@ class GatewayConfig:
     """Memory for all request bodies and WebSocket messages, of which clients without a token may
     use a quarter. Above it, requests get 503 and WebSockets are closed."""
     answers_bytes_max: int = setting(
-        64 * MIB, key="gateway.answers_bytes_max", unit="bytes", low=64 * KIB, high=4096 * MIB
+        512 * MIB, key="gateway.answers_bytes_max", unit="bytes", low=64 * KIB, high=4096 * MIB
     )
-    """Memory for responses that clients have not yet read, of which clients without a token may use
-    a quarter. Above it, the client with the most loses its oldest. One response always fits."""
+    """Memory for all that is read, expanded and buffered for readers; by default at most an eighth
+    of the relay's. Callers without an operator's token may use a quarter. As it fills, pages
+    shrink, reads wait, and the slow readers that hold most are disconnected."""
     pages_max: int = setting(4, key="gateway.pages_max", unit="pages", low=1, high=256)
     """Maximum pages of messages that are read and encoded concurrently; further ones wait."""
     publish_items_max: int = setting(

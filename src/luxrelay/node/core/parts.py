@@ -20,6 +20,7 @@ from luxrelay.node.core.feed import CommitFeed
 from luxrelay.node.core.fitness.monitor import FitnessMonitor
 from luxrelay.node.core.history.archive_fallback import OlderMessages
 from luxrelay.node.core.limits.load import PublishLoad
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.resolved.notices import LossNotices
 from luxrelay.node.core.resolved.outlook import PartnerOutlook
@@ -77,6 +78,7 @@ class RelayParts:
     config: GatewayConfig
     store: RelayStore
     ingest: ClientIngest
+    reader_memory: ReaderMemory
     replicas: ReplicaCollector
     feed: CommitFeed
     blocks: BlockCalls

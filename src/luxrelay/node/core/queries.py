@@ -36,6 +36,7 @@ from luxrelay.node.core.commit.receipt_cache import unknown_receipt
 from luxrelay.node.core.fitness.assessment import Fitness
 from luxrelay.node.core.history.store_and_archive import Found, StoreAndArchive
 from luxrelay.node.core.history.topic_page import HistoryAnswer, read_page
+from luxrelay.node.core.limits.reader_memory import page_cost_bytes
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.core.reports import firm_report, limits_report, peers_report, user_limits
@@ -289,7 +290,7 @@ class Queries:
                 self.policy(topic)  # raises for a topic that is not carried, which is not "empty"
             return encode(found, fitness)
 
-        return await self._work.run(read)
+        return await self._work.read(read, page_cost_bytes(config.page_bytes_max))
 
     def with_parents(self, messages: list[StoredMessage]) -> list[WithParent]:
         """Mark regressed messages and look up their parents; blocks, so call it in ``encode``."""
@@ -303,7 +304,7 @@ class Queries:
         found = await self._history.slot(message_id)
         if not (found and await self.sees(found[0].namespace_id)):
             raise _absent("no message is stored under this id", message_id)
-        return await self._work.run(lambda: encode(self.with_parents(found)))
+        return await self._work.read(lambda: encode(self.with_parents(found)))
 
     async def displacements[Encoded](
         self, after: bytes, limit: int, encode: Callable[[list[Displacement], bool], Encoded]
@@ -331,7 +332,7 @@ class Queries:
                 raise _absent("no displaced message is kept under this digest", digest, hint)
             return encode(kept[1], kept[0].parent)
 
-        return await self._work.run(read)
+        return await self._work.read(read)
 
     async def heads[Encoded](
         self,

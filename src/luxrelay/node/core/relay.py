@@ -26,9 +26,11 @@ from luxrelay.node.core.commit.queue import CommitQueue
 from luxrelay.node.core.commit.repeats import RepeatedRequests
 from luxrelay.node.core.commit.request import Decode, PublishOutcome, PublishRequest, await_answer
 from luxrelay.node.core.commit.scheduler import QueueLimits
+from luxrelay.node.core.groups.keys.parked_jobs import ParkedJobs
+from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.recent import RecentStatuses
 from luxrelay.node.core.groups.registry import Groups
-from luxrelay.node.core.groups.values import GroupStatus
+from luxrelay.node.core.groups.values import GroupKey, GroupStatus
 from luxrelay.node.core.history.store_and_archive import StoreAndArchive
 from luxrelay.node.core.limits.client_rates import Rates
 from luxrelay.node.core.limits.work import WorkerPool
@@ -63,7 +65,10 @@ class Relay:
         self.parts = parts
         self.config = config = parts.config
         self.rates = Rates(config, parts.meter)
-        self.work = WorkerPool(config.work_max, config.work_waiting_max, parts.meter)
+        self.memory = parts.reader_memory
+        self.work = WorkerPool(
+            config.work_max, config.work_waiting_max, parts.meter, memory=self.memory
+        )
         self.history = StoreAndArchive(
             store=parts.store,
             older=parts.older,
@@ -84,10 +89,12 @@ class Relay:
         self.admin = Admin(parts, self.work, self.groups)
         self.blocks = parts.blocks
         self.recent_groups = RecentStatuses(self.groups.statuses)
+        self.parked_jobs = ParkedJobs(parts.store, self._parks_of)
         self.subscriptions = SubscriptionContext(
             store=parts.store,
             feed=parts.feed,
             work=self.work,
+            memory=self.memory,
             limits=SubscriptionLimits(
                 positions_max=config.pattern_positions_max,
                 gap_wait_ms=config.gap_wait_ms,
@@ -192,6 +199,10 @@ class Relay:
         """Return every consumer group; raises `GatewayError` unless the caller may see them all."""
         authorize(caller, Scope.ADMIN if Scope.ADMIN in caller.scopes else Scope.READ)
         return await self.work.run(self.groups.statuses)
+
+    def _parks_of(self, key: GroupKey) -> ParkedKeys | None:
+        runner = self.groups.runners.get(key)
+        return None if runner is None else runner.keys.parks
 
     def knows_token(self, token: str) -> bool:
         """Return whether a token is valid, without counting a request."""

@@ -1,7 +1,8 @@
 """`MemoryWatch`: the health check for a relay that is running out of memory.
 
-The store's defaults fit the memory, but subscribers, groups and raised limits come on top of them.
-So the relay also measures what it uses, and stops taking publishers' messages before it is killed.
+The defaults of the store and of readers fit the memory, but connections, groups and raised limits
+come on top of them. So the relay also measures what it uses, and stops taking publishers' messages
+and further streams before it is killed.
 """
 
 from dataclasses import dataclass

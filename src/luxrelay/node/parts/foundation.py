@@ -19,6 +19,7 @@ from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.clock import RelayClock
 from luxrelay.node.core.groups.lanes.reading import store_id
 from luxrelay.node.core.limits.meters import Meters
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.log import field_log
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.resolved.notices import LossNotices
@@ -73,6 +74,7 @@ class BaseParts:
     peer_clocks: PeerClocks
     certificates: Certificates
     meters: Meters
+    reader_memory: ReaderMemory
     membership: PeerMembership
     roster: RosterVersions | None
     host: RelayHost
@@ -176,6 +178,7 @@ def base_of(
         peer_clocks=peer_clocks,
         certificates=certificates,
         meters=meters,
+        reader_memory=ReaderMemory(config.gateway.answers_bytes_max),
         membership=membership,
         roster=versions,
         host=host,

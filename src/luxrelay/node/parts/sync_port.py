@@ -68,6 +68,7 @@ def subscriptions_of(base: BaseParts, ingest: Ingest, feed: CommitFeed) -> GrpcS
         store=base.store,
         feed=feed,
         work=WorkerPool(_SUBSCRIBER_THREADS, waiting_max, base.meters.clients),
+        memory=base.reader_memory,
         limits=SubscriptionLimits(),
         clock_ms=base.clock.now_ms,
         in_order=ingest.validator.in_order,

@@ -39,6 +39,11 @@ def system(root, cgroups, files):
         ),
         pytest.param("0::/\n", {"memory.max": 300 * MIB}, id="a container"),
         pytest.param(
+            "0::/relay\n",
+            {"relay/memory.max": 400 * MIB, "relay/memory.high": 300 * MIB, "memory.high": "max"},
+            id="throttled before it is killed",
+        ),
+        pytest.param(
             "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n0::/\n",
             {"memory/memory.limit_in_bytes": 300 * MIB},
             id="a container under v1",

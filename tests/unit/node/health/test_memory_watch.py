@@ -89,6 +89,14 @@ def test_a_relay_warns_when_other_processes_have_taken_the_machines_memory(monke
     assert "81 % of its 1,100 MiB" in repr(problem)
 
 
+@pytest.mark.parametrize(("limit", "share"), [(384, 48), (4096, 512), (65_536, 512)])
+def test_readers_get_an_eighth_by_default(tmp_path, monkeypatch, limit, share):
+    monkeypatch.setattr(memory, "limit_bytes", lambda: limit * MIB)
+    config = parse_config('node.data_dir = "data"', source="relay.toml", base=tmp_path)
+
+    assert config.gateway.answers_bytes_max == share * MIB
+
+
 def test_the_available_memory_is_the_kernels_estimate(tmp_path):
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/meminfo").write_text("MemFree:  100 kB\nMemAvailable:    2048 kB\n")

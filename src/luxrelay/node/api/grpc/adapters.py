@@ -1,7 +1,8 @@
 """`Relay` behind the blocking interfaces that `RelaySyncServer` takes as arguments."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 
@@ -18,6 +19,7 @@ from luxrelay.node.core.access.tokens import RELOAD_S
 from luxrelay.node.core.commit.batch import Batch
 from luxrelay.node.core.history.store_and_archive import StoreAndArchive
 from luxrelay.node.core.limits.client_rates import payer_of
+from luxrelay.node.core.limits.reader_memory import COPIES, FREE_BYTES
 from luxrelay.node.core.relay import Relay
 from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.store import NamespaceQuery, QueryPage, StoredMessage
@@ -102,6 +104,21 @@ class TokenCredentials:
             return True
         self._checked_at = now
         return self._loop.call(self.caller.is_valid)
+
+    @contextmanager
+    def sending(self, size_bytes: int, cancel: Callable[[], object]) -> Iterator[None]:
+        """Count a frame in the readers' memory for a block; an eviction calls ``cancel``."""
+        if size_bytes <= FREE_BYTES:
+            yield
+            return
+        share = self._relay.memory.share(lambda _: cancel(), payer_of(self.caller))
+        with suppress(GatewayError):  # the loop has stopped, and the budget with it
+            self._loop.soon(partial(share.hold, COPIES * size_bytes))
+        try:
+            yield
+        finally:
+            with suppress(GatewayError):
+                self._loop.soon(share.release)
 
     def publish(self, size_bytes: int) -> None:
         """Charge a request of a publish stream to the caller's request rate."""

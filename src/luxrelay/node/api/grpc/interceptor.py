@@ -14,7 +14,7 @@ Source: RFC 6750; ADR 0002.
 
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Never, Protocol, cast
 
@@ -65,6 +65,12 @@ class AuthorizedCaller(Protocol):
 
     def is_valid(self) -> bool:
         """Return whether the token is neither revoked nor expired."""
+        ...
+
+    def sending(
+        self, size_bytes: int, cancel: Callable[[], object]
+    ) -> AbstractContextManager[None]:
+        """Count a frame in the readers' memory for a block; an eviction calls ``cancel``."""
         ...
 
     def publish(self, size_bytes: int) -> None:
@@ -255,7 +261,8 @@ class _GuardedCall:
                 context.abort(grpc.StatusCode.INVALID_ARGUMENT, _NO_MESSAGE)
             _check_held(request, context, caller)
         if not handler.response_streaming:
-            yield cast("_Behaviour", handler.unary_unary)(request, context)
+            response = cast("_Behaviour", handler.unary_unary)(request, context)
+            yield from _counted(response, context, caller)
             return
         behaviour = cast("_Behaviour", handler.stream_stream or handler.unary_stream)
         frames = behaviour(request, context)
@@ -266,7 +273,7 @@ class _GuardedCall:
                 context.abort(
                     grpc.StatusCode.UNAUTHENTICATED, "the token was revoked or has expired"
                 )
-            yield frame
+            yield from _counted(frame, context, caller)
 
     def _read_request(self, requests: Iterator[Any], context: grpc.ServicerContext) -> bytes | None:
         """Return the request of a unary call; None if the call ended before it arrived."""
@@ -280,6 +287,18 @@ class _GuardedCall:
         if data is None and context.is_active():
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call ended without its request")
         return data
+
+
+def _counted(
+    frame: Any, context: grpc.ServicerContext, caller: AuthorizedCaller | None
+) -> Iterator[Any]:
+    """Yield a frame, and count its memory until gRPC has sent it and asks for the next."""
+    if caller is None:
+        yield frame
+        return
+    size_bytes = len(frame) if isinstance(frame, bytes) else frame.ByteSize()
+    with caller.sending(size_bytes, context.cancel):
+        yield frame
 
 
 def _has_ended(context: grpc.ServicerContext) -> bool:

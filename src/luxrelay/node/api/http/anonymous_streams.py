@@ -20,9 +20,12 @@ from typing import Final
 
 import trio
 
+from luxrelay.errors import GatewayError
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.limits.refusals import busy_refusal
 
+FULL_MEMORY_SLOTS: Final = 256
+"""Streams with a token that a relay takes while its memory is full, so that it can be drained."""
 _V4_BYTES: Final = 4
 
 
@@ -62,6 +65,7 @@ class StreamSlots:
         """By end user, and under None without a token."""
         self.on_evicted: Callable[[], None] = lambda: None
         """Called when a stream loses its slot to a new one."""
+        self.is_memory_full: Callable[[], bool] = lambda: False
 
     def make_room(self, caller: Caller) -> None:
         """Make sure that a slot is free for a caller.
@@ -73,6 +77,13 @@ class StreamSlots:
         if self._per_user[caller.user] >= self._user_max:
             what = f"this user has {self._user_max} WebSockets and event streams"
             raise busy_refusal("user_subscribers_max", what)
+        if len(self._slots) - len(self._anonymous) >= FULL_MEMORY_SLOTS and self.is_memory_full():
+            raise GatewayError(
+                f"the relay's memory is full, with {len(self._slots):,} streams open",
+                where="node.memory_bytes_max",
+                hint="use another relay, or try again later",
+                code="gateway.busy",
+            )
         group = _group(caller)
         anonymous = list(self._anonymous)
         idle = [each for each in anonymous if not each.subscribed]

@@ -35,10 +35,10 @@ from luxrelay.node.api.http.paid_reads import PaidReads, no_charge
 from luxrelay.node.api.http.problem import failure
 from luxrelay.node.api.http.request_head import RequestHead, parse_head
 from luxrelay.node.api.http.slots import HttpSlot
-from luxrelay.node.api.http.unread import Unread
 from luxrelay.node.core.access.auth import client_key
 from luxrelay.node.core.config import GatewayConfig
 from luxrelay.node.core.latency import LatencyHistogram
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.limits.refusals import RefusalLog
 from luxrelay.node.core.log import field_log
 from luxrelay.node.net.guarded import Faults
@@ -150,6 +150,7 @@ class Host(Protocol):
     app: App
     config: GatewayConfig
     bodies: Bodies
+    memory: ReaderMemory
     counters: ServerCounters
     faults: Faults
     proxies: Proxies
@@ -157,9 +158,6 @@ class Host(Protocol):
 
     def payer_of_heads(self, peer: str) -> Callable[[int], float]:
         """Return what charges the reads of a client that has shown no token."""
-
-    def unread(self, *, known: bool) -> Unread:
-        """Return the budget of unread responses of clients with or without a token."""
 
 
 class _OpenBody:
@@ -205,8 +203,6 @@ class GatewayConnection(HttpConnection):
         self._slot = slot
         self._key = client_key(peer)
         self._proxied = server.proxies.trusts(peer)
-        self._owner = self._key, False
-        """The key of the last caller, and whether it had an operator's token."""
         self._user: Admission | None = None
         """The last request, if an end user sent it."""
         self._config = server.config
@@ -302,7 +298,6 @@ class GatewayConnection(HttpConnection):
             admission = await self._server.app.admit(head)
             held.callback(admission.release)
             trusted = admission.known and not admission.user
-            self._owner = admission.user or head.address, trusted
             self._known = admission.known
             self._user = admission if admission.user else None
             if admission.known and not self._proved:
@@ -479,14 +474,14 @@ class GatewayConnection(HttpConnection):
             trio.BrokenResourceError: it has.
 
         """
-        owner, known = self._owner
-        scope = trio.CancelScope()
-        unread = self._server.unread(known=known)
-        with scope, unread.holding(owner, len(body), scope.cancel):
-            await self._write_in_chunks(head, body)
-        if scope.cancelled_caught:
+        try:
+            with self._server.memory.reading() as share:
+                share.hold(len(body))
+                await self._write_in_chunks(head, body)
+        except GatewayError as error:
             self._server.counters.stalled += 1
-            raise trio.BrokenResourceError
+            self._server.refusals.note(error, self._peer)
+            raise trio.BrokenResourceError from error
 
     async def _write(self, data: bytes | None) -> None:
         try:

@@ -57,6 +57,7 @@ from luxrelay.node.core.groups.jobs.dispatch import Delivery, Output
 from luxrelay.node.core.groups.membership import Member
 from luxrelay.node.core.groups.values import GroupRecord, order_of
 from luxrelay.node.core.limits.cpu_account import CpuAccount
+from luxrelay.node.core.limits.reader_memory import COPIES, FREE_BYTES, ReaderMemory
 
 _FRAME_BYTES: Final = 16 * 1024
 _CONTENT_ID: Final = hex_string(c.HASH_BYTES, f"content ids of {2 * c.HASH_BYTES} hex digits")
@@ -161,11 +162,13 @@ class WebSocketMemberSink:
         account: CpuAccount,
         on_joined: Callable[[], None],
         *,
+        memory: ReaderMemory,
         binary: bool,
         new_packs: bool,
     ) -> None:
         self._new_packs = new_packs
         self._socket = socket
+        self._memory = memory
         self._counters = counters
         self._account = account
         self._on_joined = on_joined
@@ -200,6 +203,16 @@ class WebSocketMemberSink:
         """Send the output, and ``saved`` for an id."""
         if not self._new_packs and has_new_pack(each.message for each in output.deliveries):
             raise unannounced()
+        size_bytes = sum(map(_bytes_read, output.deliveries))
+        if size_bytes <= FREE_BYTES:
+            await self._send(output, saved_id, size_bytes)
+            return
+        with self._memory.reading() as share:
+            await share.reserve(COPIES * size_bytes)
+            share.hold(COPIES * size_bytes)
+            await self._send(output, saved_id, size_bytes)
+
+    async def _send(self, output: Output, saved_id: int | None, size_bytes: int) -> None:
         values: list[dict[str, Any]] = [{"type": "revoked"}] * output.revoked
         if output.timed_out:
             values.append({"type": "revoked", "ids": list(map(to_hex, output.timed_out))})
@@ -214,8 +227,7 @@ class WebSocketMemberSink:
         self._counters.messages += (jobs := output.places)
         self._counters.gaps += len(output.gaps)
         # The group reads for all its members, so each pays for the reading of what it gets.
-        size_us = price_of_bytes(sum(map(_bytes_read, output.deliveries)))
-        await self._account.charge(2 * jobs * Price.ROW + size_us)
+        await self._account.charge(2 * jobs * Price.ROW + price_of_bytes(size_bytes))
         await self._socket.send_framed(frames, last=True)
 
     def _encode(self, output: Output) -> Iterator[str | bytes]:

@@ -3,6 +3,7 @@
 A topic may be longer than a request's head allows, so the admin calls name it in a body.
 """
 
+from functools import partial
 from typing import Any, Final
 
 from luxrelay.base.parsing.wire import to_hex
@@ -22,13 +23,14 @@ from luxrelay.node.api.http.routes import problem_answers, read
 from luxrelay.node.api.http.schemas import ref
 from luxrelay.node.core.access.auth import Scope
 from luxrelay.node.core.groups.access import owner_of
+from luxrelay.node.core.groups.keys.parked_jobs import GroupParks
 from luxrelay.node.core.groups.values import GroupStatus, JobStatus, order_of
 from luxrelay.node.core.relay import Relay
 
 _BLOCKED_SHOWN: Final = 8
 
 
-def group_json(status: GroupStatus) -> dict[str, Any]:
+def group_json(status: GroupStatus, parks: GroupParks) -> dict[str, Any]:
     """Return a group as any reader of the whole relay may see it."""
     return {
         "topic": status.topic,
@@ -56,15 +58,22 @@ def group_json(status: GroupStatus) -> dict[str, Any]:
         "blocked": len(status.blocked),
         "parkedKeys": status.parked_keys,
         "parked": [
-            {"key": each.key, "letterId": to_hex(each.letter_id), "parkedAt": each.parked_ms}
+            {
+                "key": each.key,
+                "letterId": to_hex(each.letter_id),
+                "letterCursor": parks.cursors.get(each.letter_id, ""),
+                "parkedAt": each.parked_ms,
+                "jobs": parks.jobs.get(each.letter_id, 0),
+                "hasUnreadJobs": parks.has_unread,
+            }
             for each in status.parked
         ],
-        "oldest": status.oldest and _job_json(status.oldest),
+        "oldest": status.oldest and _job_json(status.oldest, is_parked=parks.is_oldest_parked),
         "overdue": status.overdue and _job_json(status.overdue),
     }
 
 
-def _job_json(job: JobStatus) -> dict[str, Any]:
+def _job_json(job: JobStatus, *, is_parked: bool = False) -> dict[str, Any]:
     return {
         "namespaceId": to_hex(job.header.namespace_id),
         "seq": job.header.seq,
@@ -75,6 +84,7 @@ def _job_json(job: JobStatus) -> dict[str, Any]:
         "attempts": job.attempts,
         "holder": job.holder,
         "heldMs": job.held_ms,
+        "isParked": is_parked,
     }
 
 
@@ -147,10 +157,12 @@ class GroupRoutes:
 
     async def _list(self, request: HttpRequest) -> Response:
         statuses = await self._relay.list_groups(request.caller)
+        describe = partial(self._relay.parked_jobs.describe, statuses, self._relay.parts.clock_ms())
+        parks = await self._relay.work.run(describe)
         # An owner is the name of a token or of an end user.
         named = Scope.ADMIN in request.caller.scopes or not owner_of(request.caller)
         groups = [
-            group_json(x)
+            group_json(x, parks[x.topic, x.name])
             | {"blockedBy": list(map(blocked_json, x.blocked[:_BLOCKED_SHOWN]))}
             | ({"owner": x.owner} if named else {})
             for x in statuses

@@ -558,7 +558,14 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         "owner",
     ),
     "ParkedKey": _object(
-        {"key": {"type": ["string", "null"]}, "letterId": bytes_in_hex(32), "parkedAt": _U64}
+        {
+            "key": {"type": ["string", "null"]},
+            "letterId": bytes_in_hex(32),
+            "letterCursor": _TEXT,
+            "parkedAt": _U64,
+            "jobs": _COUNT,
+            "hasUnreadJobs": _FLAG,
+        }
     ),
     "Retries": _object(
         {"retried": list_of(ref("RetriedLetters")), "parked": list_of(ref("ParkingLetter"))}
@@ -586,6 +593,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "attempts": _COUNT,
             "holder": {"type": ["string", "null"]},
             "heldMs": _COUNT,
+            "isParked": _FLAG,
         }
     ),
     "BlockedMessage": _object(

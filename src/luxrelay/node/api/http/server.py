@@ -32,10 +32,10 @@ from luxrelay.node.api.http.exchange import Stream
 from luxrelay.node.api.http.paid_reads import HELD_S, PaidReads, no_charge
 from luxrelay.node.api.http.problem import failure
 from luxrelay.node.api.http.slots import ConnectionSlots, HttpSlot
-from luxrelay.node.api.http.unread import Unread
 from luxrelay.node.api.tls import GatewayTls
 from luxrelay.node.core.config import GatewayConfig
 from luxrelay.node.core.limits.capacity import Capacity
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 from luxrelay.node.core.limits.refusals import RefusalLog
 from luxrelay.node.net.guarded import Faults
 from luxrelay.node.net.scopes import ReadyReport
@@ -58,6 +58,7 @@ class GatewayPort:
         config: GatewayConfig,
         bodies: Bodies | None = None,
         *,
+        memory: ReaderMemory,
         tls: Callable[[], GatewayTls] | None,
         pace: Callable[[], float] = lambda: 1.0,
     ) -> None:
@@ -84,8 +85,7 @@ class GatewayPort:
         self.proxies = Proxies(config.trusted_proxies)
         """The trusted proxies."""
         self._delayed = DelayedConnections(DELAYED_MAX, DELAYED_PER_ADDRESS_MAX)
-        self._unread = Unread(config.answers_bytes_max)
-        self._unread_strangers = Unread(max(1, config.answers_bytes_max // 4))
+        self.memory = memory
         self.faults = Faults(logger=logging.getLogger("luxrelay.node.gateway"))
         """Unexpected failures, each with the connection that caused it."""
         self.address = listen
@@ -207,7 +207,3 @@ class GatewayPort:
     def payer_of_heads(self, peer: str) -> Callable[[int], float]:
         """Return the function that charges reads to an address; a trusted proxy is not charged."""
         return no_charge if self.proxies.trusts(peer) else partial(self.app.read, peer)
-
-    def unread(self, *, known: bool) -> Unread:
-        """Return where answers are counted that clients with or without token have to take."""
-        return self._unread if known else self._unread_strangers

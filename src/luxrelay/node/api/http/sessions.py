@@ -187,7 +187,9 @@ class WebSocketSession:
             sink = WebSocketSink(*parts, binary=binary, new_packs=new_packs)
             await nursery.start(relay.subscribe, caller, request, sink)
         else:
-            member = WebSocketMemberSink(*parts, binary=binary, new_packs=new_packs)
+            member = WebSocketMemberSink(
+                *parts, memory=relay.memory, binary=binary, new_packs=new_packs
+            )
             self._membership = await nursery.start(relay.groups.serve, caller, request, member)
         self._subscribed = True
 

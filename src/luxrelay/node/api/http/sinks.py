@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count
-from typing import Any
+from typing import Any, Final
 
 from luxrelay.base.limits.cost import Price, price_of_bytes
 from luxrelay.bus import NamespaceId
@@ -14,7 +14,13 @@ from luxrelay.bus.records.announcement import (
     has_new_pack,
     unannounced,
 )
-from luxrelay.bus.records.stored_records import pack_indexes, records_of_all, rows_by_index
+from luxrelay.bus.records.pack import expanded_size
+from luxrelay.bus.records.stored_records import (
+    may_be_pack,
+    pack_indexes,
+    records_of_all,
+    rows_by_index,
+)
 from luxrelay.node.api.http.event_ids import JournalCursor, Move
 from luxrelay.node.api.http.event_json import (
     json_text,
@@ -43,6 +49,10 @@ from luxrelay.node.core.subscriptions.lane_table import SharedPositions
 from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, EncodingCache, LiveBatch
 from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.core.subscriptions.values import Event, MessageEvent, singly
+from luxrelay.node.store import StoredMessage
+
+_ROW_BYTES: Final = 200
+"""About what the objects of one expanded record take."""
 
 
 class _HttpSink(Sink):
@@ -344,6 +354,11 @@ class EventStreamSink(_HttpSink):
             await self._stream.close(NORMAL, "all stored messages were sent")
             raise SocketOverError(NORMAL)
 
+    def expansion_bytes(self, events: Sequence[Event | ChunkEvent]) -> int:
+        """Return the memory of the largest pack's records; `send` expands one pack at a time."""
+        messages = (each.message for each in singly(events) if isinstance(each, MessageEvent))
+        return max(map(_expanded_bytes, filter(may_be_pack, messages)), default=0)
+
     def _with_moves(
         self, events: Sequence[Event], encoded: Sequence[bytes]
     ) -> Iterator[tuple[bytes, Move]]:
@@ -381,6 +396,10 @@ class EventStreamSink(_HttpSink):
 
 def _is_pack(event: Event) -> bool:
     return isinstance(event, MessageEvent) and bool(pack_indexes(event.message))
+
+
+def _expanded_bytes(message: StoredMessage) -> int:
+    return expanded_size(message.blob or message.excerpt) + _ROW_BYTES * records_of_all([message])
 
 
 def _named(value: dict[str, Any], topic: str) -> str:

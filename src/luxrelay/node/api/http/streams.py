@@ -37,6 +37,7 @@ from luxrelay.node.api.http.websocket import (
 )
 from luxrelay.node.core.access.auth import Caller
 from luxrelay.node.core.fitness.assessment import IMPAIRED
+from luxrelay.node.core.fitness.rules import MEMORY_FULL
 from luxrelay.node.core.limits.capacity import Capacity
 from luxrelay.node.core.relay import Relay
 from luxrelay.node.net.guarded import Faults
@@ -78,6 +79,7 @@ class Streams:
         self._journals = Journals()
         self.counters = StreamCounters()
         self.slots.on_evicted = self._count_eviction
+        self.slots.is_memory_full = lambda: MEMORY_FULL in relay.parts.fitness.current.troubles
 
     def _count_eviction(self) -> None:
         self.counters.crowded += 1

@@ -111,7 +111,7 @@ async def _page(relay: Relay, request: HttpRequest) -> Response:
 
     with tables.watching(topic_namespace(name)) as changed:
         while True:
-            response, has_news = await relay.work.run(encoded)
+            response, has_news = await relay.work.read(encoded)
             if has_news or (left_s := deadline - trio.current_time()) <= 0:
                 return response
             await changed.wait(left_s)
@@ -128,7 +128,7 @@ async def _key(relay: Relay, request: HttpRequest) -> Response:
         value = _value_json(entries[0]) if entries else None
         return as_json({**page_of(answer).to_json(), "value": value})
 
-    return await relay.work.run(encoded)
+    return await relay.work.read(encoded)
 
 
 def _value_json(entry: FeedEntry) -> dict[str, Any]:

@@ -82,6 +82,8 @@ class SocketOverError(Exception):
         self.code = code
 
 
+_WHOLE_BYTES: Final = 4096
+"""A socket nearly always takes so short a write whole or not at all."""
 _OFFSET_BYTES: Final = 8
 """A ping says how many bytes were sent before it, and its pong repeats that."""
 
@@ -332,6 +334,10 @@ class WebSocket:
                         await self._stream.send_all(view[start : start + RECEIVE_BYTES])
                     if scope.cancelled_caught:
                         raise SocketOverError(SLOW)
+            except trio.Cancelled:
+                # A long write has left half a frame, and a close frame would become part of it.
+                self._open = self._open and len(view) <= _WHOLE_BYTES
+                raise
             finally:
                 self._sending.release()
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:

@@ -33,6 +33,7 @@ from luxrelay.node.core.history.archive_fallback import (
     span_below,
 )
 from luxrelay.node.core.limits.capacity import Capacity
+from luxrelay.node.core.limits.reader_memory import page_cost_bytes
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.subscriptions.values import ReadPage
 from luxrelay.node.store import (
@@ -109,8 +110,11 @@ class StoreAndArchive:
         self._older = older
         self._blob = blob
         self._work = work
-        self._pages = WorkerPool(config.pages_max, config.work_waiting_max, work.meter)
+        self._pages = WorkerPool(
+            config.pages_max, config.work_waiting_max, work.meter, memory=work.memory
+        )
         """Each holds its messages, and the answer that is made of them, in memory."""
+        self._page_cost_bytes = page_cost_bytes(config.page_bytes_max)
         self._clock_ms = clock_ms
         self._window_ms = window_ms
         self._aside = WorkerPool(
@@ -127,6 +131,11 @@ class StoreAndArchive:
     def refused(self) -> int:
         """Pages refused because too many waited."""
         return self._pages.refused
+
+    @property
+    def has_archive(self) -> bool:
+        """Whether an archive is configured."""
+        return self._older is not None
 
     def stats(self) -> OlderStats:
         """Return what the archive was asked so far."""
@@ -157,10 +166,10 @@ class StoreAndArchive:
             page = self._store.query(query, self._clock_ms())
             return page, None if self.lacks(query, page.earliest_seq) else shown(page)
 
-        page, answer = await self._pages.run(work)
+        page, answer = await self._pages.read(work, self._page_cost_bytes)
         if answer is None:
             page = await self.before(query, page)
-            answer = await self._pages.run(partial(shown, page))
+            answer = await self._pages.read(partial(shown, page), self._page_cost_bytes)
         return answer
 
     async def before(self, query: NamespaceQuery, page: QueryPage) -> QueryPage:
@@ -235,15 +244,17 @@ class StoreAndArchive:
         """
         older = self._older
         if older is None or not self._may_have_expired(query):
-            return await self._pages.run(lambda: shown(Found.of(self._search(query))))
-        stored = await self._pages.run(partial(self._search, query))
+            return await self._pages.read(
+                lambda: shown(Found.of(self._search(query))), self._page_cost_bytes
+            )
+        stored = await self._pages.read(partial(self._search, query), self._page_cost_bytes)
         try:
             archived = await self._aside.run(partial(older.search, query))
         except SyncUnreachableError:
             found = Found.of(stored, partial=True)
         else:
             found = Found.of(merged(query, stored, archived))
-        return await self._pages.run(partial(shown, found))
+        return await self._pages.read(partial(shown, found), self._page_cost_bytes)
 
     def _search(self, query: TimeQuery | SenderQuery) -> IndexPage:
         if isinstance(query, SenderQuery):
@@ -263,7 +274,7 @@ class StoreAndArchive:
 
         """
         ask = partial(self._store.get_messages, [message_id], self._clock_ms())
-        found, _ = await self._work.run(ask)
+        found, _ = await self._work.read(ask)
         return found or (await self.slots([message_id]))[0]
 
     async def slots(
@@ -296,7 +307,7 @@ class StoreAndArchive:
         """
         if commitment == ZERO_HASH:  # the empty blob is not stored
             return b""
-        held = await self._work.run(partial(self._blob, commitment))
+        held = await self._work.read(partial(self._blob, commitment))
         return held if held is not None else await self.archived_blob(commitment)
 
     async def archived_blob(self, commitment: bytes) -> bytes | None:

@@ -3,12 +3,14 @@
 The CPU time of a thread is charged to the caller that the task works for (`PAYER`).
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable
 
 import trio
 
 from luxrelay.base.limits.metering import PAYER, SharedMeter
 from luxrelay.errors import GatewayError
+from luxrelay.node.core.limits.reader_memory import READ_COST_BYTES, ReaderMemory
 from luxrelay.node.core.limits.refusals import busy_refusal
 from luxrelay.node.core.limits.threads import in_thread
 
@@ -23,11 +25,12 @@ class WorkerPool:
         meter: SharedMeter | None = None,
         *,
         key: str = "work_waiting_max",
+        memory: ReaderMemory | None = None,
     ) -> None:
         """Run ``at_once_max`` calls at once, let ``waiting_max`` wait and refuse the rest.
 
         Requests without token get half of both, so that the others do not wait behind them.
-        ``key`` is the setting that a refusal names.
+        ``key`` is the setting that a refusal names, and ``memory`` the budget for `read`.
         """
         self._key = key
         self.at_once_max = at_once_max
@@ -37,6 +40,8 @@ class WorkerPool:
         self._strangers = trio.CapacityLimiter(max(1, at_once_max // 2))
         self._waiting_max = waiting_max
         self.refused = 0
+        self.memory = memory
+        self._awaiting_memory: Counter[trio.CapacityLimiter] = Counter()
 
     async def run[Result](self, call: Callable[[], Result]) -> Result:
         """Return what the call returns.
@@ -49,6 +54,27 @@ class WorkerPool:
         if limiter.statistics().tasks_waiting >= waiting_max:
             raise self.refusal(f"{waiting_max} requests wait")
         return await self.wait_and_run(call)
+
+    async def read[Result](
+        self, call: Callable[[], Result], size_bytes: int = READ_COST_BYTES
+    ) -> Result:
+        """Like `run`, for a call that takes up to ``size_bytes`` to prepare a reader's answer."""
+        if self.memory is None:
+            return await self.run(call)
+        limiter, waiting_max = self._queue()
+        if limiter.statistics().tasks_waiting + self._awaiting_memory[limiter] >= waiting_max:
+            raise self.refusal(f"{waiting_max} requests wait")
+        share = self.memory.share()
+        try:
+            # The memory comes first, so that a read that waits for it keeps no thread from others.
+            self._awaiting_memory[limiter] += 1
+            try:
+                await share.reserve(size_bytes)
+            finally:
+                self._awaiting_memory[limiter] -= 1
+            return await self.wait_and_run(call)
+        finally:
+            share.release()
 
     def refusal(self, why: str) -> GatewayError:
         """Count a call that is refused because too many wait, and return its error."""

@@ -72,6 +72,7 @@ class LiveBatch:
         messages = [message for event in events for message in event.chunk.messages]
         self.messages = len(messages)
         self.records = sum([event.chunk.records for event in events])
+        self.size_bytes = sum([event.chunk.size_bytes for event in events])
         self.from_memory = self.messages * from_memory
         """How many of the messages were read from the store's memory."""
         self.complete = not any(map(lacks_something, messages))

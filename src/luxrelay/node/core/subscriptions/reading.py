@@ -125,10 +125,10 @@ def _rewound(store: RelayStore, reads: Iterable[LaneRead]) -> dict[NamespaceId, 
 
 
 def read_pages(
-    store: RelayStore, reads: Sequence[LaneRead], rows: int, now_ms: int
+    store: RelayStore, reads: Sequence[LaneRead], rows: int, now_ms: int, size_max: int = READ_BYTES
 ) -> list[QueriedPage]:
-    """Return the pages of the first ``reads``, with ``rows`` messages and `READ_BYTES` in all."""
-    found, size = [], READ_BYTES
+    """Return the pages of the first ``reads``, with ``rows`` messages and ``size_max`` bytes."""
+    found, size = [], size_max
     for read in reads:
         query = NamespaceQuery(
             namespace_id=read.namespace_id,
@@ -143,7 +143,7 @@ def read_pages(
         found.append(QueriedPage(query, page, head, same))
         rows -= len(page.messages)
         size -= sum(len(each.header_bytes) + len(each.blob or b"") for each in page.messages)
-        if page.has_more or rows < _ROWS_MIN or size < READ_BYTES // 2:
+        if page.has_more or rows < _ROWS_MIN or size < size_max // 2:
             break
     return found
 

@@ -77,5 +77,10 @@ class Sink:
 
         """
 
+    def expansion_bytes(self, events: Sequence[Event | ChunkEvent]) -> int:
+        """Return the memory that `send` keeps for the records of packs, if it expands them."""
+        del events
+        return 0
+
     def count_cached(self, messages: int) -> None:
         """Count messages that were read from the store's memory."""

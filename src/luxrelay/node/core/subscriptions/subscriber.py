@@ -1,7 +1,7 @@
 """`SubscriptionDriver`: reads what `SubscriptionMachine` asks for, and sends events to a `Sink`.
 
 The store is the log, and the feed only says where to look. A page is read only after the one
-before was sent, so a slow subscriber costs no memory beyond its positions.
+before was sent, so a slow subscriber keeps one page, which counts in the relay's `ReaderMemory`.
 
 `topic` and `patterns/subscriber` find the lanes and their first positions, and get the notices.
 
@@ -29,6 +29,7 @@ from luxrelay.errors import GatewayError
 from luxrelay.node.core.feed import CommitFeed, CommitNotice, volume
 from luxrelay.node.core.history.store_and_archive import StoreAndArchive
 from luxrelay.node.core.limits.cpu_account import CpuAccount
+from luxrelay.node.core.limits.reader_memory import COPIES, ReaderMemory
 from luxrelay.node.core.limits.work import SharedReads, WorkerPool
 from luxrelay.node.core.resolved.notices import Followed, LossNotices, Told
 from luxrelay.node.core.subscriptions.archived import send_archived
@@ -37,7 +38,7 @@ from luxrelay.node.core.subscriptions.contested import ContestedCursor
 from luxrelay.node.core.subscriptions.displacements import DisplacementCursor
 from luxrelay.node.core.subscriptions.horizon import INTERVAL_S, Horizon, StartTimes, interval_s
 from luxrelay.node.core.subscriptions.lane_table import Heads, SharedLanes
-from luxrelay.node.core.subscriptions.live_chunks import EncodingCache, LiveChunks
+from luxrelay.node.core.subscriptions.live_chunks import ChunkEvent, EncodingCache, LiveChunks
 from luxrelay.node.core.subscriptions.live_feed import Notices
 from luxrelay.node.core.subscriptions.reading import (
     READ_BYTES,
@@ -51,14 +52,16 @@ from luxrelay.node.core.subscriptions.sink import Sink
 from luxrelay.node.core.subscriptions.start import StartResolver
 from luxrelay.node.core.subscriptions.state import SubscriptionMachine
 from luxrelay.node.core.subscriptions.values import (
+    Event,
     Filter,
     InOrder,
     LaneRead,
     MergedPages,
+    MessageEvent,
     ReadPage,
     Reads,
 )
-from luxrelay.node.store import NamespaceHead, RelayStore
+from luxrelay.node.store import NamespaceHead, RelayStore, StoredMessage
 
 LANES_AT_ONCE: Final = 32, 256
 """The least and the most lanes that are offered to one read."""
@@ -66,6 +69,8 @@ HEADS_AT_ONCE: Final = 2048
 """Heads that are handled without a turn of the loop."""
 _LANES_A_PAGE: Final = 24
 _PAGES_MAX: Final = 4
+_MESSAGE_BYTES: Final = 2048
+"""About what a message takes apart from its blob: its header, its objects and its encodings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +92,7 @@ class SubscriptionContext:
         store: What is read.
         feed: Reports commits.
         work: The threads that read, with the meter that subscribers are charged in.
+        memory: The budget for the pages that are read and not yet sent.
         limits: Of each subscription.
         clock_ms: Unix milliseconds.
         in_order: Validates messages for ordered views.
@@ -102,6 +108,7 @@ class SubscriptionContext:
         store: RelayStore,
         feed: CommitFeed,
         work: WorkerPool,
+        memory: ReaderMemory,
         limits: SubscriptionLimits,
         clock_ms: Callable[[], int],
         in_order: InOrder,
@@ -112,6 +119,7 @@ class SubscriptionContext:
         self.store, self.losses = store, losses
         self.feed = feed
         self.work = work
+        self.memory = memory
         self.limits = limits
         self.clock_ms = clock_ms
         self.in_order = in_order
@@ -160,6 +168,7 @@ class SubscriptionDriver:
             self._missed = {each.source: each for each in earlier}
         self._shared, self._request, self._sink = shared, request, sink
         self._reservation, self._confined = reservation, confined
+        self._memory = shared.memory.share(reservation.end)
         store, payer = shared.store, PAYER.get()
         self._account = CpuAccount(shared.work.meter, payer)
         self._anonymous = payer is not None and not payer.known
@@ -282,7 +291,10 @@ class SubscriptionDriver:
         losses = self._shared.losses
         with losses.changed.subscribed(self._note_losses) if losses else nullcontext():
             self._note_losses()
-            await self._run()
+            try:
+                await self._run()
+            finally:
+                self._memory.release()
 
     def _note_losses(self) -> None:
         if self._shared.losses and (self._sink.takes_missed or self._request.missed_since_ms):
@@ -305,6 +317,7 @@ class SubscriptionDriver:
             self._wake = trio.Event()
             if self._sink.direct is not None:
                 await self._sink.direct.flush()
+                self._memory.release()
             if state.searching:
                 state.searching = False
                 await self._search()
@@ -437,13 +450,16 @@ class SubscriptionDriver:
             return False
         async with self._sink.turn():
             await self._account.charge(advance_us)
+            await self._memory.reserve()
+            size_max = self._sink.page_bytes() if self._sink.page_bytes else READ_BYTES
+            size_max = min(size_max, self._memory.page_bytes)
             if turns := state.lanes.next_reads(self._width):
-                size_max = self._sink.page_bytes() if self._sink.page_bytes else READ_BYTES
                 if not await self._send_chunks(turns, advance_us, size_max):
                     await self._send_merged(turns, advance_us, size_max)
             elif (read := state.lanes.next_gap_read(state.allowance)) is not None:
-                await self._send_gap(read, advance_us)
+                await self._send_gap(read, advance_us, size_max)
             else:
+                self._memory.release()
                 self._account.settle(-advance_us)
         return True
 
@@ -484,6 +500,7 @@ class SubscriptionDriver:
         # Each page seeks once in each of its lanes, so many lanes get a longer one.
         pages_max = min(1 + len(turns[0].reads) // _LANES_A_PAGE, _PAGES_MAX)
         limit = min(state.allowance or MAX_U64, pages_max * shared.limits.page_messages)
+        limit = min(limit, COPIES * self._memory.page_bytes // _MESSAGE_BYTES)
 
         def read_shared() -> tuple[list[MergedPages], EncodingCache]:
             return read_merged(shared.store, turns, limit, shared.clock_ms(), size_max), {}
@@ -492,6 +509,9 @@ class SubscriptionDriver:
         # Anonymous callers queue separately for threads; a token holder must not wait for them.
         key = tuple(turns), limit, size_max, self._anonymous, shared.feed.turns
         found, cache = await shared.reads.get(key, partial(shared.work.wait_and_run, read_shared))
+        if shared.history is not None and shared.history.has_archive:
+            # A wait for the archive is long, so only what is in memory counts meanwhile.
+            self._memory.hold(sum(_cost_bytes(x) for pages in found for x in pages.messages))
         done = lanes = rows = 0
         for turn, pages in zip(turns, found, strict=False):
             done, lanes, rows = done + 1, lanes + len(pages.pages), rows + len(pages.messages)
@@ -514,11 +534,11 @@ class SubscriptionDriver:
         # To offer a lane costs a little even if it is not needed.
         self._width = min(max(LANES_AT_ONCE[0], 2 * lanes), LANES_AT_ONCE[1])
 
-    async def _send_gap(self, read: LaneRead, advance_us: float) -> None:
+    async def _send_gap(self, read: LaneRead, advance_us: float, size_max: int) -> None:
         shared = self._shared
         limit, now_ms = shared.limits.page_messages, shared.clock_ms()
         (stored,) = await shared.work.wait_and_run(
-            partial(read_pages, shared.store, [read], limit, now_ms)
+            partial(read_pages, shared.store, [read], limit, now_ms, size_max)
         )
         if shared.history is None:
             page = ReadPage.of(stored.page, stored.head)
@@ -532,7 +552,7 @@ class SubscriptionDriver:
         """Send messages out of order; return whether more may follow."""
         async with self._sink.turn():
             read = partial(read_late, self._shared.store, wanted, self._shared.clock_ms())
-            more = self._state.late(wanted, *await self._read(read))
+            more = self._state.late(wanted, *await self._read_messages(read))
             await self._send()
         return more
 
@@ -577,7 +597,8 @@ class SubscriptionDriver:
         return [each for each in lanes if self._contested.owes(*each)]
 
     async def _read_contested(self, lanes: Sequence[tuple[NamespaceId, int]]) -> None:
-        found = await self._read(partial(self._contested.read, lanes, self._shared.clock_ms()))
+        read = partial(self._contested.read, lanes, self._shared.clock_ms())
+        found = await self._read_messages(read)
         self._state.contested(found, drops_repeats=self._request.handled is not None)
 
     async def _send(self, cache: EncodingCache | None = None) -> bool:
@@ -589,6 +610,7 @@ class SubscriptionDriver:
         while lanes:
             await self._read_contested(lanes)
             if (lanes := self._owing(lanes)) and (ahead := state.drain_ahead(contested.owes)):
+                self._hold_events(ahead)
                 await self._sink.send(ahead, {}, last=False)
         sending = self._send_pending(cache)
         del cache  # as there
@@ -601,6 +623,7 @@ class SubscriptionDriver:
         if self._start_size and self._state.live:
             self._release_start()
         self._count()
+        self._hold_events(events)
         if not events:
             return False
         if self._quiet and not isinstance(events[-1], Progress | Live):
@@ -610,8 +633,29 @@ class SubscriptionDriver:
         )
         del cache  # a stalled subscriber would keep all that the others were sent
         await sending
+        self._memory.release()
         return True
+
+    def _hold_events(self, events: Sequence[Event | ChunkEvent]) -> None:
+        size_bytes = self._sink.expansion_bytes(events)
+        for each in events:
+            if isinstance(each, ChunkEvent):
+                size_bytes += COPIES * each.chunk.size_bytes
+            elif isinstance(each, MessageEvent):
+                size_bytes += _cost_bytes(each.message)
+        self._memory.hold(size_bytes)
+
+    async def _read_messages[Result](self, read: Callable[[], Result]) -> Result:
+        """Like `_read`, with memory reserved for the messages until they are sent."""
+        await self._account.charge(Price.TURN)
+        await self._memory.reserve()
+        return await self._shared.work.wait_and_run(read)
 
     async def _read[Result](self, read: Callable[[], Result]) -> Result:
         await self._account.charge(Price.TURN)
         return await self._shared.work.wait_and_run(read)
+
+
+def _cost_bytes(message: StoredMessage) -> int:
+    """Return the memory that a message takes until it is sent."""
+    return _MESSAGE_BYTES + COPIES * len(message.blob or message.excerpt)

@@ -24,6 +24,7 @@ from luxrelay.bus.model.requests import BulkPositions, SubscribeRequest
 from luxrelay.bus.seq_ranges import NAMED_MAX
 from luxrelay.node.core.feed import CommitNotice
 from luxrelay.node.core.limits.cpu_account import CpuAccount
+from luxrelay.node.core.limits.reader_memory import FREE_BYTES
 from luxrelay.node.core.limits.work import SharedReads
 from luxrelay.node.core.subscriptions.budget import Owner, PositionReservation
 from luxrelay.node.core.subscriptions.horizon import StartTimes
@@ -243,6 +244,8 @@ class TopicSubscriber(SubscriptionDriver):
             self._tables.applies(batch.topic, parent) for parent in others
         ):
             return False
+        if batch.size_bytes > FREE_BYTES and not self._memory.has_room:
+            return False
         try:
             whole = socket.write(batch)
         except Exception:  # noqa: BLE001  here it would concern all; `run` meets it again
@@ -253,6 +256,7 @@ class TopicSubscriber(SubscriptionDriver):
         if self._quiet:
             self._end_quiet()
         if not whole:
+            self._memory.hold(batch.size_bytes)
             self._wake_up()
         return True
 

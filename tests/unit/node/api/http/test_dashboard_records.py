@@ -1,15 +1,19 @@
 """What the dashboard gets of stored messages, and its count of open dead letters."""
 
+import re
 from dataclasses import replace
 
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus.records.announcement import ACCEPT_PARAMETER
 from luxrelay.bus.records.dead_letter import DeadLetter
-from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
+from luxrelay.bus.records.pack import pack
 from luxrelay.client import LaneSigner
 from luxrelay.node.api.http.dashboard import letters
 from luxrelay.node.api.http.dashboard.letters import OpenLetters
+from luxrelay.node.api.http.dashboard.live import PAGE_FILES, page_file
 from luxrelay.node.api.http.dashboard.records import newest_first, record_json
 from luxrelay.node.core.groups.values import RetriedRange
 from luxrelay.node.store import IncomingMessage, RelayStore
@@ -94,3 +98,25 @@ def test_letters_are_counted_by_group_and_read_once(tmp_path, monkeypatch):
         monkeypatch.setattr(letters, "READ_MAX", 0)
         assert count((1, 1), (3, 3), (5, 5), (7, 7), (9, 9)) == ([0, 4], 0)
         assert count((1, 4), (3, 6)) == ([2, 1], 0)
+
+
+def test_a_pack_inside_a_pack_is_not_expanded():
+    inner = pack([(b"job", b"")] * 100)
+    alone = letter("billing", inner).encode()
+
+    assert len(shown(alone)) == 100
+    assert [x["bytes"] for x in shown(pack([(alone, b"")] * 3))] == [len(unwrap(inner)[1])] * 3
+
+
+def test_a_long_cause_is_not_repeated_for_each_job():
+    failed = replace(letter("billing", pack([(b"job", b"")] * 2)), error="x" * 1000)
+
+    assert [len(each["letter"]["cause"]) for each in shown(failed.encode())] == [600, 600]
+
+
+def test_the_page_calls_the_relay_in_one_place_and_takes_the_newest_packs():
+    scripts = {name: page_file(name).decode() for name, _ in PAGE_FILES.values()}
+    calls = [name for name, x in scripts.items() for _ in re.finditer(r"fetch\(|WebSocket\(", x)]
+
+    assert calls == ["api.js", "api.js"]
+    assert f'; {ACCEPT_PARAMETER}"' in scripts["api.js"]

@@ -19,6 +19,7 @@ from luxrelay.node.api.http.websocket import SocketOverError, WebSocket, framed
 from luxrelay.node.core.access.auth import Caller, Scope
 from luxrelay.node.core.config import GatewayConfig
 from luxrelay.node.core.limits.cpu_account import CpuAccount
+from luxrelay.node.core.limits.reader_memory import ReaderMemory
 
 SLOW = 32_000
 MIB = 1024 * 1024
@@ -91,7 +92,9 @@ class Line:
 async def multiplexed(line, *, parts=False):
     async with trio.open_nursery() as nursery:
         writer = MultiplexWriter(line.socket)
-        scheduler = Scheduler(writer, nursery, 2, 4, parts=parts)
+        scheduler = Scheduler(
+            writer, nursery, 2, 4, memory=ReaderMemory(512 * MIB).share(), parts=parts
+        )
         line.socket.on_pong = scheduler.on_pong
 
         async def backlog(number, size_bytes):

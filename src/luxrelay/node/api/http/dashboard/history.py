@@ -6,7 +6,12 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT, cursor_of
 from luxrelay.bus.records.pack import record_id
-from luxrelay.node.api.http.dashboard.records import ShownRecord, newest_first, record_json
+from luxrelay.node.api.http.dashboard.records import (
+    LETTER_CHARS_MAX,
+    ShownRecord,
+    newest_first,
+    record_json,
+)
 from luxrelay.node.api.http.exchange import HttpAnswer, HttpRequest, Response, Route, as_json
 from luxrelay.node.api.http.parameters import HISTORY_CURSOR, Param, hex_of, text_of
 from luxrelay.node.api.http.routes import LIMIT, problem_answers
@@ -67,6 +72,8 @@ def history_route(relay: Relay, bound_network: str) -> Route:
 def _size_of(record: ShownRecord) -> int:
     attributes = record.envelope.attributes if record.envelope else {}
     size_bytes = sum(len(name) + len(value) for name, value in attributes.items())
+    if record.letter is not None:
+        size_bytes += 2 * LETTER_CHARS_MAX
     return _RECORD_BYTES + size_bytes + len(record.payload or b"")
 
 

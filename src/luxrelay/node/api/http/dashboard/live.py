@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import trio
 
-from luxrelay.errors import LuxRelayError
+from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.node.api.http.anonymous_streams import StreamSlot, StreamSlots
 from luxrelay.node.api.http.bodies import Bodies
 from luxrelay.node.api.http.dashboard.history import history_route
@@ -52,6 +52,7 @@ from luxrelay.node.api.http.websocket import (
 )
 from luxrelay.node.core.access.auth import Scope
 from luxrelay.node.core.latency import BUCKETS_MS
+from luxrelay.node.core.limits.reader_memory import COPIES
 from luxrelay.node.core.relay import Relay
 
 WATCHERS_MAX: Final = 32
@@ -94,8 +95,10 @@ class Dashboard:
         self._rates = relay.rates
         self._feed = relay.parts.feed
         self._work = relay.work
+        self._memory = relay.memory
         self._config = relay.config
         self._groups = relay.recent_groups
+        self._parked_jobs = relay.parked_jobs
         self._retried = relay.groups.retried
         self._letters = OpenLetters(sources.store)
         info = relay.parts.info
@@ -122,7 +125,9 @@ class Dashboard:
 
     def _read_state(self, net: dict[str, Any]) -> dict[str, Any]:
         now_ms = self._sources.clock_ms()
-        groups = groups_state(self._groups(), self._letters, self._retried.runs, now_ms)
+        statuses = self._groups()
+        parks = self._parked_jobs.describe(statuses, now_ms)
+        groups = groups_state(statuses, parks, self._letters, self._retried.runs, now_ms)
         return stored_state(self._sources, net, self._names) | groups
 
     def routes(self) -> list[Route]:
@@ -158,6 +163,8 @@ class Dashboard:
             await socket.close(CROWDED, "gateway.busy: others need the slot; use a token")
         except* SocketOverError, trio.BrokenResourceError, trio.ClosedResourceError:
             pass
+        except* GatewayError:
+            await socket.close(CROWDED, "gateway.busy: readers use all the memory")
         except* trio.Cancelled:
             await socket.close(GOING_AWAY, "the node stops")
             raise
@@ -187,10 +194,13 @@ class Dashboard:
             total, fresh = self._feed.since(told)
             if fresh:
                 decode = partial(previews_json, fresh, self._names.name_of, self._bound_network)
-                shown = await self._work.wait_and_run(decode)
-                said = {"type": "messages", "first": not told, "messages": shown}
+                with self._memory.reading() as share:
+                    await share.reserve()
+                    shown = await self._work.wait_and_run(decode)
+                    text = json_text({"type": "messages", "first": not told, "messages": shown})
+                    share.hold(COPIES * len(text))
+                    await socket.send([text])
                 told = total
-                await socket.send([json_text(said)])
             await trio.sleep(LOOK_MS / 1000)
 
 

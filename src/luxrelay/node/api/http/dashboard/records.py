@@ -1,7 +1,8 @@
 """The records of a stored message as the dashboard shows them. Pure.
 
 The page parses no blob. The live view and a topic's history both get their records from here, so
-they agree on what is text.
+they agree on what is text. A message yields at most the records of one pack: a pack inside another
+is not expanded, or a few kilobytes could stand for millions of records.
 """
 
 import re
@@ -24,6 +25,8 @@ _BINARY: Final = re.compile(r"[\x00-\x08\x0b\x0e-\x1a\x1c-\x1f\x7f]")
 _CALL_LINE: Final = re.compile(rb"RE[QP]1 [^\n]{0,256}\n")
 """Requests and replies have their envelope after this line."""
 _UTF8_BYTES_MAX: Final = 4
+LETTER_CHARS_MAX: Final = 600
+"""A letter's group and cause are cut to this length, since each of its jobs repeats them."""
 
 
 class ShownRecord(NamedTuple):
@@ -62,7 +65,7 @@ def newest_first(
     ):
         yield ShownRecord(first, header.blob_len, place=0)  # of a pack too large for the live view
     else:
-        yield from _of_blob(blob, header.blob_len - len(blob), bound_network)
+        yield from _of_blob(blob, header.blob_len - len(blob), bound_network, in_pack=False)
 
 
 def _of_rows(
@@ -72,22 +75,26 @@ def _of_rows(
         if (row := rows[index]) is None:
             yield ShownRecord(None, place=index, is_erased=True)
         else:
-            for each in _of_blob(plain_blob(row, delay_ms), 0, bound_network):
+            for each in _of_blob(plain_blob(row, delay_ms), 0, bound_network, in_pack=True):
                 yield each._replace(place=index)
 
 
-def _of_blob(blob: bytes, cut_bytes: int, bound_network: str) -> Iterator[ShownRecord]:
+def _of_blob(
+    blob: bytes, cut_bytes: int, bound_network: str, *, in_pack: bool
+) -> Iterator[ShownRecord]:
     """Yield the record of a blob that is no whole pack, or those in a dead letter."""
     call = _CALL_LINE.match(blob)
     line = call[0] if call else b""
     envelope, payload = unwrap(blob[len(line) :])
-    if not line and (jobs := _failed_jobs(payload, cut_bytes, bound_network)):
+    if not line and (jobs := _failed_jobs(payload, cut_bytes, bound_network, in_pack=in_pack)):
         yield from reversed(jobs)
     else:
         yield ShownRecord(line + payload, len(line) + len(payload) + cut_bytes, envelope)
 
 
-def _failed_jobs(payload: bytes, cut_bytes: int, bound_network: str) -> list[ShownRecord]:
+def _failed_jobs(
+    payload: bytes, cut_bytes: int, bound_network: str, *, in_pack: bool
+) -> list[ShownRecord]:
     """Return the jobs in a dead letter; none for another payload, or for a forged letter."""
     if (letter := letter_of_line(payload)) is None:
         return []
@@ -102,7 +109,8 @@ def _failed_jobs(payload: bytes, cut_bytes: int, bound_network: str) -> list[Sho
     if letter.payload is None:
         return [ShownRecord(None, letter.header.blob_len, letter=letter)]
     blob = letter.envelope + letter.payload
-    jobs = map(unwrap, map(plain_blob, rows) if (rows := rows_of(blob)) else [blob])
+    rows = None if in_pack else rows_of(blob)
+    jobs = map(unwrap, map(plain_blob, rows) if rows else [blob])
     return [ShownRecord(job, len(job), envelope, letter=letter) for envelope, job in jobs]
 
 
@@ -132,9 +140,9 @@ def record_json(
         shown["envelope"] = _envelope_json(record.envelope, bytes_max, attributes_max)
     if letter := record.letter:
         shown["letter"] = {
-            "group": letter.group[:bytes_max],
+            "group": letter.group[:LETTER_CHARS_MAX],
             "attempts": letter.attempts,
-            "cause": (letter.error or letter.reason)[:bytes_max],
+            "cause": (letter.error or letter.reason)[:LETTER_CHARS_MAX],
             "contentId": to_hex(letter.header.content_id),
         }
     return shown

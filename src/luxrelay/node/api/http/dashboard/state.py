@@ -24,7 +24,8 @@ from luxrelay.node.api.http.dashboard.letters import OpenLetters
 from luxrelay.node.api.http.dashboard.troubles import troubles
 from luxrelay.node.api.http.group_routes import group_json
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
-from luxrelay.node.core.groups.values import GroupStatus, RetriedRange, is_visitor
+from luxrelay.node.core.groups.keys.parked_jobs import GroupParks
+from luxrelay.node.core.groups.values import GroupKey, GroupStatus, RetriedRange, is_visitor
 from luxrelay.node.core.latency import LatencyHistogram
 from luxrelay.node.core.reports import peer_rows
 from luxrelay.node.core.topics.directory import TopicDirectory
@@ -211,6 +212,7 @@ def _topic(store: RelayStore, hosted: HostedNamespace) -> dict[str, Any]:
 
 def groups_state(
     statuses: Sequence[GroupStatus],
+    parks: Mapping[GroupKey, GroupParks],
     letters: OpenLetters,
     retried: Collection[RetriedRange],
     now_ms: int,
@@ -229,7 +231,7 @@ def groups_state(
     def shown_json(group: GroupStatus) -> dict[str, Any]:
         found = counts.get(group.dead_letters)
         open_letters = found.by_group[group.topic, group.name] + found.unread if found else 0
-        return group_json(group) | {
+        return group_json(group, parks[group.topic, group.name]) | {
             "topic": group.topic[:TOPIC_CHARS_MAX],
             "topicId": to_hex(topic_namespace(group.topic)),
             "deadLetters": group.dead_letters[:TOPIC_CHARS_MAX],

@@ -61,7 +61,7 @@ def table_route(relay: Relay, bound_network: str) -> Route:
 
         try:
             tables, name = await tables_for(relay, request)
-            return await relay.work.run(encode)
+            return await relay.work.read(encode)
         except GatewayError as error:
             # The page asks for every topic, and a browser logs each refusal.
             if error.code == "gateway.no_table":

@@ -26,6 +26,7 @@ from luxrelay.bus.model.pacing import LEAST_BYTES, FairOrder, SendWindow
 from luxrelay.node.api.http.multiplex.writer import WRITE_BYTES, MultiplexWriter
 from luxrelay.node.api.http.websocket import framed
 from luxrelay.node.api.http.websocket_frames import BINARY, PING, TEXT, frame, frame_at
+from luxrelay.node.core.limits.reader_memory import MemoryShare
 from luxrelay.node.core.subscriptions.reading import READ_BYTES
 
 PART_BYTES_MAX: Final = 128 * 1024
@@ -62,6 +63,7 @@ class Scheduler:
         nursery: Of the connection.
         turns: How many tasks may prepare a page for it at once.
         spare_pages: How many more may wait, so that a backlog keeps no other stream from reading.
+        memory: Counts what waits for the client.
         parts: The client takes a long message in parts.
 
     """
@@ -73,6 +75,7 @@ class Scheduler:
         turns: int,
         spare_pages: int,
         *,
+        memory: MemoryShare,
         parts: bool,
     ) -> None:
         self._writer = writer
@@ -83,7 +86,9 @@ class Scheduler:
         self.window = SendWindow()
         self._order: FairOrder[Outflow] = FairOrder()
         self._held_bytes = 0
-        self._waiting_bytes_max = spare_pages * READ_BYTES + WRITE_BYTES
+        self._spare_pages = spare_pages
+        self._memory = memory
+        writer.on_change = self._count
         self._turns = trio.Semaphore(turns)
         self._line = trio.Lock()
         """Gives room to those who wait for it in their order."""
@@ -99,7 +104,13 @@ class Scheduler:
 
     @property
     def _is_full(self) -> bool:
-        return self._held_bytes + self._writer.queued_bytes >= self._waiting_bytes_max
+        beyond_bytes = self._held_bytes + self._writer.queued_bytes - WRITE_BYTES
+        if beyond_bytes < 0:
+            return False
+        return beyond_bytes >= self._spare_pages * min(self._memory.page_bytes, READ_BYTES)
+
+    def _count(self) -> None:
+        self._memory.hold(self._held_bytes + self._writer.queued_bytes)
 
     async def wait_for_stream(self, flow: Outflow) -> None:
         """Return when a stream has nothing held."""
@@ -133,12 +144,14 @@ class Scheduler:
         fits = window.unconfirmed_bytes + len(frames) <= window.size_bytes
         if not self._order and (fits or not self._paced):
             self._send(flow, frames)
+            self._count()
             return
         flow.held.append(memoryview(frames))
         self._held_bytes += len(frames)
         if len(flow.held) == 1:
             self._queue(flow)
         self._release()
+        self._count()
         if self._nursery is not None and self._order and not window.last_answered:
             self._nursery.start_soon(self._await_first_pong)
             self._nursery = None

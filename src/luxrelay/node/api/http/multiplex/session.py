@@ -24,6 +24,7 @@ from luxrelay.node.api.http.sessions import SHORT_BYTES, count_request, parse_me
 from luxrelay.node.api.http.stream_counters import StreamCounters
 from luxrelay.node.api.http.websocket import WebSocket
 from luxrelay.node.core.access.auth import Caller
+from luxrelay.node.core.limits.reader_memory import MemoryShare
 from luxrelay.node.core.limits.refusals import busy_refusal
 from luxrelay.node.core.relay import Relay
 from luxrelay.node.net.guarded import Faults
@@ -119,11 +120,19 @@ class MultiplexSession:
         """Called with the caller of each new token."""
 
     async def run(self, nursery: trio.Nursery, on_subscribed: Callable[[], None]) -> None:
-        """Serve until the client leaves or breaks the WebSocket protocol."""
+        """Serve until the client leaves, breaks the WebSocket protocol or is evicted."""
+        with self._relay.memory.reading() as memory:
+            await self._run(nursery, on_subscribed, memory)
+
+    async def _run(
+        self, nursery: trio.Nursery, on_subscribed: Callable[[], None], memory: MemoryShare
+    ) -> None:
         self._nursery, caller = nursery, self._caller
         turns = TURNS if caller.trusted else UNTRUSTED_TURNS
         spare_pages = 2 * turns if caller.name else 0
-        self._scheduler = Scheduler(self._writer, nursery, turns, spare_pages, parts=self._parts)
+        self._scheduler = Scheduler(
+            self._writer, nursery, turns, spare_pages, memory=memory, parts=self._parts
+        )
         self._requests = MultiplexRequests(self._relay, self._counters, self._scheduler, nursery)
         self._streams = StreamTable(
             self._relay,

@@ -226,7 +226,10 @@ class StreamTable:
             await send_heads(relay, caller, request, stream.socket, partial(self._watch, stream))
         else:
             member = WebSocketMemberSink(
-                *parts, binary=request.format == "binary", new_packs=self._new_packs
+                *parts,
+                memory=relay.memory,
+                binary=request.format == "binary",
+                new_packs=self._new_packs,
             )
             await relay.groups.serve(caller, request, member, task_status=stream)
 

@@ -5,6 +5,7 @@ short, because the `Scheduler` holds the streams' backlogs; an answer therefore 
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 import trio
@@ -29,6 +30,8 @@ class MultiplexWriter:
         self.queued_bytes = self._answer_bytes = 0
         self._due = trio.Event()
         self._changed = trio.Event()
+        self.on_change: Callable[[], None] = lambda: None
+        """Called by each `notify`."""
 
     def put(self, *pieces: bytes | memoryview, answer: bool = False, more: bool = False) -> None:
         """Send pieces of whole frames without waiting; a large one is not copied.
@@ -69,6 +72,7 @@ class MultiplexWriter:
         """Wake those who wait for room."""
         changed, self._changed = self._changed, trio.Event()
         changed.set()
+        self.on_change()
 
     async def run(self) -> None:
         """Write what `put` could not, until cancelled; raises as `WebSocket.send` does."""
