@@ -216,8 +216,8 @@ def test_a_wider_share_lowers_no_quota(tmp_path, table, default):
             f'[[namespace]]\npattern = "/freight/**"\n{table}'
         )
         config = store_config_of(load_config(path))
-        _, account, size = config.topic_rules.resolve(topic_namespace(name), name)
-        return account == topic_namespace(name), size or config.default_quota_bytes()
+        found = config.settings_of(topic_namespace(name), name)
+        return found.shared_account is None, found.quota_bytes
 
     for name in ("/freight/1/photos", "/freight/1/orders"):
         shares = [], ["/freight/1/**"], ["/freight/1/**", "/freight/2/**", "/customs/**"]

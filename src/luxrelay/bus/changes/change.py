@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property
 from hashlib import sha3_256
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 from luxrelay.base.parsing.text import is_text, parse_json
@@ -33,6 +34,15 @@ CARRIED: Final = "carried"
 DELETED: Final = "deleted_ms"
 """When it was last deleted, by a relay's clock. Later changes repeat the value that is in force, so
 that a relay which has missed the deletion still drops what is older."""
+CUT_OFFS: Final = "cut_offs"
+"""A list of `luxrelay.bus.changes.cut_offs.SignedCutOff`; later changes repeat it too."""
+ORIGIN: Final = "origin"
+"""`Origin`. With it, the subject inherits every value that it lacks; 0.9.0 did not write it."""
+SHORTENED: Final = "shortened"
+"""True beside a ``ttl_ms`` that deletes messages, so that a longer one must not revive them."""
+ADDED: Final = (CUT_OFFS, ORIGIN, SHORTENED)
+"""Relays of 0.9.0 refuse a change with a value that they do not know, and would then miss all else
+that it sets. They ignore unknown ids in ``replaces``, so these values travel at the end of that."""
 POLICY: Final = "policy"
 """The setting with the first documents of a topic's signed policy, in hex."""
 RECORD: Final = "record"
@@ -49,6 +59,16 @@ TOPIC_SETTINGS: Final = (
 """The keys of a ``[[namespace]]`` table that a change may set, or unset with null."""
 TIME_MAX_MS: Final = 2**47
 _TAG: Final = b"luxrelay/change/1"
+_MORE_VALUES: Final = b"luxrelay/change/values".ljust(HASH_BYTES)
+"""In ``replaces``, the rest after this entry is JSON, padded with spaces."""
+
+
+class Origin(StrEnum):
+    """Why the relays carry a topic that has changes."""
+
+    OWN = "own"
+    PATTERN = "pattern"
+    """It was never created, and only has some values of its own. It is deleted with its pattern."""
 
 
 class SubjectKind(StrEnum):
@@ -91,11 +111,12 @@ class Change:
         return sha3_256(_TAG + _canonical(self._signed_fields())).digest()
 
     def _signed_fields(self) -> dict[str, Any]:
+        values, replaces = _packed(self.values, self.replaces)
         return {
             "kind": self.subject.kind,
             "name": self.subject.name,
-            "values": self.values,
-            "replaces": [each.hex() for each in self.replaces],
+            "values": values,
+            "replaces": [each.hex() for each in replaces],
             "author": self.author,
             "timeMs": self.time_ms,
             "network": self.network,
@@ -133,10 +154,12 @@ class Change:
                 "key": str(key),
                 "signature": str(signature),
             } if is_name(name) and _is_author(author) and 0 <= time_ms < TIME_MAX_MS:
+                ids = tuple(from_hex(str(each), HASH_BYTES) for each in replaces)
+                added, ids = _unpacked(ids)
                 change = cls(
                     subject=ChangeSubject(SubjectKind(kind), name),
-                    values=values,
-                    replaces=tuple(from_hex(str(each), HASH_BYTES) for each in replaces),
+                    values=values | added,
+                    replaces=ids,
                     author=author,
                     time_ms=time_ms,
                     network=network,
@@ -146,6 +169,30 @@ class Change:
                 if len(change.line) <= LINE_BYTES_MAX:
                     return change
         raise ValueError("it is no change of a cluster")
+
+
+def _packed(
+    values: Mapping[str, Any], ids: tuple[bytes, ...]
+) -> tuple[Mapping[str, Any], tuple[bytes, ...]]:
+    """Move the `ADDED` values behind the ids."""
+    if not (added := {name: values[name] for name in ADDED if name in values}):
+        return values, ids
+    pieces = (
+        bytes(x).ljust(HASH_BYTES) for x in batched(_canonical(added), HASH_BYTES, strict=False)
+    )
+    others = {name: value for name, value in values.items() if name not in added}
+    return others, (*ids, _MORE_VALUES, *pieces)
+
+
+def _unpacked(ids: tuple[bytes, ...]) -> tuple[dict[str, Any], tuple[bytes, ...]]:
+    """Undo `_packed`; raises `ValueError`."""
+    if _MORE_VALUES not in ids:
+        return {}, ids
+    at = ids.index(_MORE_VALUES)
+    added = parse_json(b"".join(ids[at + 1 :]))
+    if not isinstance(added, dict):
+        raise ValueError("its further values are no object")  # noqa: TRY004  as any bad line
+    return added, ids[:at]
 
 
 def _is_author(text: str) -> bool:

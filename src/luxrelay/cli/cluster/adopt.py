@@ -10,7 +10,18 @@ from pathlib import Path
 from typing import Any
 
 from luxrelay.base.os import fs
-from luxrelay.bus.changes.change import CARRIED, POLICY, RECORD, Change, ChangeSubject, SubjectKind
+from luxrelay.bus.changes.change import (
+    ADDED,
+    CARRIED,
+    CUT_OFFS,
+    ORIGIN,
+    POLICY,
+    RECORD,
+    SHORTENED,
+    Change,
+    ChangeSubject,
+    SubjectKind,
+)
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path
 from luxrelay.cli.options.gateway import add_gateway, chosen_relays
@@ -93,8 +104,12 @@ def _topics(arguments: argparse.Namespace) -> dict[str, Mapping[str, Any]]:
 
 def _of_topic(session: ClusterSession, topic: Mapping[str, Any]) -> Change:
     values = {CARRIED: True, **topic["set"]}
-    if topic["carriedBy"] == "follow":
-        values[CARRIED] = True
+    if topic["carriedBy"] == "follow" and not values[CARRIED]:
+        values = {CARRIED: True}  # its deletion has cleared the others
+    elif topic.get("origin"):
+        values[ORIGIN] = topic["origin"]
+    if "ttl_ms" in values:
+        values[SHORTENED] = topic.get("isShortened", False)
     if topic["followedPolicy"]:
         values[POLICY] = topic["followedPolicy"]
     return session.change_of(topic, values)
@@ -103,6 +118,7 @@ def _of_topic(session: ClusterSession, topic: Mapping[str, Any]) -> Change:
 def _topic_line(change: Change) -> str:
     """Show every value, since they come from a relay and are about to be signed."""
     values = {k: v for k, v in change.values.items() if v is not None and (k, v) != (CARRIED, True)}
+    values = {k: v for k, v in values.items() if k not in ADDED or (k == CUT_OFFS and v)}
     if documents := values.get(POLICY):
         values[POLICY] = SignedPolicy.decode(bytes.fromhex(documents[-1])).policy.policy_hash.hex()
     shown = "".join(f", {name} = {value}" for name, value in values.items())

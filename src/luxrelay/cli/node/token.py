@@ -24,7 +24,7 @@ from luxrelay.errors import GatewayError, TokenFileError, UsageError
 from luxrelay.node.changes.book import cluster_tokens
 from luxrelay.node.changes.file import read_changes
 from luxrelay.node.config.loading import NodeConfig, load_config
-from luxrelay.node.core.access.revocations import USER_ID, Revocations, user_id
+from luxrelay.node.core.access.revocations import USER_ID, Revocations, RevokedUsers, user_id
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
 from luxrelay.node.core.access.tokens import Token, TokenFile
 from luxrelay.node.folder import DataFolder
@@ -254,13 +254,23 @@ def _exists(out: Path) -> UsageError:
 
 
 def _list(arguments: argparse.Namespace) -> int:
-    tokens = _with_revocations(load_config(arguments.config, os.environ), _file(arguments)).valid()
+    config = load_config(arguments.config, os.environ)
+    tokens = _with_revocations(config, _file(arguments)).valid()
+    users = Revocations(config.data_dir)
+    users.check()
+    tokens = [each for each in tokens if not _is_of_a_revoked_user(each, users.current())]
     if arguments.json:
         print_json([token.view() for token in tokens])
         return 0
     headings = ("id", "name", "scopes", "made", "expires", "topics")
     print(table(headings, [_row(token) for token in tokens]))
     return 0
+
+
+def _is_of_a_revoked_user(token: Token, users: RevokedUsers) -> bool:
+    """Return whether `revoke-user` has ended a token; it can remove none from a signed change."""
+    revocation = users.get(user_id(token.name))
+    return bool(token.limit) and revocation is not None and token.created_ms <= revocation.until_ms
 
 
 def _revoke(arguments: argparse.Namespace) -> int:

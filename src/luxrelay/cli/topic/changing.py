@@ -8,7 +8,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import batched
+from dataclasses import replace
+from itertools import batched, zip_longest
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
@@ -18,13 +19,20 @@ from luxrelay.bus import SigningKey
 from luxrelay.bus.changes.change import (
     AUTHOR_CHARS_MAX,
     CARRIED,
+    CUT_OFFS,
     DELETED,
     OPERATOR_KEY_FILE,
+    ORIGIN,
     REQUEST_CHANGES_MAX,
+    SHORTENED,
+    TOPIC_SETTINGS,
     Change,
     ChangeSubject,
+    Origin,
     SubjectKind,
 )
+from luxrelay.bus.changes.cut_offs import names_of
+from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.cli.options.arguments import local_path, whole_number
 from luxrelay.cli.options.gateway import chosen_relays
 from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
@@ -168,12 +176,25 @@ class ClusterSession:
         """Return an unsigned change of a described topic or pattern."""
         if not self._cluster:
             self.describe("")
+        kept: dict[str, Any] = {}
         deleted_ms = int(topic["deletedMs"])
+        if values[CARRIED] and not (topic["carriedBy"] == "cluster" or topic["set"].get(CARRIED)):
+            # A deletion leaves the settings in its subject, since it may be withdrawn.
+            kept = dict.fromkeys(TOPIC_SETTINGS if deleted_ms else ())
+            kept[ORIGIN] = Origin.PATTERN if is_of_a_pattern(topic) else Origin.OWN
         if not values[CARRIED] and DELETED not in values:
-            deleted_ms = max(deleted_ms + 1, int(self._cluster["timeMs"]))
+            # A sender's clock may be ahead, and its stored messages must go too.
+            deleted_ms = max(deleted_ms + 1, int(self._cluster["timeMs"]), topic.get("newestMs", 0))
+        if deleted_ms:
+            kept[DELETED] = deleted_ms
+        if "cutOffs" in topic:  # a relay of 0.9.0 would not say which to repeat
+            kept[CUT_OFFS] = topic["cutOffs"]
         subject = ChangeSubject(SubjectKind(topic["kind"]), topic["name"])
-        values = {**({DELETED: deleted_ms} if deleted_ms else {}), **values}
-        return self.change(subject, values, topic["latest"])
+        return self.change(subject, {**kept, **values}, topic["latest"])
+
+    def is_erase_key(self, digits: str) -> bool:
+        """Return whether the relay that has answered last lists a key in node.erase_keys."""
+        return digits in self._cluster["eraseKeys"]
 
     def key(self) -> SigningKey:
         """Return the key that signs; raises `UsageError` if the relay does not list it."""
@@ -193,9 +214,14 @@ class ClusterSession:
     def make(self, changes: Sequence[Change]) -> Outcome:
         """Show what changes would delete, ask, sign them, and wait for the relays."""
         key = self.key()
-        if reductions := [x for part in _parts(changes) for x in self._preview(part)]:
+        previews = [self._preview(part) for part in _parts(changes)]
+        if reductions := [each for preview in previews for each in preview["reductions"]]:
             self._confirm(reductions, key)
-        signed = [each.signed(key) for each in changes]
+        cut_offs = [each for preview in previews for each in preview.get("cutOffs", ())]
+        signed = [
+            _completed(each, own, deletes=bool(reductions)).signed(key)
+            for each, own in zip_longest(changes, cut_offs)
+        ]
         return self._follow([{"changes": [x.line for x in part]} for part in _parts(signed)])
 
     def await_earlier(self, ids: Sequence[str]) -> Outcome:
@@ -214,9 +240,13 @@ class ClusterSession:
                 outcomes = [self._submit(part) for part in parts]
         return outcome
 
-    def _preview(self, changes: Sequence[Change]) -> list[dict[str, Any]]:
+    def twins_of(self, change: Change) -> list[str]:
+        """Return the ids of the relay's changes that have made the same token."""
+        return list(self._preview([change]).get("twins", ()))
+
+    def _preview(self, changes: Sequence[Change]) -> dict[str, Any]:
         body = {"changes": [each.line for each in changes], "preview": True}
-        return self._call("/v1/cluster/changes", lambda x: list(x["reductions"]), body)
+        return self._call("/v1/cluster/changes", dict, body)
 
     def _submit(self, body: object) -> Outcome:
         def read(answer: Any) -> Outcome:
@@ -236,7 +266,7 @@ class ClusterSession:
         if any(each["mayBeMore"] for each in reductions):
             words = "this relay is refilling or cut off, so the others may have more messages"
             print(f"luxrelay: {words}", file=sys.stderr)
-        if key.public_field.hex() not in self._cluster["eraseKeys"]:
+        if not self.is_erase_key(key.public_field.hex()):
             raise UsageError(
                 "the change would delete messages, so it needs the erase key",
                 where="--key",
@@ -269,6 +299,30 @@ def well_formed(relay: str) -> Iterator[None]:
         yield
     except (LookupError, TypeError) as error:
         raise ClientRemoteError(f"unexpected response format: {error!r}", where=relay) from error
+
+
+def is_of_a_pattern(topic: Mapping[str, Any]) -> bool:
+    """Return whether only a pattern carries a described topic."""
+    return bool(topic["carriedBy"].startswith("pattern"))
+
+
+def _completed(change: Change, cut_offs: list[Any] | None, *, deletes: bool) -> Change:
+    """Return a change with what the relay's preview has found."""
+    values = dict(change.values)
+    if "ttl_ms" in values:
+        values.setdefault(SHORTENED, deletes)
+    if cut_offs is not None:
+        # The erase key may sign these, so the relay must not name any other topic.
+        name = change.subject.name
+        for each in cut_offs:
+            topics = each["topics"]
+            if not any(
+                names_of(name).covers(names_of(x))
+                for x in (topics, topics.removesuffix(DEAD_LETTERS))
+            ):
+                raise ClientRemoteError(f"the relay asks for a cut-off of {topics!r}", where=name)
+        values[CUT_OFFS] = cut_offs
+    return replace(change, values=values)
 
 
 def _parts(changes: Sequence[Change]) -> list[Sequence[Change]]:

@@ -3,19 +3,24 @@
 import argparse
 import shlex
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from luxrelay.base.settings.units import QUANTITIES
-from luxrelay.bus.changes.change import CARRIED, TOPIC_SETTINGS
-from luxrelay.bus.model.groups import DEAD_LETTERS
-from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, is_name
+from luxrelay.bus.changes.change import CARRIED, DELETED, ORIGIN, TOPIC_SETTINGS, Change, Origin
+from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, is_name
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_gateway
 from luxrelay.cli.process.output import print_json, printable
-from luxrelay.cli.topic.changing import ClusterSession, add_signing, cluster_session
+from luxrelay.cli.topic import related
+from luxrelay.cli.topic.changing import (
+    ClusterSession,
+    add_signing,
+    cluster_session,
+    is_of_a_pattern,
+)
 from luxrelay.cli.topic.display import description_text, overview_text
-from luxrelay.errors import UsageError
+from luxrelay.errors import BusArgumentError, UsageError
 
 _OPTIONS: Final = {
     "retention": "ttl_ms",
@@ -147,14 +152,21 @@ def _given(arguments: argparse.Namespace) -> dict[str, Any]:
 def _create(arguments: argparse.Namespace) -> int:
     values = {CARRIED: True, **dict.fromkeys(TOPIC_SETTINGS), **_given(arguments)}
     with cluster_session(arguments) as session:
-        (topic,) = session.describe(arguments.name)
-        if _is_being_deleted(topic):
+        topic = _described(session, arguments.name)
+        if related.is_being_deleted(topic):
             hint = "wait until every relay has the deletion, or withdraw it with `topic set`"
             raise UsageError("it is about to be deleted", where=arguments.name, hint=hint)
-        if topic["set"].get(CARRIED) and any(topic["set"].get(k) != v for k, v in values.items()):
+        if topic["set"].get(CARRIED) and not _has(topic, values):
             hint = f"change it with `luxrelay topic set {shlex.quote(arguments.name)}`"
             raise UsageError("it exists, with other settings", where=arguments.name, hint=hint)
-        return _make(arguments, session, topic, values, "created")
+        changes = []
+        if not _is_made(session, topic, values) or topic.get("origin") == Origin.PATTERN:
+            is_new = not topic["set"].get(CARRIED) or topic.get("origin")
+            changes.append(
+                session.change_of(topic, values | ({ORIGIN: Origin.OWN} if is_new else {}))
+            )
+        changes += related.new_letters(session, topic)
+        return _make(arguments, session, topic, changes, "created")
 
 
 def _set(arguments: argparse.Namespace) -> int:
@@ -162,69 +174,100 @@ def _set(arguments: argparse.Namespace) -> int:
     if not (values or unset) or not unset.isdisjoint(values):
         raise UsageError("expected some settings, each once", hint="--help lists them")
     with cluster_session(arguments) as session:
-        topic = _existing(session, arguments.name)
+        topic = _existing(_described(session, arguments.name))
         values |= {CARRIED: True, **dict.fromkeys(unset)}
         after = {name: each["value"] for name, each in topic["settings"].items()} | values
         if after["queue_groups"] and values.get("when_full") == "evict":
             hint = "eviction would delete jobs; add --no-queue"
             raise UsageError("a queue cannot evict", where=arguments.name, hint=hint)
-        return _make(arguments, session, topic, values, "changed")
+        if "quota_bytes" in unset and topic["carriedBy"] == "cluster" and topic.get("origin") == "":
+            values[ORIGIN] = Origin.OWN  # a topic that 0.9.0 has changed returns to its pattern's
+        changes = [] if _is_made(session, topic, values) else [session.change_of(topic, values)]
+        if values.get("queue_groups"):
+            changes += related.new_letters(session, topic)
+        if is_withdrawn := related.is_being_deleted(topic):
+            changes += related.withdrawals(session, topic)
+        code = _make(arguments, session, topic, changes, "changed")
+        if is_withdrawn:
+            _note("the deletion that was waiting is withdrawn")
+        if values.get("ttl_ms"):
+            source = session.describe(arguments.name)[0]["settings"]["ttl_ms"]["source"]
+            if source.startswith("jobs of"):
+                _note(f"dead letters stay at least as long as the {source}")
+        return code
 
 
 def _delete(arguments: argparse.Namespace) -> int:
     with cluster_session(arguments) as session:
-        topic = _existing(session, arguments.name)
-        code = _make(arguments, session, topic, {CARRIED: False}, "deleted")
-        carrier = session.describe(arguments.name)[0]["carriedBy"]
-    if carrier.startswith("pattern"):
-        words = f"the {carrier} matches the name, so the relays still take new messages for it"
-        print(f"luxrelay: {printable(words)}", file=sys.stderr)
+        topic, changes = _described(session, arguments.name), list[Change]()
+        if not _is_deleted(session, topic):
+            changes += related.kept_letters(session, _existing(topic))
+            changes.append(session.change_of(topic, {CARRIED: False}))
+            changes += related.deletions(session, topic)
+        code = _make(arguments, session, topic, changes, "deleted")
+        (topic,) = session.describe(arguments.name)
+        if is_of_a_pattern(topic):
+            carrier = topic["carriedBy"]
+            _note(f"the {carrier} matches the name, so the relays still take new messages for it")
+        if staying := related.staying(session, topic):
+            _note(f"topics that were created by name stay, such as {', '.join(staying[:3])}")
     return code
 
 
-def _lacking_letters(session: ClusterSession, topic: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the description of a topic's dead letters, if the relay does not carry them."""
-    name = topic["name"] + DEAD_LETTERS
-    if topic["kind"] != "topic" or topic["name"].endswith(DEAD_LETTERS) or not is_name(name):
-        return None
-    (letters,) = session.describe(name)
-    return None if letters["carriedBy"] else letters
+def _note(words: str) -> None:
+    print(f"luxrelay: {printable(words)}", file=sys.stderr)
 
 
-def _waiting(topic: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    return [each for each in topic["changes"] if each["waits"] and each["id"] in topic["latest"]]
-
-
-def _is_being_deleted(topic: Mapping[str, Any]) -> bool:
-    return not topic["set"].get(CARRIED) and any(not x["values"][CARRIED] for x in _waiting(topic))
-
-
-def _existing(session: ClusterSession, name: str) -> dict[str, Any]:
+def _described(session: ClusterSession, name: str) -> dict[str, Any]:
+    """Return a topic or a pattern; a star within a part is a mistake, unless that topic exists."""
     (topic,) = session.describe(name)
+    is_listed = topic["carriedBy"] in {"cluster", "file", "follow"}
+    if "*" in name and not (is_listed or topic["changes"] or topic.get("newestMs")):
+        try:
+            TopicPattern.parse(name)
+        except BusArgumentError as error:
+            raise UsageError(error.what, where="NAME", hint=error.hint) from error
+    return topic
+
+
+def _existing(topic: dict[str, Any]) -> dict[str, Any]:
     if not topic["carriedBy"]:
         hint = "check the spelling; `luxrelay topic create` adds it"
-        raise UsageError(f"the relay has no such {topic['kind']}", where=name, hint=hint)
+        raise UsageError(f"the relay has no such {topic['kind']}", where=topic["name"], hint=hint)
     return topic
+
+
+def _has(topic: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
+    return all(topic["set"].get(name) == value for name, value in values.items())
+
+
+def _is_made(session: ClusterSession, topic: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
+    """Return whether an earlier change does all that a command asks for.
+
+    The same command again is how an operator learns that every relay has it by now.
+    """
+    lacks_key = any(not session.is_erase_key(each["key"]) for each in related.waiting(topic))
+    is_open = topic["conflicts"] or topic["hasUnlistedKey"] or lacks_key
+    return _has(topic, values) and not is_open
+
+
+def _is_deleted(session: ClusterSession, topic: Mapping[str, Any]) -> bool:
+    """Return whether an earlier deletion covers every message, so that a command confirms it."""
+    if not topic["carriedBy"]:
+        return bool(topic["deletedMs"])
+    if not (related.is_being_deleted(topic) and _is_made(session, topic, {CARRIED: False})):
+        return False
+    return bool(topic.get("newestMs", 0) <= topic["set"][DELETED])
 
 
 def _make(
     arguments: argparse.Namespace,
     session: ClusterSession,
     topic: Mapping[str, Any],
-    values: Mapping[str, Any],
+    changes: Sequence[Change],
     verb: str,
 ) -> int:
-    # The same command again is how an operator learns that every relay has it by now.
-    is_open = topic["conflicts"] or topic["hasUnlistedKey"] or _waiting(topic)
-    is_same = values[CARRIED] and all(topic["set"].get(k) == v for k, v in values.items())
-    changes = [] if is_same and not is_open else [session.change_of(topic, values)]
-    # Without that topic, a group retries a failed job for ever.
-    may_have_groups = verb == "created" or values.get("queue_groups")
-    if may_have_groups and (letters := _lacking_letters(session, topic)):
-        changes.append(session.change_of(letters, {CARRIED: True}))
     outcome = session.make(changes) if changes else session.await_earlier(topic["latest"])
-    if values[CARRIED] and _is_being_deleted(topic):
-        print("luxrelay: the deletion that was waiting is withdrawn", file=sys.stderr)
     if arguments.json:
         print_json({"name": arguments.name, **outcome.to_json()})
     else:

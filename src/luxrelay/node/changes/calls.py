@@ -1,16 +1,25 @@
 """`ChangeCalls`: what an operator's command asks a relay; the methods block."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from luxrelay.bus import topic_namespace
-from luxrelay.bus.changes.change import DELETED, Change, ChangeSubject, SubjectKind
+from luxrelay.bus.changes.change import (
+    CUT_OFFS,
+    DELETED,
+    RECORD,
+    Change,
+    ChangeSubject,
+    SubjectKind,
+)
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.errors import GatewayError, NodeError
 from luxrelay.node.changes.description import Descriptions, reductions_json
 from luxrelay.node.changes.keeper import ChangeKeeper
 from luxrelay.node.changes.reductions import Reduction
 from luxrelay.node.config.namespaces import NAMESPACES_MAX, PATTERNS_MAX
+from luxrelay.node.core.access.tokens import Token, token_of
 from luxrelay.node.net.addresses import peer_text
 
 TOPICS_MAX: Final = 4 * NAMESPACES_MAX
@@ -58,11 +67,25 @@ class ChangeCalls:
         }
 
     def preview(self, lines: Sequence[str]) -> dict[str, Any]:
-        """Return what changes would delete; they need no signature, so none is given away."""
-        changes = self._parsed(lines, self._book.objection_to_values)
+        """Return what changes would delete, and the cut-offs that each must carry.
+
+        They need no signature, so none is given away.
+        """
+        changes = self._keeper.with_cut_offs(self._parsed(lines, self._book.objection_to_values))
         named = {topic_namespace(each.subject.name): each.subject.name for each in changes}
         reductions = self._reductions(changes)
-        return {"reductions": reductions_json(self._keeper, reductions, named, self._clock_ms())}
+        return {
+            "reductions": reductions_json(self._keeper, reductions, named, self._clock_ms()),
+            "cutOffs": [each.values.get(CUT_OFFS) for each in changes],
+            "twins": [twin.digest.hex() for each in changes for twin in self._twins(each)],
+        }
+
+    def _twins(self, change: Change) -> list[Change]:
+        """Return the saved changes that have made the same token at another time."""
+        if change.subject.kind is not SubjectKind.TOKEN:
+            return []
+        own = (each for each in self._book.state.listed if each.subject == change.subject)
+        return [each for each in own if _undated(each) == _undated(change)]
 
     def submit(self, lines: Sequence[str], ids: Collection[bytes]) -> dict[str, Any]:
         """Save signed changes, all or none; return how far they and earlier ones have come."""
@@ -91,7 +114,7 @@ class ChangeCalls:
             except ValueError as error:
                 raise GatewayError(str(error)[:200], where=f"changes[{index}]") from None
             why = objection(change)
-            # A table would refuse every record until then.
+            # The topic would refuse every message until then.
             if not why and _deleted_ms(change) > self._clock_ms() + LIVE_TOLERANCE_MS:
                 why = "the deletion is dated ahead of this relay's clock"
             if why:
@@ -128,5 +151,14 @@ class ChangeCalls:
         return found
 
 
+def _undated(change: Change) -> Token:
+    token = token_of(change.values[RECORD])
+    life_ms = token.expires_ms and token.expires_ms - token.created_ms
+    return replace(token, created_ms=0, expires_ms=life_ms)
+
+
 def _deleted_ms(change: Change) -> int:
-    return 0 if change.subject.kind is SubjectKind.TOKEN else int(change.values.get(DELETED, 0))
+    if change.subject.kind is SubjectKind.TOKEN:
+        return 0
+    cut_offs = (each["untilMs"] for each in change.values.get(CUT_OFFS, ()))
+    return int(max([change.values.get(DELETED, 0), *cut_offs]))

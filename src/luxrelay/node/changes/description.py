@@ -5,11 +5,17 @@ from typing import Any
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.changes.change import (
+    ADDED,
     CARRIED,
+    CUT_OFFS,
     DELETED,
+    ORIGIN,
     POLICY,
+    SHORTENED,
+    TOPIC_SETTINGS,
     Change,
     ChangeSubject,
+    Origin,
     SubjectKind,
     by_subject,
     latest,
@@ -19,14 +25,17 @@ from luxrelay.node.changes.reductions import Reduction
 from luxrelay.node.changes.topics import Decided, decided, depends_on_unlisted, tables_of
 from luxrelay.node.config.namespaces import NamespaceTable
 from luxrelay.node.store.maintenance.topic_changes import COUNTED_MAX
+from luxrelay.node.store.topic_rules import RuleKind, RuleSource
+from luxrelay.node.store.topic_settings import TopicSettings
 
 
 class Descriptions:
-    """Of the moment of its creation."""
+    """Describes the topics and patterns as they were when it was created."""
 
     def __init__(self, keeper: ChangeKeeper) -> None:
         self._parts = keeper.parts
         self._file = keeper.file
+        self._in_force = keeper.in_force
         self._written = tables_of(keeper.file)
         self._saved = keeper.book.state.saved
         self._changes = by_subject(self._saved.changes)
@@ -52,15 +61,21 @@ class Descriptions:
         rivals = ((name, x) for name, setting in settings.items() for x in setting.rivals)
         entry = self._parts.hosted.entry(topic_namespace(subject.name))
         documents = entry.documents if entry and entry.origin == "call" else ()
-        account = self._account(subject)
+        topic, effective = topic_namespace(subject.name), self._in_force.settings(subject.name)
+        account, wanted = effective.shared_account or topic, decided(self._file, own)
+        heads = self._parts.names.heads(topic) if with_history else ()
         return {
             "name": subject.name,
             "kind": subject.kind,
             "carriedBy": self._carried_by(subject, settings),
-            "settings": self._settings(subject, settings, account),
+            "settings": self._settings(subject, settings, effective),
             "usedBytes": self._parts.store._topics.used_bytes(account),  # noqa: SLF001
             "latest": sorted({each.digest.hex() for each in newest}),
-            "set": {name: x.value for name, x in decided(self._file, own).items()},
+            "set": {name: x.value for name, x in wanted.items() if name not in ADDED},
+            "origin": wanted[ORIGIN].value if ORIGIN in wanted else "",
+            "isShortened": SHORTENED in wanted and wanted[SHORTENED].value,
+            "cutOffs": settings[CUT_OFFS].value if CUT_OFFS in settings else [],
+            "newestMs": max((each.newest_ms for each in heads if each.messages), default=0),
             "hasUnlistedKey": depends_on_unlisted(own, self._keys),
             "deletedMs": settings[DELETED].value if DELETED in settings else 0,
             "followedPolicy": [each.encode().hex() for each in documents],
@@ -69,9 +84,10 @@ class Descriptions:
         }
 
     def _change(self, change: Change) -> dict[str, Any]:
-        values = {
-            k: bool(v) if k == POLICY else v for k, v in change.values.items() if k != DELETED
-        }
+        shown = {k: v for k, v in change.values.items() if k not in {DELETED, *ADDED}}
+        if change.values.get(ORIGIN) == Origin.PATTERN:  # its nulls only clear a deleted topic's
+            shown = {k: v for k, v in shown.items() if v is not None}
+        values = {k: bool(v) if k == POLICY else v for k, v in shown.items()}
         return {
             "id": change.digest.hex(),
             "author": change.author,
@@ -89,60 +105,41 @@ class Descriptions:
         hosted = self._parts.hosted
         if subject.kind is SubjectKind.PATTERN:
             return ""
-        if (entry := hosted.entry(topic_namespace(subject.name))) and entry.origin != "demand":
-            return "follow" if entry.origin == "call" else "file"
+        entry = hosted.entry(topic_namespace(subject.name))
+        if entry is not None and entry.origin == "call":
+            return "follow"
+        # The entry of a deleted topic only keeps its policy.
+        if entry is not None and entry.origin != "demand" and CARRIED not in settings:
+            return "file"
         if hosted.matches(subject.name):
             return f"pattern {self._parts.topics.config.topic_rules.pattern_of(subject.name)}"
         return "open" if hosted.everything else ""
 
-    def _account(self, subject: ChangeSubject) -> NamespaceId:
-        rules, topic = self._parts.store.config.topic_rules, topic_namespace(subject.name)
-        if subject.kind is SubjectKind.PATTERN:  # as a name, a wildcard matches no narrower one
-            return rules.resolve(topic, subject.name)[1]
-        account = self._parts.store.account_of(topic, topic)
-        return rules.resolve(topic, subject.name)[1] if account == topic else account
-
     def _settings(
-        self, subject: ChangeSubject, changed: Mapping[str, Decided], account: NamespaceId
+        self, subject: ChangeSubject, changed: Mapping[str, Decided], effective: TopicSettings
     ) -> dict[str, Any]:
-        store, config, name = self._parts.store, self._parts.topics.config, subject.name
-        topic, rules = topic_namespace(name), store.config.topic_rules
-        entry, matches = self._parts.topics.entries.get(topic), rules.matches(name)
-        tables = [entry, *matches] if entry else matches
-        ruled_bytes = rules.resolve(topic, name)[2]
-        choice = None if entry else next((x.when_full for x in matches if x.when_full), None)
-        evicts = choice == "evict" if choice and account == topic else store.evicts(account)
-        values = {
-            "ttl_ms": store.config.ttl_ms_of(topic, name),
-            "quota_bytes": ruled_bytes or store.quota_of(account),
-            "when_full": "evict" if evicts else "refuse",
-            "queue_groups": list(entry.queue_groups) if entry else [],
-        }
-        for key, default in ("keep_latest", False), ("packs", config.packs), ("compress", True):
-            chosen = (getattr(each, key) for each in tables)
-            values[key] = next((each for each in chosen if each is not None), default)
         written, unset = self._written.get(subject, NamespaceTable()), NamespaceTable()
+        defaults = {"keep_latest": False, "packs": self._file.packs, "compress": True}
         found = {}
-        for key, value in values.items():
-            own = getattr(written, key)
+        for key in TOPIC_SETTINGS:
+            value, own = getattr(effective, key), getattr(written, key)
             in_file = None if own is not False and own == getattr(unset, key) else own
-            if key in changed and changed[key].value is not None:
+            giver = effective.sources.get(key)
+            is_own = giver is None or _is_of(giver, subject)
+            is_set = key in changed and changed[key].value is not None and changed[CARRIED].value
+            if is_own and is_set:
                 source = "cluster"
-            elif in_file is not None:
-                source = "file"
+            elif giver is None or giver.kind is RuleKind.NAME:
+                source = "default"
             else:
-                source = self._inherited_from(name, key, value)
+                source = "file" if is_own else f"{giver.kind} {giver.rule.text}"
+            value = defaults[key] if value is None else value
             found[key] = {"value": value, "source": source, "fileValue": in_file}
         return found
 
-    def _inherited_from(self, name: str, key: str, value: object) -> str:
-        config = self._parts.topics.config
-        prefixes = [x for x in config.retention if name.startswith(x.prefix)]
-        givers: list[tuple[str, object]] = [
-            *((f"pattern {x.text}", x) for x in config.topic_rules.matches(name)),
-            *((f"prefix {x.prefix}", x) for x in prefixes),
-        ]
-        return next((text for text, x in givers if getattr(x, key, None) == value), "default")
+
+def _is_of(source: RuleSource, subject: ChangeSubject) -> bool:
+    return source.kind.value == subject.kind.value and source.rule.text in {subject.name, ""}
 
 
 def reductions_json(
@@ -158,15 +155,16 @@ def reductions_json(
         heads = list(names.heads(each.topic))
         records = store._records_in(heads)  # noqa: SLF001  no user needs it
         messages, older = sum(head.messages for head in heads), 0
-        if each.ttl_ms and room > 0:
-            older = store._topics.older_than(each.topic, now_ms - each.ttl_ms, now_ms)  # noqa: SLF001
+        is_all = each.until_ms >= max((head.newest_ms for head in heads), default=0)
+        if each.until_ms and not is_all and room > 0:
+            older = store._topics.older_than(each.topic, each.until_ms, now_ms)  # noqa: SLF001
             room -= older
-        share = 1.0 if each.is_deleted else max(older / max(messages, 1), each.evicted_share)
+        share = 1.0 if is_all else max(older / max(messages, 1), each.evicted_share)
         is_counted = records == messages and not each.evicted_share and room > 0
         found.append(
             {
                 "topic": named.get(each.topic) or names.name_of(each.topic) or each.topic.hex(),
-                "how": each.how + f", with its table of {each.keys:,} keys" * bool(each.keys),
+                "how": each.how,
                 "messages": records,
                 "atOnce": round(records * min(share, 1.0)),
                 "isExact": is_counted or share >= 1 or (not share and room > 0),

@@ -4,7 +4,11 @@ A change comes into force at once, unless it would keep less of a topic that has
 Each relay judges that for itself. Such a change waits until every peer has it and has shown its own
 changes, among which may be one that keeps more. It also needs an erase key's signature, unless it
 is in force at every peer, two at least: then it was made while the topic was empty. Later changes
-pass it.
+pass it. With that signature it is enough that one peer has it in force, since that peer has waited
+already; so a restored relay deletes at once, also while another is down.
+
+The store gets the cut-offs of the changes in force at each start and after each change. It refuses
+what they cover, and whatever it has of that is deleted.
 
 A relay that is refilling or cut off cannot tell that a topic is empty. It takes the topic for one
 with messages, unless its peers have the change in force.
@@ -22,14 +26,19 @@ import trio
 from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.changes.change import (
+    CARRIED,
+    CUT_OFFS,
+    TIME_MAX_MS,
     Change,
     SubjectKind,
     by_subject,
 )
-from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.changes.cut_offs import joined
+from luxrelay.bus.topics.patterns import is_name, looks_like_pattern
 from luxrelay.errors import GatewayError, LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.node.changes.book import ChangeBook
+from luxrelay.node.changes.effective import EffectiveTopics
 from luxrelay.node.changes.exchange import (
     ChangeExchange,
     PeerChanges,
@@ -37,9 +46,8 @@ from luxrelay.node.changes.exchange import (
     lacking,
 )
 from luxrelay.node.changes.reductions import Reduction, StoredTopics
-from luxrelay.node.changes.topics import as_written, decided, depends_on_unlisted, with_changes
+from luxrelay.node.changes.topics import as_written, decided, depends_on_unlisted
 from luxrelay.node.cluster.link.table import LinkTable
-from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.config.node import NodeConfig
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.core.log import field_log
@@ -48,9 +56,9 @@ from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.net.addresses import peer_text
-from luxrelay.node.parts.store import store_config_of
 from luxrelay.node.policies import CurrentPolicies, configured_of
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.cut_offs import CutOff, CutOffs
 
 log = field_log(logging.getLogger("luxrelay.node.changes"))
 
@@ -90,6 +98,10 @@ class ChangeKeeper:
         self._clock_ms = clock_ms
         self._store = parts.store._topics  # noqa: SLF001  no user needs it
         self._file = as_written(parts.topics.config)
+        self.in_force = self._under(book.state.saved.in_force())
+        """The settings and cut-offs that apply now."""
+        self._is_enforced = False
+        """Whether the store has the cut-offs, and no message that they cover."""
         self._lock = threading.Lock()
         self._due = LoopWakeup()
         self._judged: frozenset[bytes] = frozenset()
@@ -111,7 +123,7 @@ class ChangeKeeper:
         """Apply changes until cancelled."""
         while True:
             revision = self.exchange.revision
-            if self.book.state.saved.waiting:
+            if self.book.state.saved.waiting or not self._is_enforced:
                 await trio.to_thread.run_sync(self.settle)
             while self._store.is_moving and self._is_idle(revision):
                 began = trio.current_time()
@@ -176,6 +188,9 @@ class ChangeKeeper:
             peers = {peer: replace(known) for peer, known in self.exchange.peers.copy().items()}
             saved = self.book.state.saved
             try:
+                if not self._is_enforced:  # a backup or an import may have brought anything
+                    self._cut(self.in_force)
+                    self._delete(self.in_force, self.in_force)
                 in_force = saved.in_force()
                 waiting = [each for each in saved.changes if each.digest in saved.waiting]
                 if passing := waiting and self._passing(in_force, waiting, peers):
@@ -191,25 +206,45 @@ class ChangeKeeper:
         waiting: Sequence[Change],
         peers: Mapping[PeerId, PeerChanges],
     ) -> list[Change]:
-        stored, doubted = self._stored(), list[Change]()
+        stored, passing = StoredTopics.of(self.parts.store), list[Change]()
+        # One change may make another harmless, as a deletion does the creation that follows it.
+        while waiting and (
+            more := self._passing_now(stored, [*in_force, *passing], waiting, peers)
+        ):
+            passing += more
+            digests = {each.digest for each in more}
+            waiting = [each for each in waiting if each.digest not in digests]
+        return passing
+
+    def _passing_now(
+        self,
+        stored: StoredTopics,
+        in_force: Sequence[Change],
+        waiting: Sequence[Change],
+        peers: Mapping[PeerId, PeerChanges],
+    ) -> list[Change]:
+        doubted = list[Change]()
         if not self.knows_what_is_stored():
             doubted = [each for each in waiting if not is_in_force_at_peers(peers, each)]
         unclear = {each.digest for each in doubted}
         clear = [each for each in waiting if each.digest not in unclear]
         passing: list[Change] = []
 
-        def reduces(topics: StoredTopics, more: Sequence[Change]) -> bool:
-            return bool(self._reductions(topics, [*in_force, *passing], more))
+        def reduces(more: Sequence[Change], *, is_doubted: bool = False) -> bool:
+            before = self._under([*in_force, *passing])
+            after = self._under([*in_force, *passing, *more])
+            topics = _assuming(stored, before, more) if is_doubted else stored
+            return bool(topics.reductions(before, after, self._clock_ms()))
 
-        for own in by_subject(clear).values() if reduces(stored, clear) else [clear]:
-            if not reduces(stored, own):
+        for own in by_subject(clear).values() if clear and reduces(clear) else [clear]:
+            if not (own and reduces(own)):
                 passing += own
                 continue
             for each in own:
-                passing += [each] * (self._is_settled(each, peers) or not reduces(stored, [each]))
+                passing += [each] * (self._is_settled(each, peers) or not reduces([each]))
         for each in doubted:
-            assumed = self._assuming(stored, [*in_force, *passing], [each])
-            passing += [each] * (self._is_settled(each, peers) or not reduces(assumed, [each]))
+            is_settled = self._is_settled(each, peers)
+            passing += [each] * (is_settled or not reduces([each], is_doubted=True))
         return passing
 
     def knows_what_is_stored(self) -> bool:
@@ -218,76 +253,113 @@ class ChangeKeeper:
         compared = sum(x.is_read and links.link(peer).compared for peer, x in peers.items())
         return not peers or compared >= max(1, len(peers) - 1)
 
-    def _assuming(
-        self, stored: StoredTopics, before: Sequence[Change], more: Sequence[Change]
-    ) -> StoredTopics:
-        names = (each.subject.name for each in more if each.subject.kind is not SubjectKind.TOKEN)
-        return stored.assuming(names, with_changes(self._file, before))
-
     def _is_settled(self, change: Change, peers: Mapping[PeerId, PeerChanges]) -> bool:
-        if lacking(peers, change):
-            return False
-        is_in_force = len(peers) > 1 and all(change.digest not in x.waiting for x in peers.values())
-        return change.key in self._file.erase_keys or is_in_force
+        absent = lacking(peers, change)
+        applied = [
+            k for k, x in peers.items() if k not in absent and change.digest not in x.waiting
+        ]
+        if change.key in self._file.erase_keys:
+            return bool(applied) or not absent
+        return len(applied) == len(peers) > 1
 
-    def _stored(self) -> StoredTopics:
-        def is_followed(topic: NamespaceId) -> bool:
-            entry = self.parts.hosted.entry(topic)
-            return entry is not None and entry.origin in {"call", "demand"}
+    def _under(self, changes: Sequence[Change], file: NodeConfig | None = None) -> EffectiveTopics:
+        return EffectiveTopics(file or self._file, changes, self._is_followed)
 
-        return StoredTopics.of(self.parts.store, is_followed)
-
-    def _reductions(
-        self, stored: StoredTopics, before: Sequence[Change], more: Sequence[Change]
-    ) -> list[Reduction]:
-        after = [*before, *more]
-        configs = with_changes(self._file, before), with_changes(self._file, after)
-        return stored.reductions(*configs)
+    def _is_followed(self, topic: NamespaceId) -> bool:
+        entry = self.parts.hosted.entry(topic)
+        return entry is not None and entry.origin in {"call", "demand"}
 
     def preview(self, changes: Sequence[Change]) -> tuple[NodeConfig, list[Reduction]]:
         """Return the topics with further changes in force, and what that would take."""
         in_force = self.book.state.saved.in_force()
-        after = with_changes(self._file, [*in_force, *changes])
-        stored = self._stored()
+        before, after = self._under(in_force), self._under([*in_force, *changes])
+        stored = StoredTopics.of(self.parts.store)
         if not self.knows_what_is_stored():
-            stored = self._assuming(stored, in_force, changes)
-        return after, self._reductions(stored, in_force, changes)
+            stored = _assuming(stored, before, changes)
+        return after.config, stored.reductions(before, after, self._clock_ms())
+
+    def with_cut_offs(self, changes: Sequence[Change]) -> list[Change]:
+        """Return unsigned changes with the cut-offs that keep deleted messages from returning."""
+        in_force, now_ms = self.book.state.saved.in_force(), self._clock_ms()
+        before, after = self._under(in_force), self._under([*in_force, *changes])
+        followed = [x.content_topic for x in self.parts.hosted.entries() if x.origin == "call"]
+        followed = [name for name in followed if is_name(name) and not looks_like_pattern(name)]
+        completed = []
+        for each in changes:
+            values = dict(each.values)
+            if each.subject.kind is not SubjectKind.TOKEN and CUT_OFFS in values:
+                new = before.cut_offs_for(each, after, followed, now_ms)
+                values[CUT_OFFS] = joined(values[CUT_OFFS], (x.to_json() for x in new))
+            completed.append(replace(each, values=values))
+        return completed
 
     # Applying.
 
     def _put_in_force(self, in_force: Sequence[Change], passing: Sequence[Change]) -> None:
-        before = with_changes(self._file, in_force)
-        config = with_changes(self._file, [*in_force, *passing])
-        self._apply(config)
-        for subject, deletion in config.deletions.items():
-            is_new = deletion != before.deletions.get(subject) and not deletion.is_created_again
-            if is_new and subject.kind is SubjectKind.TOPIC:
-                with suppress(GatewayError, OSError):  # it is not followed, as a rule
-                    self.parts.hosted.unfollow(topic_namespace(subject.name))
-        if doomed := config.deletions and self._stored().doomed(before, config):
-            self._delete(doomed)
+        before, after = self._under(in_force), self._under([*in_force, *passing])
+        self._apply(after)
+        for each in passing:
+            if each.subject.kind is SubjectKind.TOPIC and not each.values[CARRIED]:
+                self._unfollow(each.subject.name, before, after)
+        self._delete(before, after)
         self.book.note_in_force([each.digest for each in passing])
         self._warnings = list(self._lasting_problems())
         for each in passing:
             kind, name = each.subject
             log(logging.INFO, "a change is in force", kind=kind, of=name, author=each.author)
 
-    def _delete(self, topics: Mapping[NamespaceId, TopicDeletion]) -> None:
-        store = self.parts.store
-        while self._store.is_moving:
-            self._store.move_some(self._clock_ms())
-        # What a topic has got since it was created again stays; a table judges its rows by date.
-        until = {k: x.time_ms if x.is_created_again else MAX_U64 for k, x in topics.items()}
-        self._store.expire_before(until, self._clock_ms())
-        store._remove_expired_of(topics, self._clock_ms())  # noqa: SLF001  no user needs it
-        store.tables.clear(topic for topic, each in topics.items() if not each.is_created_again)
+    def _unfollow(self, name: str, before: EffectiveTopics, after: EffectiveTopics) -> None:
+        """End a deleted topic that this relay follows, unless that would open it to all writers."""
+        hosted, topic = self.parts.hosted, topic_namespace(name)
+        entry = hosted.entry(topic)
+        is_new = after.cut_off(name).table_ms > before.cut_off(name).table_ms
+        stays_open = hosted.everything or hosted.matches(name)
+        if entry is not None and is_new and not (entry.documents and stays_open):
+            with suppress(GatewayError, OSError):  # a later change may have configured it
+                hosted.unfollow(topic)
 
-    def _apply(self, config: NodeConfig) -> None:
-        """In this order a topic is never carried without its policy and its retention."""
-        parts = self.parts
-        bounds = store_config_of(config)
-        # The store pauses for a time that grows with its lanes, so not for a mere policy.
-        is_longer = bounds != store_config_of(parts.topics.config) and self._store.take(bounds)
+    def _cut(self, topics: EffectiveTopics) -> None:
+        """Have the store refuse what is deleted."""
+        hosted, tables = self.parts.hosted, self.parts.store.tables
+
+        def cut_off_of(topic: NamespaceId) -> CutOff:
+            name = topics.names.get(topic) or hosted.name_of(topic) or tables.name_of(topic)
+            return topics.cut_off(name)
+
+        self._is_enforced = False
+        if topics.latest_cut_off_ms or self.parts.store.config.cut_offs.latest_ms:
+            self._store.cut(CutOffs(topics.latest_cut_off_ms, cut_off_of))
+
+    def _delete(self, before: EffectiveTopics, after: EffectiveTopics) -> None:
+        """Delete the stored messages that the cut-offs cover, and all of a topic that goes now."""
+        store, ends, cleared = self.parts.store, dict[NamespaceId, int](), list[NamespaceId]()
+        for topic, name in StoredTopics.of(store).named(after) if after.latest_cut_off_ms else ():
+            cut_off = after.cut_off(name)
+            is_deleted = cut_off.table_ms > before.cut_off(name).table_ms
+            if cut_off.log_ms:
+                ends[topic] = (
+                    TIME_MAX_MS if is_deleted and after.is_gone(name) else cut_off.log_ms + 1
+                )
+            # A table that stays in use drops its rows by their dates.
+            if is_deleted and not after.settings(name, topic).keep_latest:
+                cleared.append(topic)
+        now_ms = self._clock_ms()
+        ends = {k: x for k, x in ends.items() if self._store.has_before(k, x)}
+        while ends and self._store.is_moving:
+            self._store.move_some(now_ms)
+        self._store.expire_before(ends, now_ms)
+        store._remove_expired_of(ends, now_ms)  # noqa: SLF001  no user needs it
+        if cleared:
+            store.tables.clear(cleared)
+        self._is_enforced = True
+
+    def _apply(self, topics: EffectiveTopics) -> None:
+        """In this order a topic is never carried without its cut-off, policy and retention."""
+        parts, config = self.parts, topics.config
+        self._cut(topics)
+        # The store pauses for a time that grows with its lanes, so only if its settings change.
+        is_longer = topics.store != self.in_force.store and self._store.take(topics.store)
+        self.in_force = topics
         parts.policies.retain(config)
         parts.topics.replace(config)
         parts.hosted.configure(*configured_of(config))
@@ -307,11 +379,13 @@ class ChangeKeeper:
 
         """
         with self._lock:
-            config = with_changes(file, self.book.state.saved.in_force())
-            reductions = self._stored().reductions(self.parts.topics.config, config)
-            self.parts.policies.reload(config)
-            self._apply(config)
+            before, after = self.in_force, self._under(self.book.state.saved.in_force(), file)
+            stored = StoredTopics.of(self.parts.store)
+            reductions = stored.reductions(before, after, self._clock_ms())
+            self.parts.policies.reload(after.config)
+            self._apply(after)
             self._file = as_written(file)
+            self._delete(after, after)
             return reductions
 
     # Reporting.
@@ -358,3 +432,11 @@ class ChangeKeeper:
             text = f"a key that is no longer listed has set {', '.join(unlisted[:_SHOWN_MAX])}, "
             text += "so a new relay would lack that"
             yield Problem("changes", text, "run `luxrelay cluster adopt`", failing=False)
+
+
+def _assuming(
+    stored: StoredTopics, before: EffectiveTopics, more: Sequence[Change]
+) -> StoredTopics:
+    """Return the stored topics as if those of some changes had messages too."""
+    names = (each.subject.name for each in more if each.subject.kind is not SubjectKind.TOKEN)
+    return stored.assuming(names, before)

@@ -13,26 +13,32 @@ from luxrelay.base.parsing.wire import from_hex
 from luxrelay.base.settings.field import settings_of
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.changes.change import (
+    ADDED,
     CARRIED,
+    CUT_OFFS,
     DELETED,
+    ORIGIN,
     POLICY,
+    SHORTENED,
     TIME_MAX_MS,
     TOPIC_SETTINGS,
     Change,
     ChangeSubject,
+    Origin,
     SubjectKind,
     by_subject,
     latest,
 )
+from luxrelay.bus.changes.cut_offs import SignedCutOff, joined
 from luxrelay.bus.policies.policy_file import DOCUMENTS_MAX
 from luxrelay.bus.policies.registry import PolicyRegistry, RegistryConfig
 from luxrelay.bus.policies.signed_policy import SignedPolicy
+from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import ConfigError, LuxRelayError
 from luxrelay.node.config.namespaces import (
     NAMESPACES_MAX,
     NamespaceEntry,
     NamespaceTable,
-    TopicDeletion,
     entry_of,
     rule_of,
     table_of_rule,
@@ -41,8 +47,11 @@ from luxrelay.node.config.namespaces import (
 from luxrelay.node.config.node import NodeConfig
 from luxrelay.node.core.topics.hosted import HostedNamespace, add_documents
 from luxrelay.node.store.config import CLOSED_QUOTA_PERCENT
-from luxrelay.node.store.topic_rules import TopicRules, WhenFull
+from luxrelay.node.store.topic_rules import Inherits, TopicRule, TopicRules, WhenFull
+from luxrelay.node.store.topic_settings import settings_of as effective_settings
 
+_CUT_OFFS_MAX: Final = 4_096
+"""In one change; a new pattern has one for each deleted topic that it carries again."""
 _KEEPS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "when_full": lambda choice: choice != WhenFull.EVICT,
     # A queue deletes what all its groups have finished, and any other topic nothing.
@@ -50,6 +59,7 @@ _KEEPS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "keep_latest": lambda choice: choice is True,
     "packs": lambda choice: choice is False,
     "compress": lambda choice: choice is False,
+    ORIGIN: lambda origin: origin == Origin.OWN,
     POLICY: lambda documents: (len(documents), documents),
 }
 """Orders the values of a setting by how much they keep; any other is ordered as it is."""
@@ -70,7 +80,7 @@ def as_written(config: NodeConfig) -> NodeConfig:
     if config.file_topics is None:
         return config
     namespaces, rules = config.file_topics
-    return replace(config, namespaces=namespaces, topic_rules=rules, deletions={}, file_topics=None)
+    return replace(config, namespaces=namespaces, topic_rules=rules, file_topics=None)
 
 
 def tables_of(config: NodeConfig) -> dict[ChangeSubject, NamespaceTable]:
@@ -84,74 +94,104 @@ def tables_of(config: NodeConfig) -> dict[ChangeSubject, NamespaceTable]:
 def decided(config: NodeConfig, changes: Collection[Change]) -> dict[str, Decided]:
     """Return the settings that the changes of one topic or pattern have."""
     found, newest = {}, latest(changes)
-    deletions = newest.pop(DELETED, [])
+    deletions, cut_offs = newest.pop(DELETED, []), newest.pop(CUT_OFFS, [])
+    newest.pop(SHORTENED, None)
     for name, rivals in newest.items():
         winner = max(rivals, key=lambda x: _rank(config, x, name)) if rivals[1:] else rivals[0]
         losers = tuple(x for x in rivals if x.values[name] != winner.values[name])
-        found[name] = Decided(winner.values[name], winner, losers)
+        found[name] = Decided(winner.values[name], winner, () if name == ORIGIN else losers)
     # A deletion that was withdrawn, or has lost against another change, deletes nothing.
     if deletions := [x for x in deletions if x.values[CARRIED] == found[CARRIED].value]:
         last = max(deletions, key=lambda each: each.values[DELETED])
         found[DELETED] = Decided(last.values[DELETED], last, ())
+    # The same holds for its cut-off. A command of 0.9.0 may have deleted the subject since.
+    deleted_ms = found[DELETED].value if DELETED in found else 0
+    cut_offs = [x for x in cut_offs if x.values.get(DELETED, 0) >= deleted_ms]
+    if cut_offs := [x for x in cut_offs if x.values[CARRIED] == found[CARRIED].value]:
+        found[CUT_OFFS] = Decided(joined(*(x.values[CUT_OFFS] for x in cut_offs)), cut_offs[0], ())
+    if (retention := found.get("ttl_ms")) is not None:
+        # A command of 0.9.0 shows only by its key that it deletes.
+        change = retention.change
+        is_shortened = change.values.get(SHORTENED, change.key in config.erase_keys)
+        found[SHORTENED] = Decided(is_shortened, change, ())
     return found
 
 
 def _rank(config: NodeConfig, change: Change, name: str) -> Any:
     if (value := change.values[name]) is None:
-        value = _without_a_change(as_written(config), change.subject, name)
+        value = _without_a_change(as_written(config), change.subject.name, name)
     return _KEEPS.get(name, lambda number: number)(value)
 
 
-def _without_a_change(config: NodeConfig, subject: ChangeSubject, name: str) -> Any:
-    topic = topic_namespace(subject.name)
-    entry = next((each for each in config.namespaces if each.namespace_id == topic), None)
-    table = tables_of(config).get(subject, NamespaceTable())
-    ttl_ms, _, quota_bytes = config.topic_rules.resolve(topic, subject.name)
-    default = {
-        "ttl_ms": ttl_ms or config.ttl_ms,
-        "quota_bytes": quota_bytes or config.max_storage_bytes * CLOSED_QUOTA_PERCENT // 100,
-        "when_full": config.when_full,
+def _without_a_change(config: NodeConfig, text: str, name: str) -> Any:
+    if name not in TOPIC_SETTINGS:
+        return ()
+    quota_bytes = config.max_storage_bytes * CLOSED_QUOTA_PERCENT // 100
+    defaults = TopicRule("", config.ttl_ms, quota_bytes, WhenFull(config.when_full))
+    settings = effective_settings(config.topic_rules, defaults, topic_namespace(text), text)
+    return getattr(settings, name)
+
+
+def values_of(config: NodeConfig, changes: Iterable[Change]) -> dict[ChangeSubject, dict[str, Any]]:
+    """Return the values that changes give each topic and pattern, except for the unset ones."""
+    subjects = by_subject(x for x in changes if x.subject.kind is not SubjectKind.TOKEN)
+    return {
+        subject: {k: x.value for k, x in decided(config, own).items() if x.value is not None}
+        for subject, own in sorted(subjects.items())
     }
-    if name in default:
-        return getattr(entry or table, name) or default[name]
-    return getattr(table, name, ())
 
 
 def with_changes(config: NodeConfig, changes: Iterable[Change]) -> NodeConfig:
     """Return a configuration with the topics of its file and of these changes, and no others."""
+    return with_values(config, values_of(config, changes))
+
+
+def with_values(
+    config: NodeConfig, values: Mapping[ChangeSubject, Mapping[str, Any]]
+) -> NodeConfig:
+    """Do as `with_changes` does, with the result of `values_of`."""
     config = as_written(config)
-    subjects = by_subject(x for x in changes if x.subject.kind is not SubjectKind.TOKEN)
-    if not subjects:
+    if not values:
         return config
-    values = {
-        subject: {k: x.value for k, x in decided(config, own).items() if x.value is not None}
-        for subject, own in sorted(subjects.items())
-    }
-    patterns = {each.text: each for each in config.topic_rules.patterns}
+    patterns = list(config.topic_rules.patterns)
     for (kind, text), own in values.items():
-        if kind is SubjectKind.PATTERN and not own[CARRIED]:
-            patterns.pop(text, None)
-        elif kind is SubjectKind.PATTERN:
-            rule = patterns.get(text)
-            table = NamespaceTable(pattern=text) if rule is None else table_of_rule(rule)
-            patterns[text] = rule_of(_changed(table, own), (), text)
-    prefixes = tuple(each.rule for each in config.retention)
-    rules = TopicRules(tuple(patterns.values()), prefixes)
+        if kind is SubjectKind.PATTERN:
+            _change_pattern(patterns, text, own)
+    carriers = TopicRules(tuple(patterns))
     entries = {each.namespace_id: each for each in config.namespaces}
     for (kind, name), own in values.items():
-        topic = topic_namespace(name)
-        if kind is SubjectKind.TOPIC and not own[CARRIED]:
-            entries.pop(topic, None)
-        elif kind is SubjectKind.TOPIC:
-            entries[topic] = _entry(name, entries.get(topic), own, rules)
-    namespaces, rules = topics_of(entries.values(), rules.patterns, config.retention, config.ttl_ms)
+        if kind is SubjectKind.TOPIC:
+            topic = topic_namespace(name)
+            is_taken = config.following.carry == "open" or bool(carriers.matches(name))
+            if entry := _entry(name, entries.get(topic), own, is_taken_anyway=is_taken):
+                entries[topic] = entry
+            else:
+                entries.pop(topic, None)
+    namespaces, rules = topics_of(entries.values(), patterns, config.retention, config.ttl_ms)
     written = config.namespaces, config.topic_rules
-    deletions = {
-        k: TopicDeletion(x[DELETED], x[CARRIED]) for k, x in values.items() if DELETED in x
-    }
-    return replace(
-        config, namespaces=namespaces, topic_rules=rules, deletions=deletions, file_topics=written
-    )
+    return replace(config, namespaces=namespaces, topic_rules=rules, file_topics=written)
+
+
+def _change_pattern(patterns: list[TopicRule], text: str, values: Mapping[str, Any]) -> None:
+    """Change, add or remove one in a list; of two with the same beginning, the first counts."""
+    at = next((number for number, each in enumerate(patterns) if each.text == text), len(patterns))
+    written = patterns.pop(at) if at < len(patterns) else None
+    if not values[CARRIED]:
+        return
+    table = NamespaceTable(pattern=text) if written is None else table_of_rule(written)
+    rule = rule_of(_changed(table, values), (), text)._replace(is_shortened=_is_shortened(values))
+    if ORIGIN in values and not table.quota_bytes:
+        rule = rule._replace(inherits=Inherits.ALL)
+    if ORIGIN in values and written is None:
+        # The values of /logs/*/audit must count before those of /logs/**.
+        own = TopicPattern.parse(text)
+        wider = (n for n, x in enumerate(patterns) if TopicPattern.parse(x.text).covers(own))
+        at = next(wider, at)
+    patterns.insert(at, rule)
+
+
+def _is_shortened(values: Mapping[str, Any]) -> bool:
+    return "ttl_ms" in values and values[SHORTENED]
 
 
 def depends_on_unlisted(changes: Collection[Change], keys: Collection[bytes]) -> bool:
@@ -183,20 +223,33 @@ def _changed(table: NamespaceTable, values: Mapping[str, Any]) -> NamespaceTable
 
 
 def _entry(
-    name: str, written: NamespaceEntry | None, values: Mapping[str, Any], rules: TopicRules
-) -> NamespaceEntry:
-    if written is None:
-        # One value of its own must not cost a topic the others that its pattern gives it.
-        ttl_ms = rules.resolve(topic_namespace(name), name)[0]
-        choice = next((each.when_full for each in rules.matches(name) if each.when_full), "")
-        table = NamespaceTable(ttl_ms=ttl_ms, when_full=choice)
-    else:
+    name: str, written: NamespaceEntry | None, values: Mapping[str, Any], *, is_taken_anyway: bool
+) -> NamespaceEntry | None:
+    """Return a topic's entry; None if it needs none, because it is deleted."""
+    table, inherits = NamespaceTable(), Inherits.ALL
+    if written is not None:
         table = written.source
-    table = replace(_changed(table, values), content_topic=name, id="")
+        if values[CARRIED] and not (DELETED in values and values.get(ORIGIN) == Origin.PATTERN):
+            inherits = Inherits.WHAT_KEEPS_MORE
+        else:  # a deletion has cleared the file's settings too
+            table = NamespaceTable(policy_hash=table.policy_hash, policy_file=table.policy_file)
+    elif values[CARRIED] and ORIGIN not in values:
+        inherits = Inherits.ALL_BUT_QUOTA
+    has_policy_in_file = bool(table.policy_file or table.policy_hash)
+    if values[CARRIED]:
+        table = _changed(table, values)
+    elif not (is_taken_anyway and (has_policy_in_file or POLICY in values)):
+        return None  # with a policy it keeps an entry, or the name would be open to every writer
+    table = replace(table, content_topic=name, id="")
     if table.queue_groups and (table.thin_ratio or table.when_full == WhenFull.EVICT):
         table = replace(table, thin_ratio=0, when_full=WhenFull.REFUSE)  # these delete jobs
-    entry = replace(entry_of(table, name), table=written.table if written else NAMESPACES_MAX)
-    if POLICY in values and not (table.policy_file or table.policy_hash):
+    entry = replace(
+        entry_of(table, name),
+        table=written.table if written else NAMESPACES_MAX,
+        inherits=inherits,
+        is_shortened=values[CARRIED] and _is_shortened(values),
+    )
+    if POLICY in values and not has_policy_in_file:
         return replace(entry, policy_hash=b"", documents=_documents(values[POLICY]))
     return entry
 
@@ -207,14 +260,35 @@ def _documents(texts: Iterable[str]) -> tuple[SignedPolicy, ...]:
 
 def objection(change: Change, network: str) -> str:
     """Return what is wrong with the values of a topic's or a pattern's change; empty if nothing."""
-    (kind, name), values = change.subject, change.values
+    values = change.values
     if not isinstance(values.get(CARRIED), bool):
         return f"{CARRIED} is neither true nor false"
     deleted_ms = values.get(DELETED, 1 if values[CARRIED] else 0)
     if type(deleted_ms) is not int or not 0 < deleted_ms < TIME_MAX_MS:
         return f"{DELETED}: expected a time"
-    if unknown := values.keys() - {CARRIED, DELETED, POLICY, *TOPIC_SETTINGS}:
+    if unknown := values.keys() - {CARRIED, DELETED, POLICY, *ADDED, *TOPIC_SETTINGS}:
         return f"this release knows no setting {min(unknown)[:64]!r}"
+    return _objection_to_added(values) or _objection_to_settings(change, network)
+
+
+def _objection_to_added(values: Mapping[str, Any]) -> str:
+    if values.get(ORIGIN, Origin.OWN) not in tuple(Origin):
+        return f"{ORIGIN}: expected own or pattern"
+    if not isinstance(values.get(SHORTENED, False), bool):
+        return f"{SHORTENED} is neither true nor false"
+    cut_offs = values.get(CUT_OFFS, [])
+    if not isinstance(cut_offs, list) or len(cut_offs) > _CUT_OFFS_MAX:
+        return f"{CUT_OFFS}: expected a list of at most {_CUT_OFFS_MAX:,}"
+    try:
+        for each in cut_offs:
+            SignedCutOff.from_json(each)
+    except ValueError as error:
+        return f"{CUT_OFFS}: {error}"
+    return ""
+
+
+def _objection_to_settings(change: Change, network: str) -> str:
+    (kind, name), values = change.subject, change.values
     given = {key: values[key] for key in TOPIC_SETTINGS if values.get(key) is not None}
     for key, value in given.items():
         if expected := settings_of(NamespaceTable)[key].check(value):

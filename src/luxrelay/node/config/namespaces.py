@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.base.settings.checks import boolean, list_of, match, one_of, text
@@ -12,12 +12,14 @@ from luxrelay.base.settings.load import Document
 from luxrelay.base.settings.paths import path_text
 from luxrelay.base.settings.units import YEAR_MS
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.changes.change import TOPIC_SETTINGS
 from luxrelay.bus.model.groups import GROUP_NAME, GROUP_NAME_RULE
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import default_policy
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, looks_like_pattern
 from luxrelay.errors import BusArgumentError, ConfigError
-from luxrelay.node.store.topic_rules import TopicRule, TopicRules, WhenFull, default_choice
+from luxrelay.node.store.topic_rules import Inherits, RuleKind, TopicRule, TopicRules, WhenFull
+from luxrelay.node.store.topic_settings import settings_of
 
 NAMESPACES_MAX: Final = 1024
 """Most [[namespace]] tables in one file."""
@@ -66,8 +68,9 @@ class NamespaceTable:
     store.namespace_quota_bytes. With a pattern: of all its topics together."""
     when_full: str = setting("", key="namespace.when_full", check=one_of("", "evict", "refuse"))
     """What it does when its quota is full. If empty, a topic whose name ends in /replies evicts,
-    and any other follows store.when_full. Topics that share a pattern's quota follow that
-    pattern."""
+    and any other follows its pattern or store.when_full; a topic's own table inherits only
+    `refuse`. A pattern that chooses otherwise than the one whose quota it would share gets a quota
+    of that size to itself."""
     packs: bool | str = setting("", key="namespace.packs", check=_boolean_or_empty)
     """true or false: whether senders may pack records unasked. If empty, a matching pattern
     decides, else node.packs."""
@@ -85,7 +88,8 @@ class NamespaceTable:
     policy file must have the retention class Ephemeral."""
     ttl_ms: int = setting(0, key="namespace.ttl_ms", unit="milliseconds", high=YEAR_MS)
     """Time to live of its messages, a second or more; 0 for that of its prefix, else store.ttl_ms,
-    or that of a matching pattern if it is longer. A change also applies to stored messages."""
+    or that of a matching pattern if it is longer. A change also applies to stored messages.
+    Dead letters stay at least as long as the messages of their topic."""
     queue_groups: tuple[str, ...] = setting(
         (),
         key="namespace.queue_groups",
@@ -152,13 +156,16 @@ class NamespaceEntry:
     """The table that it was made of, without what prefixes and patterns add."""
     documents: tuple[SignedPolicy, ...] = field(default=(), repr=False)
     """The signed policy that a change of the cluster has given it."""
+    inherits: Inherits = field(default=Inherits.WHAT_KEEPS_MORE, compare=False, repr=False)
+    is_shortened: bool = field(default=False, compare=False, repr=False)
+    """Whether the change that has set its own time to live has deleted messages."""
 
-
-class TopicDeletion(NamedTuple):
-    """The last deletion of a topic or a pattern."""
-
-    time_ms: int
-    is_created_again: bool
+    @property
+    def rule(self) -> TopicRule:
+        """Its own values, as the store takes them."""
+        return _rule(self.content_topic, self.source)._replace(
+            queue_groups=self.queue_groups, inherits=self.inherits, is_shortened=self.is_shortened
+        )
 
 
 def namespaces_of(
@@ -204,11 +211,10 @@ def topics_of(
     ttl_ms: int,
 ) -> tuple[tuple[NamespaceEntry, ...], TopicRules]:
     """Return the entries with what they inherit, and the rules for the topics of the patterns."""
-    exempt = frozenset(each.namespace_id for each in entries)
-    by_prefix = tuple(each.rule for each in prefixes)
-    rules = TopicRules(tuple(patterns), by_prefix, exempt) if patterns else TopicRules()
-    tables = {each.prefix: each for each in prefixes}
-    return tuple(_completed(each, tables, rules, ttl_ms) for each in entries), rules
+    own = {each.namespace_id: each.rule for each in entries}
+    exempt = frozenset(own if patterns else ())
+    rules = TopicRules(tuple(patterns), tuple(each.rule for each in prefixes), exempt, own=own)
+    return tuple(_completed(each, rules, ttl_ms) for each in entries), rules
 
 
 def _prefixes(
@@ -234,31 +240,35 @@ def _prefixes(
     return rules
 
 
-def _completed(
-    entry: NamespaceEntry, prefixes: dict[str, RetentionTable], rules: TopicRules, store_ms: int
-) -> NamespaceEntry:
-    name = entry.content_topic
-    matches = (x for x in prefixes if x and name.startswith(x))
-    prefix = prefixes.get(max(matches, key=len, default=""), RetentionTable())
-    inherited_ms = rules.inherited_ttl_ms(entry.namespace_id, name, prefix.ttl_ms or store_ms)
+def _completed(entry: NamespaceEntry, rules: TopicRules, store_ms: int) -> NamespaceEntry:
+    """Return an entry with the values that rules give it; those of the store stay 0 or None."""
+    found = settings_of(rules, TopicRule("", store_ms), entry.namespace_id, entry.content_topic)
+    # Whether it shares a pattern's quota may depend on store.when_full, so the store decides that.
+    giver = found.sources.get("quota_bytes")
+    is_own = giver is not None and giver.kind is not RuleKind.PATTERN
     return replace(
         entry,
-        ttl_ms=entry.source.ttl_ms or inherited_ms or prefix.ttl_ms,
-        quota_bytes=entry.source.quota_bytes or prefix.quota_bytes,
+        ttl_ms=found.ttl_ms if "ttl_ms" in found.sources else 0,
+        quota_bytes=found.quota_bytes if is_own else 0,
+        when_full=found.when_full if "when_full" in found.sources else None,
     )
 
 
 def table_of_rule(rule: TopicRule) -> NamespaceTable:
     """Undo `rule_of`."""
-    given = {name: value for name, value in rule._asdict().items() if value is not None}
-    return NamespaceTable(pattern=given.pop("text"), **given)
+    given = {name: value for name in TOPIC_SETTINGS if (value := getattr(rule, name)) is not None}
+    return NamespaceTable(pattern=rule.text, **given)
+
+
+def _rule(text: str, table: NamespaceTable) -> TopicRule:
+    choice = WhenFull(table.when_full) if table.when_full else None
+    flags = _chosen(table.packs), _chosen(table.compress), _chosen(table.keep_latest)
+    return TopicRule(text, table.ttl_ms, table.quota_bytes, choice, *flags)
 
 
 def rule_of(table: NamespaceTable, earlier: Sequence[TopicRule], where: str) -> TopicRule:
     """Return the rule of a table with a pattern; raises `ConfigError`."""
-    choice = WhenFull(table.when_full) if table.when_full else None
-    flags = _chosen(table.packs), _chosen(table.compress), _chosen(table.keep_latest)
-    rule = TopicRule(table.pattern, table.ttl_ms, table.quota_bytes, choice, *flags)
+    rule = _rule(table.pattern, table)
     others = replace(
         table, compress="", keep_latest="", packs="", ttl_ms=0, quota_bytes=0, when_full=""
     )
@@ -326,7 +336,6 @@ def entry_of(table: NamespaceTable, where: str) -> NamespaceEntry:
         table.headers_only,
         table.ttl_ms,
         tuple(dict.fromkeys(table.queue_groups)),
-        when_full=WhenFull(table.when_full) if table.when_full else default_choice(topic),
         packs=_chosen(table.packs),
         compress=_chosen(table.compress),
         keep_latest=_chosen(table.keep_latest),

@@ -13,7 +13,6 @@ from typing import Any, Final
 from luxrelay.base.os import fs
 from luxrelay.base.settings.load import Document
 from luxrelay.base.settings.units import duration_text
-from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.topics.topic_warning import topic_warning
 from luxrelay.node.config.consortium import is_public
 from luxrelay.node.config.namespaces import NamespaceEntry
@@ -186,7 +185,7 @@ def _beside_a_roster(config: NodeConfig) -> Iterator[tuple[str, str]]:
 
 
 def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
-    most, by_topic = config.max_storage_bytes, {x.content_topic: x for x in config.namespaces}
+    most = config.max_storage_bytes
     for entry in config.namespaces:
         index = entry.table
         if warning := topic_warning(entry.content_topic, takes_patterns=True):
@@ -201,16 +200,9 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
             reason = (
                 f"the jobs of {entry.content_topic} expire after the default of "
                 f"{duration_text(config.ttl_ms)}, also if they are unfinished; give this table "
-                'and that of its dead letters a ttl_ms, such as "7d"'
+                'a ttl_ms, such as "7d"'
             )
             yield index, "queue_groups", reason
-        letters = by_topic.get(entry.content_topic + DEAD_LETTERS) if entry.queue_groups else None
-        if letters and _has_default_ttl(config, letters) and not _has_default_ttl(config, entry):
-            reason = (
-                f"these dead letters expire after the default of {duration_text(config.ttl_ms)}; "
-                "give this table a ttl_ms, as their queue has"
-            )
-            yield letters.table, "content_topic", reason
         if entry.thin_ratio and config.store_limits.thin_after_ms >= (
             entry.ttl_ms or config.ttl_ms
         ):
@@ -218,8 +210,7 @@ def _of_namespaces(config: NodeConfig) -> Iterator[tuple[int, str, str]]:
 
 
 def _has_default_ttl(config: NodeConfig, entry: NamespaceEntry) -> bool:
-    chosen = entry.ttl_ms or config.topic_rules.resolve(entry.namespace_id, entry.content_topic)[0]
-    return not chosen and config.ttl_ms == OPEN_NETWORK["store.ttl_ms"]
+    return not entry.ttl_ms and config.ttl_ms == OPEN_NETWORK["store.ttl_ms"]
 
 
 def _is_address(text: str) -> bool:

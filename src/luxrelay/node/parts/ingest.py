@@ -46,6 +46,10 @@ from luxrelay.node.store.config import CurrentTtls
 _NOT_SWITCHED: Final = ignore(
     Code.CATCHING_UP, "this relay takes no packs of format 2; see node.pack_format", 1000
 )
+_SLOW_CLOCK_MS: Final = 5_000
+_JUST_DELETED: Final = ignore(
+    Code.CATCHING_UP, "the message is dated before the topic's deletion, a moment ago", 1000
+)
 _RESTRICTED: Final = ignore(
     Code.CATCHING_UP, "a new roster restricts the topic, whose last messages cross first", 1000
 )
@@ -238,10 +242,26 @@ def admission_rules_of(
         return base.store.config.ttl_ms_of(topic, base.names.get(topic))
 
     rules: list[AdmissionRule] = [signed_topics_wait, partial(within_half_the_ttl, ttl_ms_of)]
+    rules.append(partial(_after_deletions, base))
     rules += [] if takes_new_packs(base.config) else [_without_new_packs]
     if base.membership.closed:
         rules.append(restricted_topics_wait)
     return [*rules, patterns_wait, partial(within_reserve, base.store, hosted)]
+
+
+def _after_deletions(base: BaseParts, batch: Batch) -> Batch:
+    """Have a sender try again if its message is dated just before its topic's deletion.
+
+    A sender signs a message anew that is refused as expired at its second attempt. By then even a
+    slow clock has passed the deletion, so the message is stored and the sender sees no error.
+    """
+    cut_offs, since_ms = base.store.config.cut_offs, base.clock.now_ms() - _SLOW_CLOCK_MS
+    if cut_offs.latest_ms < since_ms:
+        return batch
+    recent = {x: ms for x in set(batch.parents) if (ms := cut_offs.of(x).table_ms) >= since_ms}
+    pairs = enumerate(zip(batch.headers, batch.parents, strict=True))
+    rows = [row for row, (header, topic) in pairs if header.timestamp <= recent.get(topic, -1)]
+    return batch.without(dict.fromkeys(rows, _JUST_DELETED)) if rows else batch
 
 
 def _without_new_packs(batch: Batch) -> Batch:

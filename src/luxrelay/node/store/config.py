@@ -16,8 +16,9 @@ from luxrelay.bus import NamespaceId
 from luxrelay.bus import constants as c
 from luxrelay.errors import StoreArgumentError
 from luxrelay.node.store.cut_offs import CutOffs
-from luxrelay.node.store.topic_rules import RuledTopics, TopicRules
+from luxrelay.node.store.topic_rules import TopicRule, TopicRules
 from luxrelay.node.store.topic_rules import WhenFull as WhenFull  # noqa: PLC0414
+from luxrelay.node.store.topic_settings import RuledTopics, TopicSettings, settings_of
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -269,6 +270,14 @@ class RelayStoreConfig:
         """
         return 5 * self.namespaces_max // 2
 
+    def topic_defaults(self) -> TopicRule:
+        """Return the settings of a topic to which no rule applies."""
+        return TopicRule("", self.cold_store_ttl_ms, self.default_quota_bytes(), self.when_full)
+
+    def settings_of(self, topic: NamespaceId, name: str) -> TopicSettings:
+        """Return a topic's effective settings, also of one that the store does not know yet."""
+        return settings_of(self.topic_rules, self.topic_defaults(), topic, name)
+
     def evicts(self, account: NamespaceId) -> bool:
         """Return whether an account's messages may be evicted to make room."""
         choice = self.topic_choices.get(account, self.when_full)
@@ -280,7 +289,7 @@ class RelayStoreConfig:
         The caller may know a ``name`` that the store does not.
         """
         if name and parent not in self.namespace_ttls:
-            return self.topic_rules.resolve(parent, name)[0] or self.cold_store_ttl_ms
+            return self.settings_of(parent, name).ttl_ms
         return self.namespace_ttls.get(parent) or self.unnamed_ttl_ms()
 
     def unnamed_ttl_ms(self) -> int:
@@ -430,7 +439,7 @@ def with_names(
 ) -> tuple[RelayStoreConfig, RuledTopics]:
     """Return a configuration with what its rules give some topics, and what keeps that current."""
     ruled = RuledTopics(
-        config.topic_rules, config.namespace_ttls, config.cold_store_ttl_ms, config.topic_choices
+        config.topic_rules, config.topic_defaults(), config.namespace_ttls, config.topic_choices
     )
     ruled.update(names())
     named = replace(

@@ -39,6 +39,7 @@ from luxrelay.node.store.config import RelayStoreConfig, WhenFull
 from luxrelay.node.store.namespaces import NamespaceState
 from luxrelay.node.store.room import crowds_lanes, letters_limit
 from luxrelay.node.store.routes import OWN, UNKNOWN, LaneRoute, LaneRoutes, largest_route
+from luxrelay.node.store.topic_settings import pattern_accounts
 
 LOW_WATER_PERCENT: Final = 90
 """After a quota or the store was full, eviction continues down to this percentage of it."""
@@ -143,6 +144,13 @@ def partners_least(limit_bytes: int) -> int:
     It lies above the low-water mark, where the firm's messages are evicted without partners too.
     """
     return (limit_bytes - low_water(limit_bytes)) // 2
+
+
+def _pattern_quotas(config: RelayStoreConfig) -> dict[NamespaceId, int]:
+    """Return the quotas of the patterns' accounts; one that only chooses otherwise inherits its."""
+    own = {each.account: each.quota_bytes for each in config.topic_rules.patterns}
+    shared = pattern_accounts(config.topic_rules, config.topic_defaults())
+    return own | {account: settings.quota_bytes for account, settings in shared.items()}
 
 
 def _step(limit_bytes: int) -> int:
@@ -262,7 +270,7 @@ class QuotaAccounts:
     def __init__(self, config: RelayStoreConfig) -> None:
         self._config = config
         self._default = config.default_quota_bytes()
-        self._patterns = {each.account: each.quota_bytes for each in config.topic_rules.patterns}
+        self._patterns = _pattern_quotas(config)
         self._accounts: dict[NamespaceId, _StorageAccount] = {}
         self._homes: dict[NamespaceId, NamespaceId] = {}
         self._full: set[NamespaceId] = set()
@@ -406,7 +414,7 @@ class QuotaAccounts:
         try:
             yield
         finally:
-            self._patterns = {x.account: x.quota_bytes for x in self._config.topic_rules.patterns}
+            self._patterns = _pattern_quotas(self._config)
             for lane, size_bytes in sizes.items():
                 home = self._homes[lane] = self.account_of(lane, parent_of(lane))
                 self._resize(home, lane, size_bytes)

@@ -1,16 +1,16 @@
-"""Times to live, quotas and the choice to evict, as they follow from the names of topics.
+"""The rules that give topics their settings: a topic's own, and those of patterns and prefixes.
 
-The store looks them up by id for every message, so a name is matched once, when it is learnt.
-A topic whose name is not known may match any rule, and has the longest time to live meanwhile.
+`luxrelay.node.store.topic_settings` combines them. A topic whose name is not known may match any
+rule, and has the longest time to live meanwhile.
 
 Does no I/O.
 """
 
 import json
-import sys
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
-from enum import StrEnum
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
 from functools import cached_property
 from hashlib import sha3_256
 from typing import Final, NamedTuple
@@ -38,8 +38,19 @@ def default_choice(name: str) -> WhenFull | None:
     return WhenFull.EVICT if name.endswith(REPLIES) else None
 
 
+class Inherits(Enum):
+    """What a topic or a pattern with a rule of its own takes from the patterns that match it."""
+
+    WHAT_KEEPS_MORE = auto()
+    """A table of a file takes no quota, no shorter time to live and no eviction, so that adding
+    one, for the sake of a policy for example, deletes no message."""
+    ALL_BUT_QUOTA = auto()
+    """The changes of 0.9.0 gave a topic its own account, and an upgrade must not evict from it."""
+    ALL = auto()
+
+
 class TopicRule(NamedTuple):
-    """The values of a pattern or a prefix; 0 leaves one to the next rule, or to the default."""
+    """The values of a topic, a pattern or a prefix; 0 or None leaves one to the next rule."""
 
     text: str
     ttl_ms: int = 0
@@ -48,6 +59,10 @@ class TopicRule(NamedTuple):
     packs: bool | None = None
     compress: bool | None = None
     keep_latest: bool | None = None
+    queue_groups: tuple[str, ...] = ()
+    inherits: Inherits = Inherits.WHAT_KEEPS_MORE
+    is_shortened: bool = False
+    """Whether the change that has set ``ttl_ms`` has deleted messages."""
 
     @property
     def account(self) -> NamespaceId:
@@ -57,19 +72,40 @@ class TopicRule(NamedTuple):
         )
 
 
+class RuleKind(StrEnum):
+    """What a rule is about."""
+
+    TOPIC = "topic"
+    PATTERN = "pattern"
+    PREFIX = "prefix"
+    JOBS = "jobs of"
+    """The topic whose dead letters these are."""
+    NAME = "default"
+    """What follows from a topic's name, or from its being a queue."""
+
+
+class RuleSource(NamedTuple):
+    """A rule that applies to a topic."""
+
+    kind: RuleKind
+    rule: TopicRule
+
+
 @dataclass(frozen=True)
 class TopicRules:
-    """The rules for the topics that patterns carry. The longest literal beginning counts first."""
+    """All rules of a relay. The longest literal beginning counts first."""
 
     patterns: tuple[TopicRule, ...] = ()
     """The topics of one share its quota."""
     prefixes: tuple[TopicRule, ...] = ()
     """Each topic of one has its quota."""
     exempt: frozenset[NamespaceId] = frozenset()
-    """Topics that are configured one by one."""
+    """Topics that are configured one by one, if there are patterns."""
     shared: frozenset[str] = frozenset()
     """Patterns of a consortium whose quota is not the operator's. Each of their topics has it for
     itself, unless the next rule gives more, so that sharing a topic never lowers its quota."""
+    own: Mapping[NamespaceId, TopicRule] = field(default_factory=dict)
+    """The rules of the topics that are configured one by one, with their names as the text."""
 
     @cached_property
     def _parsed(self) -> list[tuple[TopicPattern, TopicRule]]:
@@ -93,9 +129,22 @@ class TopicRules:
         """The longest of them; 0 without one."""
         return max(self.ttls_ms, default=0)
 
-    def resolve(self, topic: NamespaceId, name: str) -> tuple[int, NamespaceId, int]:
-        """Return a topic's time to live, its account and that account's quota; 0 for a default."""
-        return (0, topic, 0) if topic in self.exempt else self._values(topic, name)
+    def sources(self, topic: NamespaceId, name: str) -> tuple[RuleSource, ...]:
+        """Return a topic's rules in the order in which they count; none if no rule carries it."""
+        own = self.own.get(topic, TopicRule(name) if topic in self.exempt else None)
+        patterns = self.matches(name) if name else []
+        if own is None and "*" in name:
+            # The name stands for all topics of a pattern, and ``*`` matches only some of ``**``.
+            with suppress(BusArgumentError):
+                wide = TopicPattern.parse(name)
+                patterns = [x for x in patterns if TopicPattern.parse(x.text).covers(wide)]
+        if own is None and not patterns:
+            return ()
+        wider = [RuleSource(RuleKind.PATTERN, each) for each in patterns]
+        if prefixes := [x for x in self.prefixes if name.startswith(x.text)]:
+            wider += (RuleSource(RuleKind.PREFIX, each) for each in prefixes)
+            wider.sort(key=lambda each: -len(each.rule.text.partition("*")[0]))
+        return tuple(wider) if own is None else (RuleSource(RuleKind.TOPIC, own), *wider)
 
     def matches(self, name: str) -> list[TopicRule]:
         """Return the patterns that match a name, the longest literal beginning first."""
@@ -126,37 +175,15 @@ class TopicRules:
         least = max(length for length, _, always in rules if always)
         return max(ttl_ms for length, ttl_ms, _ in rules if length >= least)
 
-    def inherited_ttl_ms(self, topic: NamespaceId, name: str, otherwise_ms: int) -> int:
-        """Return what a table without a time to live takes from the patterns; 0 for nothing.
-
-        It takes only a longer time than it has otherwise, so that adding the table, for the sake
-        of a policy for example, deletes no message.
-        """
-        ttl_ms = self._values(topic, name)[0] if name else 0
-        return ttl_ms if ttl_ms > otherwise_ms else 0
-
-    def _values(self, topic: NamespaceId, name: str) -> tuple[int, NamespaceId, int]:
-        matched = [self.patterns[each] for each in sorted(self._index.match(name))]
-        if not matched:
-            return 0, topic, 0
-        rules = [(each.text.partition("*")[0], each, each.account) for each in matched]
-        rules += [(each.text, each, topic) for each in self.prefixes if name.startswith(each.text)]
-        rules.sort(key=lambda each: -len(each[0]))
-        ttl_ms = next((rule.ttl_ms for _, rule, _ in rules if rule.ttl_ms), 0)
-        least = 0
-        for _, rule, account in rules:
-            if rule.text in self.shared and account != topic:
-                least = rule.quota_bytes
-            elif rule.quota_bytes:
-                return ttl_ms, topic if least else account, max(least, rule.quota_bytes)
-        return ttl_ms, topic, least
-
     def ttls_of(self, names: Mapping[NamespaceId, str], default_ms: int) -> dict[NamespaceId, int]:
-        """Return the times to live of the named and the exempt topics; nothing is inherited."""
+        """Return the times to live that follow from `encode` alone, for named and exempt topics."""
         if not self.ttls_ms:
             return {}
-        found = {x: self.resolve(x, name)[0] or default_ms for x, name in names.items()}
-        return dict.fromkeys(self.exempt, default_ms) | found
+        found = dict.fromkeys(self.exempt, default_ms)
+        for topic in names.keys() - self.exempt:
+            ttls_ms = (each.rule.ttl_ms for each in self.sources(topic, names[topic]))
+            found[topic] = next(filter(None, ttls_ms), default_ms)
+        return found
 
     def encode(self) -> bytes:
         """Return the record from which a later start learns what was in force; empty for none."""
@@ -178,73 +205,3 @@ class TopicRules:
             return rules if rules._index else cls()
         except ValueError, TypeError, BusArgumentError:
             return cls()
-
-
-class RuledTopics:
-    """What the rules give each topic with a known name; updated in place.
-
-    Args:
-        rules: The rules.
-        ttls: The times to live of the topics that are configured one by one.
-        default_ms: That of a named topic to which no rule gives one.
-        choices: What the topics that are configured one by one do when they are full.
-
-    """
-
-    def __init__(
-        self,
-        rules: TopicRules,
-        ttls: Mapping[NamespaceId, int],
-        default_ms: int,
-        choices: Mapping[NamespaceId, WhenFull],
-    ) -> None:
-        self._rules = rules
-        self._default_ms = default_ms
-        self._has_values = bool(rules.patterns) and any(
-            each.ttl_ms or each.quota_bytes for each in (*rules.patterns, *rules.prefixes)
-        )
-        self._configured = frozenset(ttls)
-        self.ttls = rules.ttls_of({}, default_ms) | dict(ttls)
-        self.accounts: dict[NamespaceId, tuple[NamespaceId, int]] = {}
-        self._chosen = frozenset(choices)
-        self.choices = {x.account: x.when_full for x in rules.patterns if x.when_full}
-        self.choices.update(choices)
-        self.families: dict[NamespaceId, str] = {}
-
-    def update(self, names: Mapping[NamespaceId, str], gone: Collection[NamespaceId] = ()) -> None:
-        """Apply the rules to new names, and forget the topics that the store no longer has."""
-        for topic, name in names.items():
-            self._classify(topic, name)
-        for topic in gone:
-            self.families.pop(topic, None)
-            if topic not in self._chosen:
-                self.choices.pop(topic, None)
-        if self._has_values:
-            self._apply_values(names, gone)
-
-    def _classify(self, topic: NamespaceId, name: str) -> None:
-        matches = [] if topic in self._rules.exempt else self._rules.matches(name)
-        if matches:
-            # With the first part of the name, since one pattern may carry every application.
-            application = name.lstrip("/").partition("/")[0]
-            self.families[topic] = sys.intern(f"{matches[0].text} {application}")
-        choice = next((x.when_full for x in matches if x.when_full), default_choice(name))
-        if choice and topic not in self._chosen:
-            self.choices[topic] = choice
-
-    def _apply_values(
-        self, names: Mapping[NamespaceId, str], gone: Collection[NamespaceId]
-    ) -> None:
-        rules, default_ms = self._rules, self._default_ms
-        for topic, name in names.items():
-            ttl_ms, account, quota_bytes = rules.resolve(topic, name)
-            if topic in rules.exempt:  # a table that gives only the id learns the name late
-                ttl_ms = rules.inherited_ttl_ms(topic, name, default_ms)
-            if rules.longest_ttl_ms and topic not in self._configured:
-                self.ttls[topic] = ttl_ms or default_ms
-            if quota_bytes:
-                self.accounts[topic] = account, quota_bytes
-        for topic in gone:
-            self.accounts.pop(topic, None)
-            if topic not in self._configured and topic not in rules.exempt:
-                self.ttls.pop(topic, None)

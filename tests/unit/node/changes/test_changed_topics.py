@@ -103,17 +103,6 @@ def test_a_key_that_a_file_has_lost_is_named():
     assert "luxrelay cluster adopt" in warning
 
 
-def test_only_a_deletion_that_has_counted_leaves_its_time():
-    def deletions(*changes):
-        return list(with_changes(FILE, changes).deletions.values())
-
-    deletion = change(carried=False, deleted_ms=5)
-    assert deletions(deletion) == [(5, False)]
-    assert deletions(deletion, change(deletion, deleted_ms=5)) == [(5, True)]
-    assert deletions(deletion, change(deletion, packs=True)) == []
-    assert deletions(deletion, change(packs=True)) == []
-
-
 def test_a_change_that_only_an_unlisted_key_has_replaced_must_be_replaced_again():
     listed, gone = SigningKey.generate(), SigningKey.generate()
     first = change(ttl_ms=30 * HOUR).signed(listed)

@@ -57,8 +57,8 @@ def test_a_prefix_applies_to_the_topics_of_a_pattern_and_a_listed_topic_keeps_it
     text = '[[namespace]]\npattern = "**"\nttl_ms = "100d"\n'
     config = loaded(tmp_path, text + '[[retention]]\nprefix = "/alarms/"\nttl_ms = "1h"\n')
     names = "/fleet/1", "/alarms/1", "/chat/1/room"
-    hours = [config.topic_rules.resolve(topic_namespace(x), x)[0] // 3_600_000 for x in names]
-    assert hours == [2400, 1, 0]
+    hours = [config.settings_of(topic_namespace(x), x).ttl_ms // 3_600_000 for x in names]
+    assert hours == [2400, 1, 2400]
     assert config.retention_window_ms == 2400 * 3_600_000
 
 

@@ -8,6 +8,7 @@ from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig, TimeQuery
 from luxrelay.node.store.topic_rules import TopicRule, TopicRules
+from luxrelay.node.store.topic_settings import settings_of
 
 NOW, MINUTE = 1_700_000_000_000, 60_000
 RULES = TopicRules(
@@ -45,15 +46,17 @@ def minutes_to_live(store):
         ("/fleet/cars/1", 20, True, 500),
         ("/fleet/vans/1", 30, True, 500),
         ("/fleet/alarms/1", 40, False, 700),
-        ("/fleet/listed", 0, False, 0),
-        ("/other", 0, False, 0),
+        ("/fleet/listed", 20, False, 1),
+        ("/other", 25, False, 0),
     ],
 )
 def test_the_longest_literal_beginning_decides_each_value(name, minutes, shared, quota):
     topic = topic_namespace(name)
-    account = RULES.patterns[0].account if shared else topic
+    account = RULES.patterns[0].account if shared else None
     for rules in (RULES, TopicRules.decode(RULES.encode())):
-        assert rules.resolve(topic, name) == (minutes * MINUTE, account, quota)
+        found = settings_of(rules, TopicRule("", 25 * MINUTE), topic, name)
+        assert (found.ttl_ms, found.quota_bytes) == (minutes * MINUTE, quota)
+        assert found.shared_account == account
 
 
 @pytest.mark.parametrize("record", [b"", b"[", b"[1, 2, 3]", b'[[["a*", 1, 1]], [], []]'])

@@ -19,7 +19,7 @@ import secrets
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -185,6 +185,12 @@ def new_token(
         )
     except ValueError as error:
         raise GatewayError(str(error), where="token") from error
+
+
+def with_text(token: Token, text: str) -> Token | None:
+    """Return the entry that a token would have with another text; None if that is no token."""
+    found = _TOKEN.fullmatch(text)
+    return replace(token, id=found[1], hash=_digest(text)) if found else None
 
 
 def _tokens_of(data: bytes, path: Path) -> dict[str, Token]:

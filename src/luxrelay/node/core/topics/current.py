@@ -4,12 +4,11 @@ from typing import TYPE_CHECKING
 
 from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus.changes.change import ChangeSubject, SubjectKind
-from luxrelay.bus.topics.patterns import TopicPattern
+from luxrelay.node.store.topic_rules import TopicRule
+from luxrelay.node.store.topic_settings import settings_of
 
 if TYPE_CHECKING:
     from luxrelay.node.config.loading import NamespaceEntry, NodeConfig
-    from luxrelay.node.config.namespaces import TopicDeletion
 
 
 class CurrentTopics:
@@ -28,32 +27,12 @@ class CurrentTopics:
 
     def keeps_latest(self, name: str) -> bool:
         """Return whether a topic has a table."""
-        entry = self.entries.get(topic_namespace(name))
-        choices = [entry.keep_latest] if entry else []
-        choices += (each.keep_latest for each in self.config.topic_rules.matches(name))
-        return next((each for each in choices if each is not None), False)
-
-    def deletion_of(self, name: str) -> TopicDeletion | None:
-        """Return a topic's last deletion: its own, or that of the only pattern that carried it."""
-        config = self.config
-        if not config.deletions:
-            return None
-        found = [config.deletions.get(ChangeSubject(SubjectKind.TOPIC, name))]
-        if topic_namespace(name) not in self.entries:
-            carriers = {each.text for each in config.topic_rules.matches(name)}
-            found += (
-                x for y, x in self._deleted_patterns if carriers <= {y.text} and y.matches(name)
-            )
-        return max(filter(None, found), default=None)
+        rules, defaults = self.config.topic_rules, TopicRule("")
+        return bool(settings_of(rules, defaults, topic_namespace(name), name).keep_latest)
 
     def replace(self, config: NodeConfig) -> None:
         """Take other topics; one thread at a time."""
         queues = {x.content_topic: x.queue_groups for x in config.namespaces if x.queue_groups}
-        self._deleted_patterns = [
-            (TopicPattern.parse(subject.name), each)
-            for subject, each in config.deletions.items()
-            if subject.kind is SubjectKind.PATTERN
-        ]
         self.config = config
         self.entries = {each.namespace_id: each for each in config.namespaces}
         self.with_tables = (

@@ -329,10 +329,11 @@ class TopicDirectory:
     def with_bounds(self, topic: TopicInfo) -> TopicInfo:
         """Add a topic's time to live and its quota."""
         store, namespace = self._store, self.id_of(topic.name)
-        account = store.account_of(namespace, namespace)
+        settings = store.config.settings_of(namespace, topic.name)
+        account = settings.shared_account or namespace
         return replace(
             topic,
-            ttl_ms=store.config.ttl_ms_of(namespace, topic.name),
-            quota_bytes=store.quota_of(account),
+            ttl_ms=settings.ttl_ms,
+            quota_bytes=settings.quota_bytes,
             used_bytes=store._topics.used_bytes(account),  # noqa: SLF001  no user needs it
         )

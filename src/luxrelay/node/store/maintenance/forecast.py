@@ -124,7 +124,7 @@ class _Forecast:
         for (old, new), lanes in sorted(changes.items()):
             yield (
                 f"ttl_ms falls from {duration_text(old)} to {duration_text(new)} for "
-                f"{self._described(lanes)}: the next start deletes those that are older"
+                f"{self._described(lanes)}: SIGHUP or the next start deletes those that are older"
             )
 
     def aged(self, now_ms: int) -> Iterator[str]:

@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.bus import NamespaceId
 from luxrelay.errors import StoreError
@@ -18,35 +18,14 @@ from luxrelay.node.store.cut_offs import CutOffs
 from luxrelay.node.store.ledger import Ledger
 from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.maintenance import ttl
-from luxrelay.node.store.quotas import WARN_BYTES_PERCENT, QuotaAccounts
+from luxrelay.node.store.quotas import WARN_BYTES_PERCENT
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.topic_rows import read_names
-from luxrelay.node.store.topic_rules import RuledTopics
+from luxrelay.node.store.topic_settings import RuledTopics
 from luxrelay.node.store.writing.batch import PendingWrite
 
 COUNTED_MAX: Final = 1_000_000
 """Index rows that `TopicChanges.older_than` reads."""
-
-
-class TopicBounds(NamedTuple):
-    """What a configuration keeps of one topic."""
-
-    ttl_ms: int
-    account: NamespaceId
-    quota_bytes: int
-    evicts: bool
-
-
-def bounds_under(config: RelayStoreConfig) -> Callable[[NamespaceId], TopicBounds]:
-    """Return what gives a topic's bounds, under a configuration from `with_names`."""
-    quotas = QuotaAccounts(config)
-
-    def bounds(topic: NamespaceId) -> TopicBounds:
-        account = quotas.account_of(topic, topic)
-        ttl_ms = config.ttl_ms_of(topic)
-        return TopicBounds(ttl_ms, account, quotas.quota(account), config.evicts(account))
-
-    return bounds
 
 
 class TopicChanges:
@@ -132,13 +111,20 @@ class TopicChanges:
         with self._gate.alone_in_service():
             take_cut_offs(self._config, cut_offs)
 
+    def has_before(self, topic: NamespaceId, time_ms: int) -> bool:
+        """Return whether a topic has a message before a timestamp, expired or displaced too."""
+        with self._gate.passage():
+            ledger = self._ledger()
+            keys = ledger.slices.keys(layout.TOPICS, topic, topic + layout.u64(time_ms))
+            displaced = (each.timestamp < time_ms for each in ledger.displaced.messages(topic))
+            return next(keys, None) is not None or any(displaced)
+
     def expire_before(self, topics: Mapping[NamespaceId, int], now_ms: int) -> None:
         """Let the stored messages of some topics expire now, each topic's before a timestamp."""
+        if not topics:
+            return
         with self._turn:
             self._discard_displaced(topics)
-            topics = {k: x for k, x in topics.items() if self.older_than(k, x - 1, now_ms)}
-            if not topics:
-                return
             ledger = self._ledger()
             mover = ttl.Mover(self._database, self._config, ledger, now_ms, doomed=topics)
             sources = ledger.slices.live

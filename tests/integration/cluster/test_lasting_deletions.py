@@ -1,0 +1,97 @@
+"""What a command has deleted returns by no way, and a command changes only what it names."""
+
+import shutil
+from contextlib import closing
+
+import pytest
+from forked import run_command
+
+from luxrelay import Client
+from luxrelay.bus import SigningKey
+
+from .test_changes import DAY_MS, Operated
+from .test_patterns_carried import ROOM, WAIT_S
+
+pytestmark = pytest.mark.slow
+ERASING = {"key": "erase.key"}
+TRUCK, VAN = "/fleet/truck", "/fleet/van"
+
+
+@pytest.fixture
+def relays(request, tmp_path, eventually):
+    with closing(Operated(tmp_path / "cluster", request.param, eventually)) as cluster:
+        cluster.start(*cluster.numbers)
+        yield cluster
+
+
+@pytest.mark.parametrize("relays", [3], indirect=True)
+@pytest.mark.long
+def test_a_restored_relay_serves_nothing_deleted_while_another_is_down(relays, eventually):
+    key, data = SigningKey.generate(), relays.folder / "relay-3/data"
+    relays.run(1, "topic", "set", VAN, "--keep-latest")
+    with Client(relays.relay(3), key=key, replicas=3) as client:
+        for topic in ROOM, TRUCK, VAN:
+            client.publish(topic, "old", key="a")
+    relays.stop(3)
+    backup = shutil.copytree(data, relays.folder / "backup")
+    relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+    relays.publish(1, [TRUCK], b"new", key=key, replicas=2)
+    relays.start(3)
+    relays.run(1, "topic", "delete", ROOM, "--yes", **ERASING)
+    relays.run(1, "topic", "create", ROOM)
+    relays.run(1, "topic", "set", VAN, "--retention", "1s", "--yes", **ERASING)
+    eventually(lambda: not relays.readable(1, VAN), WAIT_S)
+    relays.run(1, "topic", "set", VAN, "--retention", "1d")
+    relays.publish(1, [ROOM, VAN], b"new", key=key, replicas=3)
+
+    relays.stop(2)
+    relays.destroy(3)
+    backup.rename(data)
+    relays.start_alone(3)
+    for number in 3, 1:
+        for topic in ROOM, TRUCK, VAN:
+            eventually(lambda: b"new" in relays.readable(number, topic), WAIT_S)  # noqa: B023
+            assert relays.readable(number, topic) == [b"new"]
+        with Client(relays.relay(number)) as client:
+            assert client.get(VAN, "a").text == "old"
+
+
+@pytest.mark.parametrize("relays", [1], indirect=True)
+def test_the_commands_on_the_topics_of_a_pattern(relays):
+    relays.run(1, "topic", "set", "/fleet/**", "--quota", "20MiB")
+    relays.run(1, "topic", "set", TRUCK, "--retention", "30d")
+    assert relays.setting(1, TRUCK, "quota_bytes") == (20 * 2**20, "pattern /fleet/**")
+    assert relays.setting(1, f"{TRUCK}/dead-letters") == (30 * DAY_MS, f"jobs of {TRUCK}")
+    assert "whole part" in relays.run(1, "topic", "create", "/fleet/truck-*", code=1)
+
+    relays.publish(1, [TRUCK, f"{TRUCK}/dead-letters"])
+    relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+    relays.run(1, "topic", "set", TRUCK, "--quota", "30MiB")
+    assert relays.setting(1, TRUCK) == (7 * DAY_MS, "default")
+    assert relays.setting(1, f"{TRUCK}/dead-letters")[0] == 30 * DAY_MS
+
+    relays.run(1, "topic", "create", VAN)
+    relays.publish(1, [TRUCK, VAN])
+    for _ in range(2):
+        said = relays.run(1, "topic", "delete", "/fleet/**", "--yes", **ERASING)
+        assert f"stay, such as {VAN}" in said
+    relays.run(1, "topic", "create", "/fleet/*")
+    assert (relays.readable(1, TRUCK), relays.readable(1, VAN)) == ([], [b"on"])
+
+
+@pytest.mark.parametrize("relays", [1], indirect=True)
+def test_repeating_token_new_confirms_only_the_same_valid_token(relays, eventually):
+    out, config = relays.folder / "bob.token", relays.folder / "relay-1/relay.toml"
+    words = "token", "new", "--scope", "read", "--topic", ROOM, "--days", 1, "--out", out, "bob"
+    relays.run(1, *words)
+    token = out.read_text()
+    relays.run(1, *words)
+    assert "already exists" in relays.run(1, *words, "--scope", "publish", code=1)
+    assert out.read_text() == token
+
+    listing = "node", "token", "list", "--config", config
+    assert run_command(*listing).stdout.count("bob") == 1
+    assert run_command("node", "token", "revoke-user", "--config", config, "bob").returncode == 0
+    assert "bob" not in run_command(*listing).stdout
+    eventually(lambda: not relays.admits(1, token.strip()), WAIT_S)
+    assert "already exists" in relays.run(1, *words, code=1)
