@@ -1,9 +1,11 @@
 """`CurrentTopics`: the settings of a relay's topics, which change while it runs."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.store.topic_rules import TopicRule
 from luxrelay.node.store.topic_settings import settings_of
 
@@ -23,12 +25,17 @@ class CurrentTopics:
         self.with_tables: tuple[str, ...] = ()
         """The names and patterns that have ``keep_latest``."""
         self.changed: Observers[()] = Observers()
+        self.table_cut_off_ms: Callable[[str], int] = lambda _: 0
         self.replace(config)
 
     def keeps_latest(self, name: str) -> bool:
         """Return whether a topic has a table."""
         rules, defaults = self.config.topic_rules, TopicRule("")
         return bool(settings_of(rules, defaults, topic_namespace(name), name).keep_latest)
+
+    def deletion_of(self, name: str) -> TopicDeletion | None:
+        """Return the date up to which a topic's table is deleted."""
+        return TopicDeletion(self.table_cut_off_ms(name))
 
     def replace(self, config: NodeConfig) -> None:
         """Take other topics; one thread at a time."""
