@@ -56,7 +56,7 @@ def test_a_restored_relay_serves_nothing_deleted_while_another_is_down(relays, e
             assert client.get(VAN, "a").text == "old"
 
 
-@pytest.mark.parametrize("relays", [1], indirect=True)
+@pytest.mark.parametrize("relays", [2], indirect=True)
 def test_the_commands_on_the_topics_of_a_pattern(relays):
     relays.run(1, "topic", "set", "/fleet/**", "--quota", "20MiB")
     relays.run(1, "topic", "set", TRUCK, "--retention", "30d")
@@ -71,7 +71,7 @@ def test_the_commands_on_the_topics_of_a_pattern(relays):
     assert relays.setting(1, f"{TRUCK}/dead-letters")[0] == 30 * DAY_MS
 
     relays.run(1, "topic", "create", VAN)
-    relays.publish(1, [TRUCK, VAN])
+    relays.publish(1, [TRUCK, VAN], replicas=2)
     for _ in range(2):
         said = relays.run(1, "topic", "delete", "/fleet/**", "--yes", **ERASING)
         assert f"stay, such as {VAN}" in said
@@ -79,7 +79,7 @@ def test_the_commands_on_the_topics_of_a_pattern(relays):
     assert (relays.readable(1, TRUCK), relays.readable(1, VAN)) == ([], [b"on"])
 
 
-@pytest.mark.parametrize("relays", [1], indirect=True)
+@pytest.mark.parametrize("relays", [2], indirect=True)
 def test_repeating_token_new_confirms_only_the_same_valid_token(relays, eventually):
     out, config = relays.folder / "bob.token", relays.folder / "relay-1/relay.toml"
     words = "token", "new", "--scope", "read", "--topic", ROOM, "--days", 1, "--out", out, "bob"
