@@ -114,12 +114,12 @@ def _terms_of(base: BaseParts) -> OwnTerms:
     config, store = base.config, base.store.config
 
     def of_topic(name: str) -> Settings:
-        topic, rules = topic_namespace(name), base.topics.config.topic_rules
+        topic = topic_namespace(name)
         ttl = {"ttl_ms": store.ttl_ms_of(topic, name)}
         if topic in store.queues:  # a full queue only makes its senders wait
             return {**ttl, "queue": True}
         # Only a quota that the operator has set: a default follows from the size of the disk.
-        quota_bytes = store.namespace_quotas.get(topic) or rules.resolve(topic, name)[2]
+        quota_bytes = base.topics.configured(topic, name).quota_bytes
         return {**ttl, "quota_bytes": quota_bytes or store.namespace_quota_bytes}
 
     settings = {

@@ -1,7 +1,7 @@
 """Decides in which topics senders pack records unasked, and in which format."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -10,7 +10,6 @@ from luxrelay.bus.policy import NamespacePolicy
 from luxrelay.bus.records.pack import NEWEST_FORMAT
 from luxrelay.bus.rules.limits import Layer, LimitConfig
 from luxrelay.gossip import PeerId
-from luxrelay.node.config.namespaces import NamespaceEntry
 from luxrelay.node.core.commit.pipeline import Ingest
 from luxrelay.node.core.commit.rates import NodeRates
 from luxrelay.node.core.fitness.assessment import Problem
@@ -18,7 +17,6 @@ from luxrelay.node.core.topics.pack_offer import PackOffer
 from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
 from luxrelay.node.parts.foundation import BaseParts
 from luxrelay.node.parts.peering import takes_new_packs
-from luxrelay.node.store.topic_rules import TopicRule
 
 _OLD_FORMAT: Final = f"node.pack_format is not {NEWEST_FORMAT} at the relay"
 _PEER_FORMAT: Final = f"a peer of the relay is away, or its node.pack_format is not {NEWEST_FORMAT}"
@@ -33,8 +31,8 @@ def pack_offer_of(
 
     def offer(topic: NamespaceId) -> PackOffer:
         name = base.names.get(topic)
-        rules = _rules_of(base, topic, name)
-        is_chosen = _first(each.packs for each in rules) is True
+        settings = base.topics.configured(topic, name)
+        is_chosen = settings.packs is True
         obstacle = _own_obstacle(base, topic, name)
         sharing = _sharing_obstacle(base, name) if _may_be_shared(base, name) else ""
         if not is_chosen:
@@ -51,7 +49,7 @@ def pack_offer_of(
             unasked=not obstacle and (is_chosen or not _limits_messages(rates.config, policy)),
             within_burst=not obstacle,
             format=1 if old_format else NEWEST_FORMAT,
-            compress=not old_format and _first(x.compress for x in rules) is not False,
+            compress=not old_format and settings.compress is not False,
             obstacle=obstacle or old_format,
         )
 
@@ -63,17 +61,10 @@ def allows_shared_packs(base: BaseParts, name: str) -> bool:
     return takes_new_packs(base.config) and not _own_obstacle(base, topic_namespace(name), name)
 
 
-def _rules_of(base: BaseParts, topic: NamespaceId, name: str) -> list[NamespaceEntry | TopicRule]:
-    """Return the tables that apply to a topic, the one that counts first."""
-    entry = base.topics.entries.get(topic)
-    patterns = base.topics.config.topic_rules.matches(name) if name else []
-    return [entry, *patterns] if entry else [*patterns]
-
-
 def _own_obstacle(base: BaseParts, topic: NamespaceId, name: str) -> str:
     """Return why this relay's settings allow no packs in a topic; empty if they do."""
     config = base.config
-    if (chosen := _first(each.packs for each in _rules_of(base, topic, name))) is not None:
+    if (chosen := base.topics.configured(topic, name).packs) is not None:
         return "" if chosen else "the topic has packs = false"
     # A fee for each message would cover hundreds of records; thinning would keep every Nth pack.
     charges = bool(config.prepaid_issuers or config.provider.entry_point) or not config.free_tier
@@ -140,10 +131,6 @@ def withheld_pack_problems(base: BaseParts) -> Iterator[Problem]:
             text = f"the partner {backlog.relay} is not sent packs of format {NEWEST_FORMAT}"
             remedy = f"its operator has to upgrade it, and set node.pack_format = {NEWEST_FORMAT}"
             yield Problem("packs", text, remedy, failing=False)
-
-
-def _first(choices: Iterable[bool | None]) -> bool | None:
-    return next((each for each in choices if each is not None), None)
 
 
 def _limits_messages(limits: LimitConfig, policy: NamespacePolicy | None) -> bool:

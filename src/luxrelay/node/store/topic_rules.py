@@ -146,11 +146,6 @@ class TopicRules:
             wider.sort(key=lambda each: -len(each.rule.text.partition("*")[0]))
         return tuple(wider) if own is None else (RuleSource(RuleKind.TOPIC, own), *wider)
 
-    def resolve(self, topic: NamespaceId, name: str) -> tuple[int, NamespaceId, int]:
-        """Return the first quota among the rules of a topic that a pattern carries, at index 2."""
-        sources = () if topic in self.exempt else self.sources(topic, name)
-        return 0, topic, next(filter(None, (each.rule.quota_bytes for each in sources)), 0)
-
     def matches(self, name: str) -> list[TopicRule]:
         """Return the patterns that match a name, the longest literal beginning first."""
         matched = (self.patterns[each] for each in sorted(self._index.match(name)))

@@ -368,8 +368,9 @@ class Receiver:
             return False
         if not (parts.names.name_of(entry.parent) or parts.hosted.carries(entry.parent)):
             return True  # its time to live and its quota follow from the name, which comes with it
-        if entry.timestamp + store.config.ttl_ms_of(entry.parent) <= now_ms:
-            certain = not self._may_have_had(entry)
+        is_deleted = store.config.cut_offs.covers(entry.parent, entry.timestamp)
+        if is_deleted or entry.timestamp + store.config.ttl_ms_of(entry.parent) <= now_ms:
+            certain = not (is_deleted or self._may_have_had(entry))
             return LinkRefusal(entry.parent, entry.timestamp, RefusalCause.TOO_OLD, certain=certain)
         head = store.head(entry.lane)
         # One that is newer than all that was deleted is of a lane that has begun again.

@@ -7,7 +7,7 @@ from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.store.topic_rules import TopicRule
-from luxrelay.node.store.topic_settings import settings_of
+from luxrelay.node.store.topic_settings import TopicSettings, settings_of
 
 if TYPE_CHECKING:
     from luxrelay.node.config.loading import NamespaceEntry, NodeConfig
@@ -28,10 +28,13 @@ class CurrentTopics:
         self.table_cut_off_ms: Callable[[str], int] = lambda _: 0
         self.replace(config)
 
+    def configured(self, topic: NamespaceId, name: str) -> TopicSettings:
+        """Return the settings that the files and changes give a topic, without the defaults."""
+        return settings_of(self.config.topic_rules, TopicRule(""), topic, name)
+
     def keeps_latest(self, name: str) -> bool:
         """Return whether a topic has a table."""
-        rules, defaults = self.config.topic_rules, TopicRule("")
-        return bool(settings_of(rules, defaults, topic_namespace(name), name).keep_latest)
+        return bool(self.configured(topic_namespace(name), name).keep_latest)
 
     def deletion_of(self, name: str) -> TopicDeletion | None:
         """Return the date up to which a topic's table is deleted."""
