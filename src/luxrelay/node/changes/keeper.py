@@ -326,7 +326,6 @@ class ChangeKeeper:
             name = topics.names.get(topic) or hosted.name_of(topic) or tables.name_of(topic)
             return topics.cut_off(name)
 
-        self.parts.topics.table_cut_off_ms = lambda name: topics.cut_off(name).table_ms
         self._is_enforced = False
         if topics.latest_cut_off_ms or self.parts.store.config.cut_offs.latest_ms:
             self._store.cut(CutOffs(topics.latest_cut_off_ms, cut_off_of))

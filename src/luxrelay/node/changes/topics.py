@@ -39,7 +39,6 @@ from luxrelay.node.config.namespaces import (
     NAMESPACES_MAX,
     NamespaceEntry,
     NamespaceTable,
-    TopicDeletion,
     entry_of,
     rule_of,
     table_of_rule,
@@ -170,10 +169,7 @@ def with_values(
                 entries.pop(topic, None)
     namespaces, rules = topics_of(entries.values(), patterns, config.retention, config.ttl_ms)
     written = config.namespaces, config.topic_rules
-    deletions = {k: TopicDeletion(x[DELETED]) for k, x in values.items() if DELETED in x}
-    return replace(
-        config, namespaces=namespaces, topic_rules=rules, deletions=deletions, file_topics=written
-    )
+    return replace(config, namespaces=namespaces, topic_rules=rules, file_topics=written)
 
 
 def _change_pattern(patterns: list[TopicRule], text: str, values: Mapping[str, Any]) -> None:

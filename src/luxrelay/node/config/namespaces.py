@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.base.settings.checks import boolean, list_of, match, one_of, text
@@ -166,12 +166,6 @@ class NamespaceEntry:
         return _rule(self.content_topic, self.source)._replace(
             queue_groups=self.queue_groups, inherits=self.inherits, is_shortened=self.is_shortened
         )
-
-
-class TopicDeletion(NamedTuple):
-    """The last deletion of a topic or a pattern."""
-
-    time_ms: int
 
 
 def namespaces_of(

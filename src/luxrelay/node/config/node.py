@@ -10,7 +10,6 @@ from luxrelay.base.settings.field import REQUIRED, setting, setting_of, settings
 from luxrelay.base.settings.paths import path_text
 from luxrelay.base.settings.units import DAY_MS, MINUTE_MS
 from luxrelay.bus import NamespaceId
-from luxrelay.bus.changes.change import ChangeSubject
 from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
 from luxrelay.bus.rules.limits import LimitConfig
 from luxrelay.gossip import GossipParams
@@ -23,7 +22,7 @@ from luxrelay.node.config.addresses import (
 from luxrelay.node.config.channel import ChannelSection
 from luxrelay.node.config.consortium import ConsortiumSection
 from luxrelay.node.config.gossip import Following, Peering
-from luxrelay.node.config.namespaces import NamespaceEntry, RetentionTable, TopicDeletion
+from luxrelay.node.config.namespaces import NamespaceEntry, RetentionTable
 from luxrelay.node.config.store import StoreLimits
 from luxrelay.node.config.sync import SyncLimits
 from luxrelay.node.core.config import HOST_NAME, GatewayConfig
@@ -257,8 +256,6 @@ class NodeConfig:
     topic_rules: TopicRules = field(default_factory=TopicRules)
     """The tables with a pattern, and the prefixes that apply to their topics."""
     retention: tuple[RetentionTable, ...] = ()
-    deletions: Mapping[ChangeSubject, TopicDeletion] = field(default_factory=dict, compare=False)
-    """Of the topics and patterns that a change has deleted, also if they were created again."""
     file_topics: tuple[tuple[NamespaceEntry, ...], TopicRules] | None = field(
         default=None, compare=False, repr=False
     )

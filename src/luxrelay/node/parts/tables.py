@@ -32,7 +32,7 @@ def tables_of(
         name_if_kept=name_if_kept,
         admits=partial(_is_valid, base),
         policies=partial(_policies_text, base),
-        deleted_ms=partial(_deleted_ms, base),
+        deleted_ms=lambda topic: store.config.cut_offs.of(topic).table_ms,
         id_window_ms=config.gateway.group_id_window_ms,
         clock_ms=clock_ms,
     )
@@ -81,14 +81,6 @@ def _admits_now(base: BaseParts, topic: NamespaceId, header: MsgHeader) -> bool:
         return header.policy_hash == (hosted.policy_hash if hosted else default_policy_hash(topic))
     today = history.admitting(None, base.clock.now_ms()).values()
     return any(follows(header, each).accepted for each in today) or bool(history.lists(header))
-
-
-def _deleted_ms(base: BaseParts, topic: NamespaceId) -> int:
-    if not base.topics.config.deletions:
-        return 0
-    name = base.hosted.name_of(topic) or base.store.tables.name_of(topic)
-    deletion = base.topics.deletion_of(name)
-    return 0 if deletion is None else deletion.time_ms
 
 
 def _policies_text(base: BaseParts, topic: NamespaceId) -> str:

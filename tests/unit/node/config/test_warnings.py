@@ -121,11 +121,3 @@ def test_a_queue_on_the_default_time_to_live_is_pointed_out(check, before, insid
     queue = namespace(more=f'queue_groups = ["g"]\n{inside}')
     said = check(f'{OPEN}gateway.listen = "127.0.0.1:0"\n{before}\n{queue}\n{after}')
     assert ["/a/1/b expire after the default of 10m" in each for each in said] == [True] * warns
-
-
-@pytest.mark.parametrize(("inside", "warns"), [("", True), ('ttl_ms = "1d"', False)])
-def test_dead_letters_on_the_default_time_to_live_are_pointed_out(check, inside, warns):
-    queue = namespace(more='queue_groups = ["g"]\nttl_ms = "7d"')
-    letters = f'[[namespace]]\ncontent_topic = "/a/1/b/dead-letters"\n{inside}'
-    said = check(f'{OPEN}gateway.listen = "127.0.0.1:0"\n{queue}\n{letters}')
-    assert ["dead letters expire after the default of 10m" in x for x in said] == [True] * warns

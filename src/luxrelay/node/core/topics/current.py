@@ -1,11 +1,9 @@
 """`CurrentTopics`: the settings of a relay's topics, which change while it runs."""
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from luxrelay.base.observers import Observers
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.node.config.namespaces import TopicDeletion
 from luxrelay.node.store.topic_rules import TopicRule
 from luxrelay.node.store.topic_settings import TopicSettings, settings_of
 
@@ -25,7 +23,6 @@ class CurrentTopics:
         self.with_tables: tuple[str, ...] = ()
         """The names and patterns that have ``keep_latest``."""
         self.changed: Observers[()] = Observers()
-        self.table_cut_off_ms: Callable[[str], int] = lambda _: 0
         self.replace(config)
 
     def configured(self, topic: NamespaceId, name: str) -> TopicSettings:
@@ -35,10 +32,6 @@ class CurrentTopics:
     def keeps_latest(self, name: str) -> bool:
         """Return whether a topic has a table."""
         return bool(self.configured(topic_namespace(name), name).keep_latest)
-
-    def deletion_of(self, name: str) -> TopicDeletion | None:
-        """Return the date up to which a topic's table is deleted."""
-        return TopicDeletion(self.table_cut_off_ms(name))
 
     def replace(self, config: NodeConfig) -> None:
         """Take other topics; one thread at a time."""
