@@ -74,7 +74,7 @@ def _blocks_of(frame: bytes) -> list[tuple[int, bytes, int | None]]:
     return blocks
 
 
-def _altered(rng: Random, data: bytes) -> bytes:
+def altered(rng: Random, data: bytes) -> bytes:
     """Change some bytes, most often at either end, where the heads and the tables are."""
     changed = bytearray(data)
     for _ in range(rng.choice([1, 1, 1, 2, 4])):
@@ -90,7 +90,7 @@ def _altered(rng: Random, data: bytes) -> bytes:
 def altered_frame(rng: Random, frame: bytes, size: int) -> tuple[bytes, int]:
     """Return an altered frame and its size; most state what libzstd makes of their blocks."""
     if rng.random() < 0.1:
-        return _altered(rng, frame), size
+        return altered(rng, frame), size
     blocks = _blocks_of(frame)
     index = rng.randrange(len(blocks))
     kind, data, repeats = blocks[index]
@@ -102,7 +102,7 @@ def altered_frame(rng: Random, frame: bytes, size: int) -> tuple[bytes, int]:
         case 2:
             blocks.reverse()
         case _:
-            blocks[index] = kind, _altered(rng, data), repeats
+            blocks[index] = kind, altered(rng, data), repeats
     joined = b"".join(block(*x, last=at == len(blocks)) for at, x in enumerate(blocks, 1))
     with suppress(zstd.ZstdError):
         size = len(zstd.ZstdDecompressor().decompress(MAGIC + b"\0\x50" + joined, 2**20))
