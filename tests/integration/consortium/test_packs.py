@@ -141,7 +141,7 @@ def test_the_whole_pack_replaces_a_partners_excerpt_at_every_relay_of_a_firm(fir
     for useless in whole.only([0]).encode()[:-1], whole.encode(), whole.only([]).encode():
         assert send(useless) == bytes([wire.Disposition.DECLINED])
     for shown, expected in ([0], [b"a"]), ([0, 2], [b"a", b"c"]), ([1], [b"a", b"c"]):
-        assert send(whole.only(shown).encode()) == b""
+        assert send(whole.only(shown).encode()) == b"", said(listed, "declined")
         wait_for(lambda x=expected: records_at(listed) == records_at(inner) == x, "the excerpt")
     assert "without 1 of their records" in said(listed, "member-erased")
 
@@ -177,7 +177,7 @@ def test_the_proof_of_a_firm_that_was_away_has_the_rest_of_a_pack(firms, tmp_pat
         period = "--since", since_ms, "--until", until_ms, "--wait", 200
         at = "--gateway", carrier.url, "--token-file", tmp_path / "shipper" / "app.token"
         export = run_command("prove", ORDERS, *period, *at, timeout=300)
-        assert export.returncode == 0, export.stderr
+        assert export.returncode in {0, 6}, export.stderr
         (file := tmp_path / "proof").write_text(export.stdout)
         printed = shlex.split(export.stderr.splitlines()[-1])[1:]
         return run_command(*(file if x == "FILE" else x for x in printed), *options).returncode

@@ -295,10 +295,6 @@ class Receiver:
     def _fate(self, commit: Commit, row: int, *, crowded: bool) -> Disposition:
         batch, verdict = commit.batch, commit.verdicts[row]
         header, parent = batch.headers[row], batch.parents[row]
-        if verdict.code is Code.DUPLICATE and not is_whole(batch, row):
-            # The fetcher asks for no pack that is stored in part.
-            lacks = self._lacks_records(Entry.of(parent, header))
-            return Disposition.WHOLE if lacks else Disposition.SETTLED
         if not verdict.accepted:
             return (
                 Disposition.AGAIN
