@@ -90,9 +90,12 @@ def encode_fields(
 
 def _with_attributes(text: str, attributes: Mapping[str, str]) -> str:
     """Return the text of a cell; empty if its attributes need all checks."""
-    if type(attributes) is not dict or not are_own_names(tuple(attributes)):
+    if type(attributes) is not dict or not are_own_names(names := tuple(attributes)):
         return ""
-    return "\0".join([text, *chain.from_iterable(attributes.items())])
+    parts = [text] * (1 + 2 * len(names))
+    parts[1::2] = names
+    parts[2::2] = attributes.values()
+    return "\0".join(parts)
 
 
 def decode_fields(cell: bytes) -> Fields:

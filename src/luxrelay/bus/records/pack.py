@@ -19,6 +19,7 @@ Source: docs/reference/wire-formats.md.
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -56,6 +57,9 @@ _HEAD: Final = MessageEnvelope(pack=True).encode()
 _OLD_FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
 FIXED_BYTES: Final = len(_HEAD) + BODY_AT + HEAD_BYTES
 """Of an unsigned pack of format 2, without what its body stores."""
+_USUAL_HEAD_BYTES: Final = 256
+"""The head of a pack ends within so many bytes, unless its signature is a post-quantum one."""
+_HEADS_CACHED: Final = 256
 _EXCERPT_SHAPE: Final = struct.Struct(">HQ")
 
 
@@ -107,10 +111,17 @@ def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
         start: The blob, or at least its `blob_mark`.
         size: Of the blob without KZG proofs, unless that is the length of ``start``.
     """
-    if (found := _flagged_envelope(start)) is None:
+    if not _is_flagged(start):
+        return None
+    size = len(start) if size is None else size
+    return _recent_head(bytes(start[:_USUAL_HEAD_BYTES]), size) or _parse_head(start, size)
+
+
+def _parse_head(start: bytes, size: int) -> PackHead | None:
+    if (found := read_envelope(start)) is None:
         return None
     envelope, at = found
-    payload_bytes = (len(start) if size is None else size) - at
+    payload_bytes = size - at
     first = start[at : at + BODY_AT + HEAD_BYTES]
     if not first.startswith(PACK_MARKERS) or len(first) < ENDS_AT:
         return None
@@ -124,11 +135,14 @@ def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
     return None if body is None else PackHead(envelope, at, count, width, body)
 
 
-def _flagged_envelope(start: bytes) -> tuple[MessageEnvelope, int] | None:
-    """Return `read_envelope` if it has the flag; that of any other blob is not parsed."""
+_recent_head: Final = lru_cache(_HEADS_CACHED)(_parse_head)
+"""Limits, credit, format and records need a pack's head, in layers that share only the blob."""
+
+
+def _is_flagged(start: bytes) -> bool:
+    """Return whether an envelope has the flag of a pack; that of any other blob is not parsed."""
     at = len(MARKER)
-    is_flagged = start.startswith(MARKER) and len(start) > at and start[at] & PACK_FLAG
-    return read_envelope(start) if is_flagged else None
+    return start.startswith(MARKER) and len(start) > at and bool(start[at] & PACK_FLAG)
 
 
 def rows_of(blob: bytes) -> list[Row] | None:
@@ -174,7 +188,11 @@ def format_of(blob: bytes, excerpt: bytes = b"") -> int:
     """
     if excerpt:
         return 2 if excerpt.startswith(EXCERPT_MARKERS[1]) else 1
-    if (found := _flagged_envelope(blob)) is None:
+    if not _is_flagged(blob):
+        return 0
+    if (head := pack_head(blob)) is not None:
+        return head.version
+    if (found := read_envelope(blob)) is None:
         return 0
     marker = blob[found[1] : found[1] + _COUNT_AT]
     return PACK_MARKERS.index(marker) + 1 if marker in PACK_MARKERS else 0

@@ -1,8 +1,8 @@
 """`TopicMessage`, which the application gets, and `MessageSource`, which makes it.
 
 A signed message gives one `TopicMessage`, or as a pack one for each record. A loop over records
-must cost about a microsecond for each, so a record's header and attributes are made when they are
-first read.
+must cost about a microsecond for each, so a record's header is made when it is first read, and the
+cells of a pack are parsed together once a few of its records have been taken.
 """
 
 from collections.abc import Awaitable, Generator, Mapping, Sequence
@@ -16,6 +16,7 @@ from luxrelay.bus.header import header_with_id
 from luxrelay.bus.model.history import cursor_of
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.field_columns import FieldColumns, decode_columns
 from luxrelay.bus.records.fields import Fields, Row, decode_fields, id_and_key
 from luxrelay.bus.records.pack import record_id, rows_of
 from luxrelay.client.core.proof_file import ProofParts
@@ -25,6 +26,8 @@ from luxrelay.errors import ClientArgumentError, ProofError
 
 _NO_ENVELOPE: Final = MessageEnvelope()
 _fill: Final = object.__setattr__
+_SINGLE_CELLS_MAX: Final = 8
+"""A table or a worker may need only a few records of a pack, and parses those one by one."""
 
 
 class _Sourced:
@@ -190,7 +193,9 @@ class MessageSource:
     """
 
     __slots__ = (
+        "_columns",
         "_plain",
+        "_single_cells",
         "_without_rows",
         "bound_network",
         "envelope",
@@ -212,6 +217,8 @@ class MessageSource:
         """The bytes of a plain blob before its payload."""
         self._plain: MessageEnvelope | None = None
         """The envelope of a message that is no pack."""
+        self._columns: FieldColumns | None = None
+        self._single_cells = 0
         self.rows: Sequence[Row] | Mapping[int, Row]
         """By index. A plain message has one, without its attributes."""
         self.indexes: Sequence[int]
@@ -264,7 +271,16 @@ class MessageSource:
         made.packed = self.is_pack
         made.index = index
         made._source = self._without_rows or self  # noqa: SLF001
-        if not cell:
+        if columns := self._columns or (cell and self._count_single_cell()):
+            ids, keys, deleted, attributes = columns
+            made.attributes = own_attributes = {}
+            for names, values in attributes:
+                if name := names[index]:
+                    own_attributes[name] = values[index]
+            made.id = ids[index]
+            made.key = keys[index]
+            made.deleted = deleted[index]
+        elif not cell:
             own = self._plain or _NO_ENVELOPE
             made.attributes = own.attributes or {}
             made.id = own.id
@@ -282,6 +298,13 @@ class MessageSource:
         made.__class__ = kind
         message: TopicMessage = made
         return message
+
+    def _count_single_cell(self) -> FieldColumns | None:
+        """Return the fields of all records, if it is time to parse them."""
+        self._single_cells += 1
+        if self._single_cells == _SINGLE_CELLS_MAX and isinstance(self.rows, list):
+            self._columns = decode_columns([cell for _, cell in self.rows])
+        return self._columns
 
     def messages(self) -> list[TopicMessage]:
         """Return all its messages."""

@@ -1,0 +1,79 @@
+"""Reads all cells of a pack together, which is several times faster than one by one. No I/O.
+
+The cells are padded to the same number of parts, so one ``split`` gives a table whose columns are
+slices. Only usual cells are read here; `decode_fields` remains the rule for all others.
+"""
+
+from collections.abc import Sequence
+from itertools import repeat
+from typing import Final, NamedTuple
+
+from luxrelay.bus.records.envelope import (
+    ATTRIBUTES_MAX,
+    ID_BYTES_MAX,
+    KEY_BYTES_MAX,
+    are_own_names,
+)
+from luxrelay.bus.records.fields import DELETION_KIND, RECORD_KIND
+
+_EMPTY_CELL: Final = RECORD_KIND.encode() + b"\0"
+
+
+class FieldColumns(NamedTuple):
+    """What the cells of some records say, by index."""
+
+    ids: Sequence[str | None]
+    keys: Sequence[str | None]
+    deleted: Sequence[bool]
+    attributes: Sequence[tuple[Sequence[str], Sequence[str]]]
+    """The names and the values of their first attributes, of their second ones, and so on. A
+    record that has fewer has empty names there."""
+
+
+def decode_columns(cells: Sequence[bytes]) -> FieldColumns | None:
+    """Return what `decode_fields` does for each cell; None if one is old, large or malformed."""
+    cells = cells if all(cells) else [each or _EMPTY_CELL for each in cells]
+    zeros = list(map(bytes.count, cells, repeat(0)))
+    kinds_of_zeros, size_max = set(zeros), max(map(len, cells))
+    width = max(kinds_of_zeros) + 1
+    # Within these two bounds, only an id can break a limit.
+    if size_max > KEY_BYTES_MAX or width > ATTRIBUTES_MAX:
+        return None
+    if not all(each % 2 for each in kinds_of_zeros):
+        return None
+    if len(kinds_of_zeros) > 1:
+        cells = [x + bytes(width - 1 - own) for x, own in zip(cells, zeros, strict=True)]
+    try:
+        parts = b"\0".join(cells).decode().split("\0")
+    except UnicodeDecodeError:
+        return None
+    firsts, keys = parts[::width], [each or None for each in parts[1::width]]
+    if size_max > ID_BYTES_MAX and max(len(each.encode()) for each in firsts) > ID_BYTES_MAX:
+        return None
+    deleted = _deletions(firsts, keys)
+    names = [parts[at::width] for at in range(2, width, 2)]
+    if deleted is None or not _are_valid(names, count=(sum(zeros) - len(cells)) // 2):
+        return None
+    attributes = [(each, parts[3 + 2 * at :: width]) for at, each in enumerate(names)]
+    return FieldColumns([each[1:] or None for each in firsts], keys, deleted, attributes)
+
+
+def _deletions(firsts: Sequence[str], keys: Sequence[str | None]) -> list[bool] | None:
+    """Return which cells are deletions; None if a kind is unknown, or a deletion lacks its key."""
+    if min(firsts)[:1] == max(firsts)[:1] == RECORD_KIND:
+        return [False] * len(firsts)
+    pairs = zip(firsts, keys, strict=True)
+    if not all(x[:1] == RECORD_KIND or (x[:1] == DELETION_KIND and key) for x, key in pairs):
+        return None
+    return [each[0] == DELETION_KIND for each in firsts]
+
+
+def _are_valid(names: Sequence[Sequence[str]], *, count: int) -> bool:
+    """Return whether columns have ``count`` valid names beside the padding, none twice in a row."""
+    distinct = [set(column) - {""} for column in names]
+    every = set[str]().union(*distinct)
+    if len(every) == sum(map(len, distinct)):  # no name is in two columns
+        found = sum(len(column) - column.count("") for column in names)
+    else:
+        found = sum(len({"", *row}) - 1 for row in zip(*names, strict=True))
+    return found == count and all(are_own_names((each,)) for each in every)
