@@ -23,6 +23,7 @@ INTEGRATION := tests/history tests/integration tests/chaos
 MODEL_TEST := tests/model/test_model.py::test_subscribers_hear_of_displaced_messages
 SIGNATURE_TESTS := $(addprefix tests/,unit/bus/test_verify_headers.py unit/bus/test_wycheproof.py \
   property/test_ed25519_backends.py property/test_signatures.py unit/client/test_batch_checks.py \
+  unit/bus/records/test_excerpt.py unit/bus/records/test_new_packs.py \
   unit/node/core/commit/test_ingress.py unit/node/core/history/test_archive_fallback.py \
   unit/spark/rows/test_decode.py)
 

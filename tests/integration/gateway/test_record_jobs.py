@@ -250,10 +250,10 @@ def test_a_backlog_of_packs_is_counted_from_a_table_of_limited_size(works, monke
 
 
 def test_the_letters_of_a_batch_share_the_hashing_of_their_pack(works, monkeypatch):
-    relay, hashes, sha256 = works(), [], leaves.sha256
+    relay, hashes, hash_rows = works(), [], leaves.sha256_rows
     send_pack(relay, sender(), 1000)
     jobs = delivered(socket := join(relay, 20), 20)
-    monkeypatch.setattr(leaves, "sha256", lambda data: hashes.append(1) or sha256(data))
+    monkeypatch.setattr(leaves, "sha256_rows", lambda x: hashes.extend(x[-1]) or hash_rows(x))
     leave(relay, socket, reject=[each["recordId"] for each in jobs])
     relay.eventually(lambda: relay.status().dead_lettered == 20)
     assert 1000 <= len(hashes) < 5000

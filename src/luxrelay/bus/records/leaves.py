@@ -5,24 +5,21 @@
 Source: docs/reference/wire-formats.md.
 """
 
-from collections.abc import Sequence
-from hashlib import sha256
-from struct import Struct
+import struct
 from typing import Final
 
-from luxrelay.bus.records.body import Columns
+from luxrelay.bus.crypto.row_hashes import Column, sha256_rows
+from luxrelay.bus.records.body import LENGTH_BYTES, Columns
 
 SEED_BYTES: Final = 32
 SALT_BYTES: Final = 16
-_LENGTH: Final = Struct(">I")
-_NO_CELL: Final = _LENGTH.pack(0)
 
 
-def leaves(salts: Sequence[bytes], columns: Columns) -> list[bytes]:
-    """Return the leaf of each record."""
+def leaves(salts: bytes, columns: Columns) -> bytes:
+    """Return the joined leaves of some records, given their joined salts."""
     payloads, cells = columns
-    if cells is None:
-        return [sha256(x).digest() for x in map(_NO_CELL.join, zip(salts, payloads, strict=True))]
-    lengths = map(_LENGTH.pack, map(len, cells))
-    parts = zip(salts, lengths, cells, payloads, strict=True)
-    return [sha256(x).digest() for x in map(b"".join, parts)]
+    between: list[Column] = [(bytes(LENGTH_BYTES * len(payloads)), LENGTH_BYTES)]
+    if cells is not None:
+        lengths = struct.pack(f">{len(cells)}I", *map(len, cells))
+        between = [(lengths, LENGTH_BYTES), list(cells)]
+    return sha256_rows([(salts, SALT_BYTES), *between, list(payloads)])

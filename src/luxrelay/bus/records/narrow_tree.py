@@ -19,6 +19,7 @@ from typing import Final
 
 from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.crypto.row_hashes import sha256_rows, split
 from luxrelay.bus.records.body import (
     Columns,
     columns_of,
@@ -35,7 +36,6 @@ _HASH_BITS: Final = 2
 _SEED_BITS: Final = 4
 """A node at level L covers 2 ** (bits * L) records."""
 _SEED_LEVELS: Final = 3
-_CHILD_SEEDS: Final = struct.Struct(f"{SALT_BYTES}s" * (1 << _SEED_BITS))
 _RUN: Final = struct.Struct(">HH")
 
 type _Place = tuple[int, int]
@@ -47,11 +47,9 @@ type _Runs = list[tuple[int, int]]
 def narrow_root(seed: bytes, columns: Columns) -> bytes:
     """Return the root of all records of a pack."""
     nodes = leaves(_salts(seed, _SEED_LEVELS, len(columns[0])), columns)
-    while len(nodes) > 1:
-        nodes = [
-            sha256(b"".join(x)).digest() for x in batched(nodes, 1 << _HASH_BITS, strict=False)
-        ]
-    return nodes[0]
+    while len(nodes) > HASH_BYTES:
+        nodes = sha256_rows([(nodes, HASH_BYTES << _HASH_BITS)])
+    return nodes
 
 
 @dataclass(frozen=True)
@@ -117,16 +115,18 @@ class NarrowTree:
         if (seed := self._seeds.get((level, number))) is not None:
             return seed
         parent, child = divmod(number, 1 << _SEED_BITS)
-        return _children(self._seed_at(level + 1, parent))[child]
+        return split(_children(self._seed_at(level + 1, parent)), SALT_BYTES)[child]
 
     @cached_property
     def _levels(self) -> list[dict[int, bytes]]:
         """Every node that it has or can compute, by level and number."""
-        salts: list[bytes] = []
-        for (level, number), seed in self._seeds.items():
-            salts += _salts(seed, level, self.count - (number << _SEED_BITS * level))
+        salts = b"".join(
+            _salts(seed, level, self.count - (number << _SEED_BITS * level))
+            for (level, number), seed in self._seeds.items()
+        )
         levels = [dict[int, bytes]() for _ in range(_height(self.count) + 1)]
-        levels[0].update(zip(self.rows, leaves(salts, columns_of(self.rows.values())), strict=True))
+        shown = split(leaves(salts, columns_of(self.rows.values())), HASH_BYTES)
+        levels[0].update(zip(self.rows, shown, strict=True))
         for (level, number), node in self._hashes.items():
             levels[level][number] = node
         for below, above in pairwise(levels):
@@ -135,17 +135,18 @@ class NarrowTree:
         return levels
 
 
-def _children(seed: bytes) -> tuple[bytes, ...]:
-    return _CHILD_SEEDS.unpack(shake_128(seed).digest(_CHILD_SEEDS.size))
+def _children(seed: bytes) -> bytes:
+    return shake_128(seed).digest(SALT_BYTES << _SEED_BITS)
 
 
-def _salts(seed: bytes, level: int, count_max: int) -> list[bytes]:
-    """Return the first salts below a seed."""
-    seeds = [seed]
+def _salts(seed: bytes, level: int, count_max: int) -> bytes:
+    """Return the first salts below a seed, joined."""
+    joined, size = seed, len(seed)
     for below in reversed(range(level)):
         needed = -(-count_max >> _SEED_BITS * below)
-        seeds = list(chain.from_iterable(map(_children, seeds)))[:needed]
-    return seeds
+        joined = b"".join(map(_children, split(joined, size)))[: needed * SALT_BYTES]
+        size = SALT_BYTES
+    return joined
 
 
 def _height(count: int) -> int:

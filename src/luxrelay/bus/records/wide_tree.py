@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.base.parsing.wire import ByteReader
 from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.crypto.row_hashes import sha256_rows, split
 from luxrelay.bus.records.body import Columns, rows_in
 from luxrelay.bus.records.fields import Row
 from luxrelay.bus.records.leaves import SALT_BYTES, leaves
@@ -40,8 +41,8 @@ type _Branch = bytes | tuple[bytes | _Shown, ...]
 
 def wide_root(seed: bytes, columns: Columns) -> bytes:
     """Return the root of all records of a pack."""
-    branches = batched(leaves(_salts(seed, len(columns[0])), columns), _FAN_OUT, strict=False)
-    return sha256(b"".join(sha256(b"".join(each)).digest() for each in branches)).digest()
+    nodes = leaves(_salts(seed, len(columns[0])), columns)
+    return sha256(sha256_rows([(nodes, HASH_BYTES * _FAN_OUT)])).digest()
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,8 @@ class WideTree:
     @classmethod
     def whole(cls, seed: bytes, columns: Columns) -> WideTree:
         """Return the tree of all records of a pack."""
-        records = map(_Shown, _salts(seed, len(columns[0])), rows_in(columns), strict=True)
+        salts = split(_salts(seed, len(columns[0])), SALT_BYTES)
+        records = map(_Shown, salts, rows_in(columns), strict=True)
         return cls(tuple(batched(records, _FAN_OUT, strict=False)))
 
     @classmethod
@@ -103,16 +105,15 @@ class WideTree:
         return WideTree(tuple(_reduced(x, number * _FAN_OUT, wanted) for number, x in numbered))
 
 
-def _salts(seed: bytes, count: int) -> list[bytes]:
-    data = shake_128(seed).digest(SALT_BYTES * count)
-    return [data[at : at + SALT_BYTES] for at in range(0, len(data), SALT_BYTES)]
+def _salts(seed: bytes, count: int) -> bytes:
+    return shake_128(seed).digest(SALT_BYTES * count)
 
 
 def _leaf(record: bytes | _Shown) -> bytes:
     if isinstance(record, bytes):
         return record
     payload, cell = record.row
-    return leaves([record.salt], ([payload], [cell]))[0]
+    return leaves(record.salt, ([payload], [cell]))
 
 
 def _branch_hash(branch: _Branch) -> bytes:
