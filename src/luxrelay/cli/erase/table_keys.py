@@ -41,5 +41,5 @@ def _of(table: TopicTable, named: Erasures, senders: Erasures) -> Iterator[Order
         for index, key, _, _ in among(entry.records, row.newest):
             name = key_hash(topic, key)
             # The order for a sender covers that sender's older records.
-            if is_named or index in indexes or (of_sender and len(key_row(table, name).slots) > 1):
+            if is_named or index in indexes or (of_sender and key_row(table, name).is_shared):
                 yield Order.of_key(topic, name, header.timestamp)

@@ -23,7 +23,7 @@ from luxrelay.node.core.rounds import abandoned_on_cancel
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.store import RelayStore
-from luxrelay.node.store.tables.feed import FeedPage, read_feed, read_key
+from luxrelay.node.store.tables.feed import FeedPage, read_feed, read_key, without_replaced
 from luxrelay.node.store.tables.topic_table import TopicTable
 
 log = field_log(logging.getLogger("luxrelay.node.tables"))
@@ -83,24 +83,29 @@ class TableService:
         self._looked_to = ""
         """The last name that the search for topics without a table has reached."""
 
-    def page(self, name: str, cursor: bytes, *, all_senders: bool) -> TableAnswer:
+    def page(self, name: str, cursor: bytes) -> TableAnswer:
         """Return what a topic's table has after a cursor."""
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:
                 return self._answer(name, FeedPage(restart=bool(cursor)))
             is_current = self._advance(table)
-            page = read_feed(table, cursor, all_senders=all_senders)
+            page = self._served(read_feed(table, cursor))
         page.more |= not (is_current and self._tables.is_settled(table, 0))
         return self._answer(name, page)
 
-    def get(self, name: str, key: str, *, all_senders: bool) -> TableAnswer:
+    def get(self, name: str, key: str) -> TableAnswer:
         """Return what a topic's table has of one key."""
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:
                 return self._answer(name, FeedPage())
             if not self._advance(table):
                 raise GatewayError("the table is being built", where=name, code="gateway.busy")
-            return self._answer(name, read_key(table, key, all_senders=all_senders))
+            return self._answer(name, self._served(read_key(table, key)))
+
+    def _served(self, page: FeedPage) -> FeedPage:
+        is_logged = partial(self._tables.is_logged, now_ms=self._clock_ms())
+        page.entries = without_replaced(page.entries, is_logged)
+        return page
 
     def count_keys(self, name: str) -> int:
         """Return how many keys a topic's table has, deleted and erased ones included."""
@@ -167,18 +172,23 @@ class TableService:
 
     async def _keep_current(self, table: TopicTable, *, cuts: bool) -> None:
         tables = self._tables
-        if not self.settings.is_kept(table.state.name):
-            if cuts:
-                await abandoned_on_cancel(partial(self._step, tables.note_off, table))
-            return
+        if self.settings.is_kept(table.state.name):
+            await self._catch_up(table)
+        elif cuts:
+            await abandoned_on_cancel(partial(self._step, tables.note_off, table))
+        while cuts and table.may_cut:
+            await abandoned_on_cancel(partial(self._step, tables.cut, table))
+        if cuts and table.is_trim_due(self._clock_ms()):
+            await abandoned_on_cancel(partial(self._step, tables.trim, table))
+
+    async def _catch_up(self, table: TopicTable) -> None:
+        tables = self._tables
         if table.state.off_ms:
             await abandoned_on_cancel(partial(self._open, table.state.name))
         is_idle = table.state.folded == table.last
         if not (is_idle and tables.is_settled(table, self._clock_ms())):
             while not await abandoned_on_cancel(partial(self._step, tables.advance, table)):
                 pass
-        while cuts and table.may_cut:
-            await abandoned_on_cancel(partial(self._step, tables.cut, table))
 
     def _next_names(self) -> list[str]:
         """Return some of the topics that have the setting, which may just have been turned on."""

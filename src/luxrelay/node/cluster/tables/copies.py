@@ -6,6 +6,7 @@ itself, and counts only as far as a signed order bears it out.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress
 from typing import Any, Final
 
@@ -67,8 +68,10 @@ class TableCopies:
             case {"topic": str(name), "numbers": list(numbers)}:
                 if (table := self._given(peer, name)) is None:
                     return wire.entries_json([], len(numbers))
+                is_logged = partial(self._tables.is_logged, now_ms=self._clock_ms())
                 with self._tables.gate.passage():
-                    return wire.entries_json(*feed.read_entries(table, list(map(int, numbers))))
+                    entries, looked = feed.read_entries(table, list(map(int, numbers)))
+                    return wire.entries_json(feed.without_replaced(entries, is_logged), looked)
         raise FrameError("the frame is malformed", where="a request for a table")
 
     def _given(self, peer: bytes, name: str) -> TopicTable | None:
@@ -91,7 +94,7 @@ class TableCopies:
             return feed.FeedPage()
         with self._tables.gate.passage():
             is_current = self._tables.advance(table, self._clock_ms())
-            page = feed.read_feed(table, cursor, all_senders=True, contents=False)
+            page = feed.read_feed(table, cursor, is_listing=True)
         page.more |= not is_current
         if self._membership.is_partner(peer):
             page.marks = []
@@ -132,9 +135,8 @@ class TableCopies:
                 tables.take_floors(table, listing.erased, now_ms)
             lacking = [x for x in listing.entries if not feed.keeps(table, x.content_id, x.records)]
             # What the log has whole was folded, and newer records have replaced it since.
-            numbers = [
-                x.number for x in lacking if not (has_log and tables.is_logged(x.content_id))
-            ]
+            is_logged = partial(tables.is_logged, now_ms=now_ms)
+            numbers = [x.number for x in lacking if not (has_log and is_logged(x.content_id))]
         self._names.learn([name])
         return numbers
 

@@ -9,6 +9,7 @@ from luxrelay.bus.records.envelope import unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.order import message_order
 from luxrelay.bus.records.pack import INDEX_BYTES, rows_of
+from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.tables.keyed import KeyedRecord, indexes_of, keyed_records
 from luxrelay.errors import HeaderError, ProofError
 from luxrelay.node.store.tables import rows
@@ -41,6 +42,8 @@ class OpenEntry:
         self.sender = self.header.sender_pub_key
         self.must_cut = False
         """Its content has erased records."""
+        self.is_cut = False
+        """This write has made its content as small as it can be."""
         self.parked_until_ms: int | None = None
 
     def order_of(self, index: int) -> bytes:
@@ -56,6 +59,14 @@ class OpenEntry:
             return Excerpt.decode(self.header, content)
         except ProofError as error:
             raise rows.corrupt("an excerpt in a table") from error
+
+    @property
+    def count(self) -> int:
+        """How many records its content has, with a key or without."""
+        content = self._content
+        if isinstance(content, Excerpt):
+            return len(content.rows)
+        return stated_records(self.header, content)
 
     @cached_property
     def records(self) -> list[KeyedRecord]:

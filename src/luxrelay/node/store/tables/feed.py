@@ -3,13 +3,14 @@
 The caller is within the store's gate, and has brought the table up to date.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from luxrelay.bus import ContentId
+from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.tables.keyed import key_hash
 from luxrelay.node.store.tables import rows
+from luxrelay.node.store.tables.entry import OpenEntry
 from luxrelay.node.store.tables.rows import NO_MARKS, EntryRow, KeyMarks, KeyRow, number_bytes
 from luxrelay.node.store.tables.topic_table import EPOCH_BYTES, TopicTable
 
@@ -29,6 +30,8 @@ class FeedEntry(NamedTuple):
     """Has a bit for each record that counts."""
     content: bytes
     """Empty in a listing."""
+    has_replaced: bool = False
+    """Its content also has records that are not current; see `without_replaced`."""
 
 
 @dataclass(slots=True)
@@ -43,10 +46,11 @@ class FeedPage:
     more: bool = False
 
 
-def read_feed(
-    table: TopicTable, cursor: bytes, *, all_senders: bool, contents: bool = True
-) -> FeedPage:
-    """Return what follows a cursor; the newest records of other senders only if ``all_senders``."""
+def read_feed(table: TopicTable, cursor: bytes, *, is_listing: bool = False) -> FeedPage:
+    """Return what follows a cursor.
+
+    A listing is for a peer. It has no contents, and also names the originals of repeats.
+    """
     with table.lock:
         is_valid = len(cursor) == CURSOR_BYTES and cursor.startswith(table.epoch)
         page = FeedPage(restart=bool(cursor) and not is_valid)
@@ -65,22 +69,22 @@ def read_feed(
                 page.marks.append((name, key_row(table, name).marks))
                 continue
             row = EntryRow.decode(value)
-            if records := row.kept if all_senders else row.newest:
-                content = table.content(number) if contents else b""
-                page.entries.append(FeedEntry(number, row.header, row.is_excerpt, records, content))
+            if records := row.kept if is_listing else row.newest:
+                content = b"" if is_listing else table.content(number)
+                page.entries.append(_entry_of(number, row, records, content, records))
                 room_bytes -= len(row.header) + len(content) + records.bit_length() // 4
         page.cursor = table.epoch + number_bytes(reached if page.more else folded)
     return page
 
 
-def read_key(table: TopicTable, key: str, *, all_senders: bool) -> FeedPage:
-    """Return the entries of one key, the newest first."""
+def read_key(table: TopicTable, key: str) -> FeedPage:
+    """Return the entry with the newest record of one key."""
     name, page = key_hash(table.topic, key), FeedPage()
     with table.lock:
         found = key_row(table, name)
-        for number, index in found.slots if all_senders else found.slots[:1]:
+        for number, index in found.slots[:1]:
             row, content = table.entry(number), table.content(number)
-            page.entries.append(FeedEntry(number, row.header, row.is_excerpt, 1 << index, content))
+            page.entries.append(_entry_of(number, row, 1 << index, content, row.newest))
     if found.marks != NO_MARKS:
         page.marks.append((name, found.marks))
     return page
@@ -97,9 +101,33 @@ def read_entries(table: TopicTable, numbers: Sequence[int]) -> tuple[list[FeedEn
             value = table.get(rows.FEED, number_bytes(number)) if is_folded else None
             if value is not None and not value.startswith(rows.MARK):
                 row, content = EntryRow.decode(value), table.content(number)
-                entries.append(FeedEntry(number, row.header, row.is_excerpt, row.kept, content))
+                entries.append(_entry_of(number, row, row.kept, content, row.kept))
                 room_bytes -= len(row.header) + len(content)
     return entries, len(numbers)
+
+
+def _entry_of(number: int, row: EntryRow, records: int, content: bytes, current: int) -> FeedEntry:
+    has_replaced = current.bit_count() < row.present
+    return FeedEntry(number, row.header, row.is_excerpt, records, content, has_replaced)
+
+
+def without_replaced(
+    entries: Sequence[FeedEntry], is_logged: Callable[[ContentId], bool]
+) -> list[FeedEntry]:
+    """Return entries as they may be served: with no other record that the log has dropped.
+
+    Stored packs are cut at a limited pace, since each cut writes a whole pack. So one that still
+    has such records is cut here. That needs no lock.
+    """
+
+    def served(entry: FeedEntry) -> FeedEntry:
+        if not entry.has_replaced or is_logged(MsgHeader.decode(entry.header).content_id):
+            return entry
+        row = EntryRow(entry.header, entry.is_excerpt, len(entry.content), entry.records)
+        excerpt = OpenEntry(entry.number, row, lambda _: entry.content, is_charged=False).cut()
+        return entry._replace(is_excerpt=True, content=excerpt) if excerpt else entry
+
+    return list(map(served, entries))
 
 
 def keeps(table: TopicTable, content_id: ContentId, records: int) -> bool:

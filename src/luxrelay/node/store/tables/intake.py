@@ -114,7 +114,17 @@ class TableIntake:
                     kept[topic] = tables.open(topic, name)
                 else:
                     homeless.add(topic)
+            elif (table := tables.find(topic)) is not None and self._follows_while_off(table):
+                kept[topic] = table
         return kept, homeless
+
+    def _follows_while_off(self, table: TopicTable) -> bool:
+        """Return whether a table without its setting takes messages; it refuses none."""
+        if table.is_empty or table.state.missed:
+            return False
+        if self.room(table.topic).used >= _REPLICATED_SHARE:
+            self.count_again()
+        return self.room(table.topic).used < _REPLICATED_SHARE
 
     def note_missed(
         self,
@@ -122,7 +132,7 @@ class TableIntake:
         outcomes: Sequence[PutOutcome],
         kept: Container[NamespaceId] = (),
     ) -> None:
-        """Note the first message that has passed a table by, as its topic lacked the setting."""
+        """Note the first message that has passed a table by, as that lacked the setting."""
         for each, outcome in zip(messages, outcomes, strict=True):
             table = None if each.parent in kept else self._tables.find(each.parent)
             if table and not table.state.missed and _is_in(each, outcome) and entries_of([each]):
@@ -186,6 +196,8 @@ class TableIntake:
         for _ in range(_CUTS_WHEN_FULL):
             if not self._tables.cut(table, now_ms):
                 break
+        if table.is_trim_due(now_ms, is_full=True):
+            self._tables.trim(table, now_ms)
         self.count_again()
         return self.room(table.topic)
 
@@ -195,6 +207,8 @@ class TableIntake:
         """Return the positions of the messages for which their tables have no room."""
         refused: set[int] = set()
         for topic, table in kept.items():
+            if not self._tables.rules.name_if_kept(topic):
+                continue
             own = {at: each for at, each in enumerate(messages) if each.parent == topic}
             sizes = list(map(_most_bytes, own.values()))
             room = first_room = self._exact_room(table, sum(sizes), now_ms)

@@ -15,7 +15,8 @@ i     ids       start of a window (8) ‖ hash of key    see `repeats`
                 and id (16)
 w     parked    when it is due (8) ‖ hash of header    number (6) ‖ `EntryRow`
                 and records (32)
-x     sparse    number (6)                             empty; the entry is to be cut
+x     sparse    number (6)                             empty; the entry is to be cut soon
+y     stale     number (6)                             empty; the entry has replaced records
 u     intent                                           a timestamp (8): from it on, the log may
                                                        have messages that the table lacks
 ====  ========  =====================================  ========================================
@@ -42,8 +43,9 @@ KEYS: Final = b"k"
 IDS: Final = b"i"
 PARKED: Final = b"w"
 SPARSE: Final = b"x"
+STALE: Final = b"y"
 INTENT: Final = b"u"
-KINDS: Final = STATE, FEED, CONTENTS, NUMBERS, KEYS, IDS, PARKED, SPARSE, INTENT
+KINDS: Final = STATE, FEED, CONTENTS, NUMBERS, KEYS, IDS, PARKED, SPARSE, STALE, INTENT
 
 NUMBER_BYTES: Final = 6
 MARK: Final = b"\x00"
@@ -60,11 +62,13 @@ _ENTRY: Final = Struct(">BIHHHH")
 _BLOB: Final = 1
 _EXCERPT: Final = 2
 _SLOT_BYTES: Final = NUMBER_BYTES + INDEX_BYTES
+_SHARED: Final = 0x80
+"""The bit for `KeyRow.is_shared` in the byte that counts a key's slots."""
 
 
 @dataclass(slots=True)
 class TableState:
-    """Of one topic."""
+    """What a table stores about itself."""
 
     name: str
     folded: int = 0
@@ -78,7 +82,7 @@ class TableState:
     off_ms: int = 0
     """When its topic was first seen without the setting; 0 while it has it."""
     missed: str = ""
-    """The content id, in hex, of the first message since then."""
+    """The content id, in hex, of the first message since then that it has not taken."""
     judged_by: str = ""
     """Names the policies by which all entries were judged."""
     id_rows: dict[str, int] = field(default_factory=dict)
@@ -109,7 +113,7 @@ class EntryRow:
     newest: int = 0
     """Likewise for those that are the newest of their keys."""
     present: int = 0
-    """How many records with a key its content has."""
+    """How many records its content has."""
     cut_at: int = 0
     """It is to be cut once it keeps no more records than this."""
 
@@ -158,35 +162,38 @@ class KeyRow(NamedTuple):
     """What a table keeps of a key."""
 
     slots: list[tuple[int, int]]
-    """Entry and index of the newest record of each sender, the newest first, and of the originals
-    that its marks name."""
+    """Entry and index of its newest record, and then of the originals that its marks name."""
     marks: KeyMarks = NO_MARKS
     mark_number: int = 0
     """Where the feed has its marks."""
+    is_shared: bool = False
+    """Whether several senders have written the key."""
 
     def encode(self) -> bytes:
         """Return the value of its row."""
+        count = (len(self.slots) | _SHARED * self.is_shared).to_bytes()
         slots = b"".join([slot_bytes(*each) for each in self.slots])
         if not self.mark_number:
-            return len(self.slots).to_bytes() + slots
+            return count + slots
         floor = self.marks.floor or bytes(ORDER_BYTES)
         marks = number_bytes(self.mark_number), floor, *chain(*self.marks.repeats)
-        return b"".join((len(self.slots).to_bytes(), slots, *marks))
+        return b"".join((count, slots, *marks))
 
     @classmethod
     def decode(cls, value: bytes) -> KeyRow:
         """Undo `encode`."""
-        end = 1 + _SLOT_BYTES * value[0]
+        is_shared = value[0] >= _SHARED
+        end = 1 + _SLOT_BYTES * (value[0] & ~_SHARED)
         slots = [
             divmod(int.from_bytes(value[at : at + _SLOT_BYTES]), 1 << 8 * INDEX_BYTES)
             for at in range(1, end, _SLOT_BYTES)
         ]
         if end == len(value):
-            return cls(slots)
+            return cls(slots, NO_MARKS, 0, is_shared)
         number = int.from_bytes(value[end : end + NUMBER_BYTES])
         floor, *orders = split_orders(value[end + NUMBER_BYTES :])
         repeats = tuple(zip(orders[::2], orders[1::2], strict=False))
-        return cls(slots, KeyMarks(floor if any(floor) else b"", repeats), number)
+        return cls(slots, KeyMarks(floor if any(floor) else b"", repeats), number, is_shared)
 
 
 def slot_bytes(number: int, index: int) -> bytes:

@@ -8,6 +8,9 @@ An entry whose records are all replaced is deleted, and a sparse one is cut to a
 *Entries are numbered as they arrive*, and that sequence is the *feed*: from its start it is the
 table, and from a cursor its changes. A put only appends to it (`intake`). The key rows follow in
 large steps, which any read completes, so a read sees all that was acknowledged before it.
+*A table without its setting* still takes the changes and deletions of its keys. So it can go on
+when the setting returns, and a relay that was away meanwhile brings no old value back.
+*An expired message never enters a table*, since its deletion may be gone from every log.
 *Nothing here is synced.* What a crash loses is folded again, or read again from the log.
 
 Source: docs/explanation/store.md.
@@ -51,6 +54,8 @@ WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
 OFF_MS_MAX: Final = 7 * 86_400_000
 """A table outlasts the loss of its setting for so long, since that may be a mistake."""
 _LOG_ROWS: Final = 256
+_MERGE_RULE: Final = "one record of a key;"
+"""Entries that were stored under another rule are judged again, which frees what this one drops."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -191,7 +196,8 @@ class TopicTables:
 
     def note_off(self, table: TopicTable, now_ms: int, missed: bytes = b"") -> None:
         """Note that a topic has lost the setting, and any message that its table misses."""
-        with table.lock:
+        self.fold(table, now_ms)  # the new keys that came with the setting still count
+        with self.appending, table.lock:
             state = table.state
             if state.off_ms and state.size_bytes and now_ms - state.off_ms > OFF_MS_MAX:
                 table.clear(state.off_ms)
@@ -219,7 +225,7 @@ class TopicTables:
         """Go on from the log if that has all that was missed; else rows may be stale."""
         with table.lock:
             missed = ContentId(bytes.fromhex(table.state.missed))
-            if missed and not self.is_logged(missed):
+            if missed and not self.is_logged(missed, self.rules.clock_ms()):
                 table.clear()
             else:
                 state = replace(table.state, off_ms=0, missed="", reread="")
@@ -249,6 +255,7 @@ class TopicTables:
             ttl_ms=self.config.ttl_ms_of(table.topic, table.state.name),
             quota_bytes=self.quota_of(table.topic),
             deleted_ms=self.rules.deleted_ms(table.topic),
+            takes_new_keys=not table.state.off_ms,
         )
         with table.lock:
             before = table.last, table.epoch
@@ -273,7 +280,7 @@ class TopicTables:
                 if table.state.judged_by != policies:
                     upkeep.judge(policies)
                 elif table.state.reread is not None:
-                    upkeep.reread(partial(self._read_log, table.topic))
+                    upkeep.reread(partial(self._read_log, table.topic, now_ms))
                 if table.due_ms <= now_ms:
                     upkeep.unpark(now_ms)
         self.fold(table, now_ms)
@@ -287,13 +294,20 @@ class TopicTables:
     def _terms_text(self, topic: NamespaceId) -> str:
         """Return a text that changes whenever the entries have to be judged again."""
         deleted_ms = self.rules.deleted_ms(topic)
-        return self.rules.policies(topic) + f" after {deleted_ms}" * bool(deleted_ms)
+        return _MERGE_RULE + self.rules.policies(topic) + f" after {deleted_ms}" * bool(deleted_ms)
 
     def cut(self, table: TopicTable, now_ms: int) -> bool:
-        """Take a step to free room; return whether another may follow."""
+        """Cut some entries of which half is replaced; return whether more may follow."""
         with self._step(table, now_ms) as upkeep:
-            table.may_cut = upkeep.cut()
+            table.may_cut = bool(upkeep.cut(rows.SPARSE))
         return table.may_cut
+
+    def trim(self, table: TopicTable, now_ms: int) -> None:
+        """Cut some entries of which less is replaced."""
+        with self._step(table, now_ms) as upkeep:
+            table.trimmed_bytes = upkeep.cut(rows.STALE)
+            table.trimmed_ms = now_ms
+            table.may_trim = bool(table.trimmed_bytes)
 
     def take_floors(
         self, table: TopicTable, floors: Sequence[tuple[bytes, bytes]], now_ms: int
@@ -332,9 +346,9 @@ class TopicTables:
         """Return whether the log has a message of a topic."""
         return bool(keys_from(self._parts()[0].slices, topic, b"", 1, 0)[0])
 
-    def is_logged(self, content_id: ContentId) -> bool:
-        """Return whether the log has a message with its whole blob."""
-        found = read_contents(self._parts()[0].slices, self.config, [content_id], 0)[0]
+    def is_logged(self, content_id: ContentId, now_ms: int) -> bool:
+        """Return whether the log serves a message with its whole blob."""
+        found = read_contents(self._parts()[0].slices, self.config, [content_id], now_ms)[0]
         return any(each.blob is not None for each in found)
 
     def logged(self, content_ids: Sequence[ContentId]) -> list[TableEntry]:
@@ -344,9 +358,11 @@ class TopicTables:
             entries += entries_of(read_contents(slices, self.config, [each], 0)[0])
         return entries
 
-    def _read_log(self, topic: NamespaceId, start: bytes) -> tuple[list[TableEntry], bytes]:
+    def _read_log(
+        self, topic: NamespaceId, now_ms: int, start: bytes
+    ) -> tuple[list[TableEntry], bytes]:
         ledger, entries, size_bytes = self._parts()[0], list[TableEntry](), 0
-        keys, following = keys_from(ledger.slices, topic, start, _LOG_ROWS, 0)
+        keys, following = keys_from(ledger.slices, topic, start, _LOG_ROWS, now_ms)
         for key in keys:
             if size_bytes >= self.config.page_bytes_max:
                 return entries, key
@@ -355,7 +371,8 @@ class TopicTables:
                 size_bytes += len(entry.content)
         if not following:
             losers = (read_row(self.database, each) for each in ledger.displaced.messages(topic))
-            entries += entries_of([each.message for each in losers if each is not None])
+            messages = (each.message for each in losers if each is not None)
+            entries += entries_of([each for each in messages if each.expires_at > now_ms])
         return entries, following
 
     def restore(

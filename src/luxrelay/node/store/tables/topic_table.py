@@ -20,6 +20,9 @@ from luxrelay.node.store.tables.rows import EntryRow, TableState, number_bytes
 EPOCH_BYTES: Final = 8
 ALL_RECORDS: Final = (1 << RECORDS_MAX) - 1
 _COUNTED_ROWS: Final = 4096
+_TRIM_BYTES_PER_MS: Final = 16
+"""The pace at which stale entries are cut, since one changed key may rewrite a whole pack."""
+_FULL_TRIM_BYTES_PER_MS: Final = 4096
 
 
 class TableEntry(NamedTuple):
@@ -82,6 +85,11 @@ class TopicTable:
         self.is_dropped = False
         self.may_cut = True
         """It may have sparse entries."""
+        self.may_trim = True
+        """It may have stale entries."""
+        self.trimmed_ms = 0
+        self.trimmed_bytes = 0
+        """When some of those were last cut, and how large they were."""
         self._numbering = threading.Lock()
         self.last = state.folded
         """The highest number in the feed; every lower one has been written."""
@@ -160,7 +168,7 @@ class TopicTable:
             self.waiting_bytes -= folded_bytes
 
     def clear(self, off_ms: int = 0) -> None:
-        """Delete all its rows but a new state; nobody appends to a table without the setting."""
+        """Delete all its rows but a new state; nobody may append meanwhile."""
         batch = self._without_rows()
         self.save(TableState(self.state.name, self.last, off_ms=off_ms), batch, self.waiting_bytes)
         self.due_ms = rows.NEVER_MS
@@ -170,6 +178,11 @@ class TopicTable:
     def is_empty(self) -> bool:
         """Whether it has no key and no entry; it needs no lock."""
         return not self.state.size_bytes and self.state.folded == self.last
+
+    def is_trim_due(self, now_ms: int, *, is_full: bool = False) -> bool:
+        """Return whether stale entries may be cut now; it needs no lock."""
+        pace = _FULL_TRIM_BYTES_PER_MS if is_full else _TRIM_BYTES_PER_MS
+        return self.may_trim and abs(now_ms - self.trimmed_ms) >= self.trimmed_bytes // pace
 
     def drop(self) -> None:
         """Delete all its rows. Whoever still refers to it can write none."""

@@ -150,12 +150,11 @@ class TableUpkeep:
         """Raise the floors of some keys, given by hash, to the times of their orders."""
         self.mark([(name, KeyMarks(last_order(until_ms))) for name, until_ms in keys])
 
-    def cut(self) -> bool:
-        """Cut some sparse entries; return whether there were any."""
-        write = self._write()
-        sparse = self._table.scan(rows.SPARSE, b"", _CUTS_MAX)
-        for end, _ in sparse:
-            write.cut(int.from_bytes(end))
-        if sparse:
+    def cut(self, kind: bytes) -> int:
+        """Cut the oldest sparse or stale entries; return about how many bytes that has read."""
+        table, write = self._table, self._write()
+        numbers = [int.from_bytes(end) for end, _ in table.scan(kind, b"", _CUTS_MAX)]
+        read_bytes = sum(map(write.cut, numbers))
+        if numbers:
             write.commit()
-        return bool(sparse)
+        return len(numbers) + read_bytes

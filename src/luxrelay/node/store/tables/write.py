@@ -3,10 +3,8 @@
 Theory of operation
 -------------------
 *What a key keeps* depends only on the set of records and marks, never on their order of arrival:
-of those above its floor that repeat no id, the newest of each sender, for the `SENDERS_MAX` newest
-senders. With the newest record alone, anybody who may publish could hide a value from a reader that
-names its senders. A deletion is a record like any other, so a relay that returns with an older one
-changes nothing.
+the newest of those above its floor that repeat no id, whoever has sent it. A deletion is a record
+like any other, so a relay that returns with an older one changes nothing.
 *An erased record raises its key's floor*, so it uncovers no older one.
 *A repeat is proven by its original*, which the key keeps while the repeat would be the newest. So a
 peer that has only the repeat learns that from a signed record, and believes nobody.
@@ -27,7 +25,6 @@ from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.tables.keyed import (
     AHEAD_MS,
-    SENDERS_MAX,
     KeyedRecord,
     among,
     bitmap_of,
@@ -62,6 +59,7 @@ class WriteTerms:
     quota_bytes: int
     deleted_ms: int = 0
     """Records up to this time belong to a topic of the same name that was deleted."""
+    takes_new_keys: bool = True
 
 
 class TableWrite:
@@ -100,7 +98,7 @@ class TableWrite:
             number, row, self._table.content, is_charged=False
         )
         header, terms = entry.header, self._terms
-        row.present = len(entry.records)
+        row.present = entry.count
         row.cut_at = row.present // 2
         records = among(entry.records, row.kept & ~self._erased(entry, terms.erasures))
         row.kept = 0
@@ -128,16 +126,24 @@ class TableWrite:
         return TableEntry(new.header, excerpt, is_excerpt=True, records=kept) if excerpt else new
 
     def judge(self, number: int, row: EntryRow) -> None:
-        """Park a folded entry if the policy refuses it now; drop one of a deleted topic."""
+        """Park a folded entry if the policy refuses it now; drop one of a deleted topic.
+
+        The keys of any other are merged again if it holds more than their newest records.
+        """
         entry = OpenEntry(number, row, self._table.content, is_charged=True)
         is_deleted = entry.header.timestamp <= self._terms.deleted_ms
         if is_deleted or not self._terms.admits(entry.header):
-            self._entries[number] = entry
             entry.parked_until_ms = rows.NEVER_MS
-            for _, key, _, _ in among(entry.records, row.kept):
-                self._offered.setdefault(key_hash(self._table.topic, key), [])
-            if is_deleted:
-                row.kept = row.newest = 0
+            doubted = row.kept
+        elif row.newest.bit_count() < row.present:
+            doubted = row.kept & ~row.newest
+        else:
+            return
+        self._entries[number] = entry
+        for _, key, _, _ in among(entry.records, doubted) if doubted else ():
+            self._offered.setdefault(key_hash(self._table.topic, key), [])
+        if is_deleted:
+            row.kept = row.newest = 0
 
     def erase(self, number: int, row: EntryRow, new: Erasures) -> bool:
         """Apply new orders to a folded entry; return whether they cover any of its records."""
@@ -146,12 +152,16 @@ class TableWrite:
             self._entries[number] = entry
         return bool(erased)
 
-    def cut(self, number: int) -> None:
-        """Replace the content of a sparse entry with an excerpt, if that is smaller."""
+    def cut(self, number: int) -> int:
+        """Replace an entry's content with an excerpt, if that is smaller; return its old size."""
         end = number_bytes(number)
-        self._batch.delete(layout.TABLES, self._table.key(rows.SPARSE, end))
-        if self._table.get(rows.FEED, end) is not None:
-            self._cut(self._entry(number))
+        for kind in rows.SPARSE, rows.STALE:
+            self._batch.delete(layout.TABLES, self._table.key(kind, end))
+        if self._table.get(rows.FEED, end) is None:
+            return 0
+        entry = self._entry(number)
+        self._cut(entry)
+        return entry.charged_bytes
 
     def mark(self, name: bytes, marks: KeyMarks) -> None:
         """Merge the marks of the key with a hash."""
@@ -232,6 +242,8 @@ class TableWrite:
         names = sorted(offered.keys() | marked)
         for name, stored in zip(names, self._table.get_many(rows.KEYS, names), strict=True):
             records = offered.get(name, [])
+            if stored is None and not self._terms.takes_new_keys:
+                records = []
             if stored is None and len(records) == 1 and name not in marked:  # a new key
                 _, index, entry = records[0]
                 entry.row.kept |= 1 << index
@@ -273,7 +285,9 @@ class TableWrite:
             orders = (entry.order_of(index) for _, index, entry in held)
             self._withdrawn_from += (repeats[x] for x in orders if x in repeats and x > floor)
             candidates = [x for x in candidates if _counts(x, floor, repeats)]
-        kept = _newest_of_each_sender(candidates)
+        # Of two copies of a record the held one stays, since `max` returns the first.
+        kept = [max(candidates, key=_ORDER)] if candidates else []
+        is_shared = before.is_shared or any(x[2].sender != kept[0][2].sender for x in candidates)
         marks = NO_MARKS
         if floor or repeats:
             newest = _order(kept[0]) if kept else floor
@@ -285,7 +299,7 @@ class TableWrite:
         if kept:
             kept[0][2].row.newest |= 1 << kept[0][1]
         slots = [(entry.number, index) for _, index, entry in kept]
-        return KeyRow(slots, marks, self._mark_number(name, before, marks))
+        return KeyRow(slots, marks, self._mark_number(name, before, marks), is_shared)
 
     def _originals(
         self, marks: KeyMarks, before: KeyMarks, kept: list[_Record], candidates: list[_Record]
@@ -321,6 +335,7 @@ class TableWrite:
     def _cut(self, entry: OpenEntry) -> None:
         row, excerpt = entry.row, entry.cut()
         row.cut_at = row.kept.bit_count() // 2
+        entry.is_cut = True
         if excerpt and (entry.must_cut or len(excerpt) < row.content_bytes):
             row.is_excerpt = True
             row.content_bytes = len(excerpt)
@@ -344,7 +359,12 @@ class TableWrite:
             if row.kept.bit_count() <= row.cut_at:
                 batch.put(layout.TABLES, table.key(rows.SPARSE, end), b"")
                 table.may_cut = True
+            elif row.kept.bit_count() < row.present and not entry.is_cut:
+                batch.put(layout.TABLES, table.key(rows.STALE, end), b"")
+                table.may_trim = True
             return
+        if entry.charged_bytes and row.present > 1:
+            batch.delete(layout.TABLES, table.key(rows.STALE, end))
         batch.delete(layout.TABLES, table.key(rows.FEED, end))
         if entry.charged_bytes and table.get(rows.NUMBERS, entry.header.content_id) == end:
             batch.delete(layout.TABLES, number_key)
@@ -367,14 +387,6 @@ def _order(record: _Record) -> bytes:
 def _counts(record: _Record, floor: bytes, repeats: Mapping[bytes, bytes]) -> bool:
     order = _order(record)
     return order > floor and order not in repeats
-
-
-def _newest_of_each_sender(records: list[_Record]) -> list[_Record]:
-    """Return them, the newest first; of two copies of a record the first in the list stays."""
-    by_sender: dict[bytes, _Record] = {}
-    for each in sorted(records, key=_ORDER, reverse=True):
-        by_sender.setdefault(each[2].sender, each)
-    return list(by_sender.values())[:SENDERS_MAX]
 
 
 def _marks_bytes(marks: KeyMarks) -> int:

@@ -116,7 +116,7 @@ class Relay:
 
     def follow(self):
         """Read the feed from where this relay's reader stands, and return what that has."""
-        page = read_feed(self.table(), self.cursor, all_senders=False)
+        page = read_feed(self.table(), self.cursor)
         self.view, self.cursor = {} if page.restart else self.view, page.cursor
         for order, record in records_in(page):
             self.view[record.key] = max(self.view.get(record.key, (b"",)), (order, value(record)))
@@ -203,6 +203,8 @@ class World:
     def cut(self):
         relay = self.rng.choice(self.relays)
         relay.store.tables.cut(relay.table(), self.now)
+        if self.rng.random() < 0.5:
+            relay.store.tables.trim(relay.table(), self.now)
 
     def compare(self):
         first, second = self.rng.sample(self.relays, 2)
@@ -248,9 +250,9 @@ class World:
         self.heal(self.relays)
         with_ids = {x.order[3] for x in self.written if x.id}
         newest = {x.order[3] for x in self.written[self.young :]} - with_ids
-        # What it has replaced must still be in the log, or have another sender.
-        older = {(x.sender, x.key) for x in self.written[: self.young]}
-        newest -= {x.order[3] for x in self.written if (x.sender, x.key) in older}
+        # What it has replaced must still be in the log.
+        older = {x.key for x in self.written[: self.young]}
+        newest -= {x.order[3] for x in self.written if x.key in older}
         if newest:
             self.refused.add(self.rng.choice(sorted(newest)))
 
@@ -299,7 +301,7 @@ class World:
             assert relay.follow() == expected
             table = relay.table()
             for key in KEYS:
-                found = records_in(read_key(table, key, all_senders=False))
+                found = records_in(read_key(table, key))
                 assert {x.key: value(x) for _, x in found}.get(key, 0) == expected.get(key, 0)
             assert table.waiting_bytes == 0
 

@@ -4,6 +4,7 @@ import gc
 import tracemalloc
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -22,7 +23,7 @@ from luxrelay.node.folder import DataFolder
 from luxrelay.node.health.tables import table_problems
 from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.node.store.maintenance.repair import salvage
-from luxrelay.node.store.tables.feed import read_feed
+from luxrelay.node.store.tables.feed import read_feed, read_key, without_replaced
 from luxrelay.node.store.tables.intake import TableIntake
 from luxrelay.node.store.tables.tables import OFF_MS_MAX, TableRules
 from luxrelay.node.store.tables.topic_table import TableEntry
@@ -37,9 +38,13 @@ class Shop:
 
     def __init__(self, stack, folder, config=CONFIG):
         self.now, self.is_kept = now_ms(), True
-        self.signer = LaneSigner(SigningKey.generate(), PARENT)
+        self.change_sender()
         self.stack, self.folder, self.config = stack, folder, config
         self.open()
+
+    def change_sender(self):
+        self.signer = LaneSigner(SigningKey.generate(), PARENT)
+        self.now += 1
 
     def open(self):
         self.store = self.stack.enter_context(
@@ -75,11 +80,21 @@ class Shop:
 
     def values(self):
         found = {}
-        for entry in read_feed(self.table(), b"", all_senders=False).entries:
+        for entry in read_feed(self.table(), b"").entries:
             header = MsgHeader.decode(entry.header)
             content = Excerpt.decode(header, entry.content) if entry.is_excerpt else entry.content
             records = (x for x in records_of(content) if entry.records >> x.index & 1)
             found |= {x.key: x.payload for x in records if not x.deleted}
+        return found
+
+    def served(self, page):
+        """Return every payload that a reader of a page gets, whether it counts or not."""
+        is_logged = partial(self.store.tables.is_logged, now_ms=self.now)
+        found = set()
+        for entry in without_replaced(page.entries, is_logged):
+            header = MsgHeader.decode(entry.header)
+            content = Excerpt.decode(header, entry.content) if entry.is_excerpt else entry.content
+            found |= {each.payload for each in records_of(content)}
         return found
 
     def warnings(self):
@@ -158,6 +173,39 @@ def test_a_sparse_pack_is_cut(shop):
     assert shop.values()["S195"] == noise(195, 100)
 
 
+def test_a_deletion_by_another_sender_frees_the_room(shop):
+    shop.put({"S1": noise(1)})
+    shop.change_sender()
+    shop.put({"S1": None})
+    assert shop.table().state.size_bytes < 1000
+
+
+def test_a_replaced_record_of_a_pack_leaves_with_the_log(shop):
+    values = {f"S{n}": noise(n, 1000) for n in range(20)}
+    shop.put(values)
+    shop.put({"S7": None})
+    assert values["S7"] in shop.served(read_feed(shop.table(), b""))  # the whole pack is cheaper
+
+    shop.now += TTL_MS
+    current = set(values.values()) - {values["S7"]}
+    assert shop.served(read_feed(shop.table(), b"")) == {b"", *current}
+    assert shop.served(read_key(shop.table(), "S8")) == {values["S8"]}
+
+
+def test_a_pack_that_has_lost_few_records_is_cut_at_a_limited_pace(shop):
+    shop.put({f"S{n}": noise(n, 10_000) for n in range(20)})
+    shop.put({"S7": None})
+    table = shop.table()
+    assert table.state.size_bytes > 200_000
+    assert table.is_trim_due(shop.now)
+    shop.store.tables.trim(table, shop.now)
+    assert table.state.size_bytes < 195_000
+
+    shop.put({"S8": None})
+    assert not shop.table().is_trim_due(shop.now + 5000)
+    assert table.is_trim_due(shop.now + 60_000)
+
+
 def test_a_record_from_the_future_waits_and_is_reported(shop):
     shop.put({"S1": b"now"})
     shop.put({"S1": b"later"}, ahead_ms=20_000)
@@ -170,13 +218,13 @@ def test_a_record_from_the_future_waits_and_is_reported(shop):
 def test_a_value_returns_when_the_policy_turns_out_to_refuse_what_has_replaced_it(shop):
     shop.put({"S1": b"admitted"})
     shop.put({"S1": b"refused", "S2": b"refused"})
-    cursor = read_feed(shop.table(), b"", all_senders=False).cursor
+    cursor = read_feed(shop.table(), b"").cursor
     rules = shop.store.tables.rules
 
     strict = replace(rules, admits=lambda _, header: header.seq == 1, policies=lambda _: "2")
     shop.store.tables.follow(strict)
     assert shop.values() == {"S1": b"admitted"}
-    assert read_feed(shop.table(), cursor, all_senders=False).restart
+    assert read_feed(shop.table(), cursor).restart
 
     shop.expire()
     shop.store.tables.follow(replace(rules, policies=lambda _: "the owner has listed it"))
@@ -198,20 +246,41 @@ def exit_now():
     raise SystemExit
 
 
-def test_the_table_begins_with_the_log_and_goes_on_only_if_it_has_missed_nothing(shop):
+def test_a_new_table_begins_with_the_messages_that_have_not_expired(shop):
     shop.is_kept = False
-    shop.put({"S1": b"1", "S2": b"2"})
+    shop.put({"expired, but still on the disk": b"1"})
+    shop.now += TTL_MS
+    shop.put({"young": b"2"})
     shop.is_kept = True
-    assert shop.values() == {"S1": b"1", "S2": b"2"}
+    assert shop.values() == {"young": b"2"}
+
+
+def test_a_table_without_the_setting_follows_only_its_own_keys(shop):
+    shop.put(dict.fromkeys(["stays", "changed", "deleted"], b"old"))
+    stale = [
+        TableEntry(MsgHeader.decode(each.header), each.content)
+        for each in read_feed(shop.table(), b"").entries
+    ]
+    shop.is_kept = False
+    shop.store.tables.note_off(table := shop.table(), shop.now)
+    shop.put({"changed": b"new", "deleted": None, "passes by": b"new"})
+    shop.store.tables.note_off(table, shop.now)
     shop.expire()
+    shop.put({"still in the log": b"new"})
 
-    shop.is_kept = False
-    shop.put({"S1": None})
     shop.is_kept = True
-    assert shop.values() == {"S2": b"2"}
+    shop.store.table_intake.add(shop.table(), stale, shop.now)  # from a relay that was away
+    assert shop.values() == {"stays": b"old", "changed": b"new", "still in the log": b"new"}
 
+
+def test_a_table_that_had_no_room_while_it_was_off_begins_again(stack, tmp_path):
+    shop = Shop(stack, tmp_path, replace(CONFIG, namespace_quotas={PARENT: 200_000}))
+    shop.put({f"S{n}": b"small" for n in range(5)})
     shop.is_kept = False
-    shop.put({"S2": None})
+    shop.store.tables.note_off(shop.table(), shop.now)
+    for number in range(5):
+        shop.expire()
+        assert not shop.put({f"S{number}": noise(number, 120_000)})
     shop.expire()
     shop.is_kept = True
     assert shop.values() == {}
