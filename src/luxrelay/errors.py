@@ -863,6 +863,13 @@ class KeyErasedError(RemoteError, KeyError):
     default_code = "client.erased"
 
 
+class KeyOverwrittenError(ClientRemoteError):
+    """The newest record of a key in a table is of a sender whom the reader has not named."""
+
+    key: str = ""
+    """The record key."""
+
+
 class PublishError(RemoteError):
     """Messages that a relay has not stored; ``where`` has the counts."""
 

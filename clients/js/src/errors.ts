@@ -34,6 +34,16 @@ export class KeyErasedError extends LuxRelayError {
   readonly code = "client.erased";
 }
 
+/** The newest record of a key in a table is of a sender whom the reader has not named. */
+export class KeyOverwrittenError extends RemoteError {
+  constructor(
+    message: string,
+    readonly key: string,
+  ) {
+    super(message);
+  }
+}
+
 /** The policy of a topic's owner cannot be applied: it needs a provider. */
 export class PolicyError extends LuxRelayError {
   override readonly name = "PolicyError";

@@ -8,6 +8,7 @@ export {
   ArgumentError,
   type ExceededBudget,
   KeyErasedError,
+  KeyOverwrittenError,
   LuxRelayError,
   PolicyError,
   PublishError,

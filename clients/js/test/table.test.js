@@ -9,7 +9,7 @@ import { after, test } from "node:test";
 import { promisify } from "node:util";
 
 import { FLAGS_AT, wrap } from "../dist/blob/envelope.js";
-import { Client } from "../dist/index.js";
+import { Client, KeyOverwrittenError } from "../dist/index.js";
 import { PYTHON, startRelay } from "./dev-relay.js";
 import { a, direct, eventually, frameOf, keyNumber, Network, put, signed, topicOf } from "./support.js";
 
@@ -152,15 +152,20 @@ test("a relay that never finishes its table delays the opening only so long", as
   assert.match(table.incomplete, /has not sent its table/);
 });
 
-test("a value that four other senders have pushed out is an error, and not absent", async (t) => {
+test("a value that another sender has replaced is an error, and not absent", async (t) => {
   await put(one, keyed(t, alice, 1, "k", "genuine", { timestamp: Date.now() - 1000 }));
-  for (const number of [2, 3, 4, 5]) await put(one, keyed(t, keyNumber(number), 1, "k", "other"));
   const [client, options] = [clientOf(t), { senders: [alice.address] }];
-
   const table = await client.table(topicOf(t), options);
 
+  await put(one, keyed(t, keyNumber(2), 1, "k", "other"));
+
+  await assert.rejects(table.changes().next(), (error) => error instanceof KeyOverwrittenError && error.key === "k");
   assert.throws(() => table.get("k"), /overwritten/);
+  assert.deepEqual([table.size, table.incomplete.includes('"k"')], [0, true]);
   await assert.rejects(client.get(topicOf(t), "k", options), /overwritten/);
+
+  await put(one, keyed(t, alice, 2, "k", "again", { timestamp: Date.now() + 5 }));
+  assert.equal((await table.changes().next()).value.message.text, "again");
 });
 
 test("an erased key is reported, and the other keys of its pack stay", async (t) => {

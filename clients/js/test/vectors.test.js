@@ -196,7 +196,7 @@ test("the views of a table are merged as the vectors say", () => {
     for (const { do: what, relay, key, order = "", value, sender, keyHash, firm } of given.steps) {
       const version = { order: order.slice(2, -4), index: parseInt(order.slice(-4), 16), deleted: !value, value };
       if (what === "record") merge.add(relay, new Map([[key, version]]));
-      else if (what === "unwanted") merge.addUnwanted(sender, new Map([[key, version]]));
+      else if (what === "unwanted") merge.addUnwanted(relay, new Map([[key, version]]));
       else if (what === "erased") merge.erase(relay, keyHash.slice(2), order.slice(2));
       else merge[what](relay, firm);
     }
@@ -204,7 +204,7 @@ test("the views of a table are merged as the vectors say", () => {
     const found = {
       values: Object.fromEntries([...merge.values].map(([key, { value }]) => [key, value])),
       erased: keys.filter((key) => merge.isErased(key)),
-      crowded: keys.filter((key) => merge.isCrowded(key)),
+      overwritten: [...merge.overwritten].sort(),
     };
     assert.deepEqual(found, expect, name);
   }

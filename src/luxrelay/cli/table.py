@@ -13,7 +13,7 @@ from luxrelay.cli.process.output import payload_line
 from luxrelay.cli.process.stopping import READER_CHECK_S, reader_gone
 from luxrelay.client.client import Client
 from luxrelay.client.table import Change, Table
-from luxrelay.errors import UsageError
+from luxrelay.errors import KeyOverwrittenError, UsageError
 
 
 def register(commands: SubParsers) -> None:
@@ -86,8 +86,11 @@ def _print_value(client: Client, arguments: argparse.Namespace) -> int:
 def _follow(table: Table, arguments: argparse.Namespace) -> None:
     sys.stdout.flush()
     while not reader_gone():
-        for change in table.changes(READER_CHECK_S):
-            print(_line(change, arguments), flush=True)
+        try:
+            for change in table.changes(READER_CHECK_S):
+                print(_line(change, arguments), flush=True)
+        except KeyOverwrittenError as error:
+            print(f"luxrelay: {error.what}", file=sys.stderr)
     raise BrokenPipeError
 
 

@@ -3,16 +3,18 @@
 Source: docs/how-to/keep-the-latest.md.
 """
 
-from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 from luxrelay.client.blocking.form import BlockingForm
 from luxrelay.client.blocking.loop_thread import LoopThread
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.message import TopicMessage
-from luxrelay.client.core.tables.faults import value_of
+from luxrelay.client.core.tables.faults import require_not_overwritten, value_of
 from luxrelay.client.core.tables.follower import TableFollower
+from luxrelay.client.core.tables.loops import call_site
 from luxrelay.client.part import ClientPart, PartOwner
 from luxrelay.client.running import Stage
 from luxrelay.errors import ClientArgumentError
@@ -26,6 +28,15 @@ class Change(NamedTuple):
     """Its newest record; None if it has no value any more."""
     erased: bool = False
     """Whether an operator has erased it, whereas a sender deletes."""
+
+
+class _Keys(KeysView[str]):
+    def __init__(self, table: _Values, loop: Callable[[], Iterator[str]]) -> None:
+        super().__init__(table)
+        self._loop = loop
+
+    def __iter__(self) -> Iterator[str]:
+        return self._loop()
 
 
 class _Values(Mapping[str, TopicMessage]):
@@ -45,13 +56,34 @@ class _Values(Mapping[str, TopicMessage]):
     def __getitem__(self, key: object) -> TopicMessage:
         """Return a key's newest record; raises `KeyError`, or its subclass `KeyErasedError`."""
         follower = self._current()
-        found = value_of(follower.merge, follower.topic, key) if isinstance(key, str) else None
-        if found is None:
-            raise KeyError(key)
-        return found
+        if isinstance(key, str):
+            listed = follower.listed.get(key, call_site())
+            if version := follower.merge.values.get(key, listed):
+                return version[3]
+            if (found := value_of(follower.merge, follower.topic, key)) is not None:
+                return found
+        raise KeyError(key)
+
+    def get(self, key: object, default: Any = None) -> Any:
+        """Return a key's newest record, or ``default`` if it has none."""
+        follower = self._current()
+        if isinstance(key, str):
+            if version := follower.merge.values.get(key):
+                return version[3]
+            require_not_overwritten(follower.merge, follower.topic, key)
+        return default
+
+    def __contains__(self, key: object) -> bool:
+        return self.get(key) is not None
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._current().merge.values.copy())
+        follower = self._current()
+        return follower.listed.keys(follower.merge.values)
+
+    def keys(self) -> KeysView[str]:
+        """Return a view of the keys."""
+        follower = self._current()
+        return _Keys(self, partial(follower.listed.keys, follower.merge.values, call_site()))
 
     def __len__(self) -> int:
         return len(self._current().merge.values)
@@ -82,6 +114,7 @@ class _Values(Mapping[str, TopicMessage]):
             if merge.changed:
                 key = merge.changed.popitem(last=False)[0]
                 version = merge.values.get(key)
+                require_not_overwritten(merge, self._follower.topic, key)
                 return (
                     Change(key, version[3]) if version else Change(key, None, self.is_erased(key))
                 )
@@ -106,6 +139,8 @@ class AsyncTable(ClientPart, _Values):
 
         Raises:
             ClientRefusedError: all relays now refuse the topic or the token.
+            KeyOverwrittenError: a sender that ``senders`` lacks has written a key. The next call
+                goes on with the other changes.
         """
         while change := await self._receive(self._take, timeout_s, lambda: None):
             yield change

@@ -1,6 +1,6 @@
 /** What a reader of a table says when it lacks a value. */
 
-import { RefusedError, type RelayError, RemoteError } from "../errors.js";
+import { KeyOverwrittenError, RefusedError, type RelayError } from "../errors.js";
 import { mayPass } from "../owners/watch.js";
 import type { TableMerge, Version } from "./merge.js";
 
@@ -26,9 +26,11 @@ export function doubtOf(said: readonly string[], absent: readonly string[], need
 
 /** Returns why the value of some key is not certain; empty if there is no such key. */
 export function doubtOfKeys(merge: TableMerge<Version>): string {
-  const { firstCrowded, firstDisputed } = merge;
-  if (firstCrowded !== undefined) return overwritten(firstCrowded);
-  return firstDisputed === undefined ? "" : `the relays disagree whether the key ${quoted(firstDisputed)} is erased`;
+  const [first] = merge.overwritten;
+  const { firstDisputed } = merge;
+  if (first !== undefined) return overwritten(first);
+  if (firstDisputed === undefined) return "";
+  return `the relays disagree whether the key ${quoted(firstDisputed)} is erased or overwritten`;
 }
 
 export function quoted(key: string): string {
@@ -39,8 +41,9 @@ function overwritten(key: string): string {
   return `other senders have overwritten the key ${quoted(key)}, so its value is not known`;
 }
 
-/** Returns the error for a key whose wanted record the relays may have dropped. */
-export function crowded(topic: string, key: string): RemoteError {
+/** Throws if a key's newest record is of an unwanted sender. */
+export function requireNotOverwritten(merge: TableMerge<Version>, topic: string, key: string): void {
+  if (!merge.overwritten.has(key)) return;
   const advice = "limit the topic's writers with a policy, and publish the value again";
-  return new RemoteError(`${topic}: ${overwritten(key)}; ${advice}`);
+  throw new KeyOverwrittenError(`${topic}: ${overwritten(key)}; ${advice}`, key);
 }

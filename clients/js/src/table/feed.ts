@@ -90,7 +90,7 @@ export class Feed {
     const waitMs = waits ? Math.ceil(Math.min(connection.timeoutMs, WAIT_MS_MAX)) : 0;
     held.set(state, (held.get(state) ?? 0) + Number(waits));
     try {
-      return await readPage(this.gateway, cursor, this.reader.isSelective, waitMs);
+      return await readPage(this.gateway, cursor, waitMs);
     } finally {
       held.set(state, (held.get(state) ?? 0) - Number(waits));
     }

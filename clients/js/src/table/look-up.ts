@@ -7,7 +7,7 @@ import type { Gateway } from "../gateway.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { opening } from "../wait.js";
-import { crowded, doubtOf, doubtOfKeys, quoted, tellingFault } from "./faults.js";
+import { doubtOf, doubtOfKeys, quoted, requireNotOverwritten, tellingFault } from "./faults.js";
 import { readKey } from "./page.js";
 import { type TableOptions, TableReader } from "./reader.js";
 
@@ -33,7 +33,7 @@ export async function lookUp(
     warn(new Error(`${topic}: the value may be stale: ${doubt}`));
   }
   if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the key ${quoted(key)} is erased`);
-  if (merge.isCrowded(key)) throw crowded(topic, key);
+  requireNotOverwritten(merge, topic, key);
   return merge.values.get(key)?.message;
 }
 
@@ -46,7 +46,7 @@ async function askAll(reader: TableReader, key: string): Promise<string> {
   const ask = async (gateway: Gateway): Promise<void> => {
     try {
       await relays.knownLimits(gateway);
-      const page = await readKey(gateway, key, isSelective);
+      const page = await readKey(gateway, key);
       await reader.take(gateway, page);
       said.push(page.incomplete);
     } catch (error) {

@@ -8,6 +8,10 @@
  * take back their own: one that does not answer, and a partner, which obeys other orders. Where one relay erases
  * what another shows, either may lie: the key is disputed, and counts as erased only if more relays say so.
  *
+ * A key is overwritten if its newest record is of an unwanted sender. Relays keep no older one, so its value is not
+ * known. But a lying relay can sign such a record itself. So while other relays show a wanted record, the key is
+ * disputed too, and overwritten only if they are the fewer.
+ *
  * A relay may withdraw its pages. Its former view counts until the new one is whole, so no key falls back meanwhile.
  *
  * The caller leaves out what fails a signature, a policy or the clock.
@@ -19,9 +23,7 @@ import { hex16 } from "../blob/pack.js";
 import { concat, fromHex, toHex, utf8 } from "../bytes.js";
 
 const KEY_HASH_BYTES = 20;
-/** A relay keeps the newest record of so many senders of a key. */
-const SENDERS_MAX = 4;
-/** Erased keys of one view, and keys of unwanted senders: a lying relay can make up both. */
+/** Erased keys of one view, and its keys of unwanted senders: a lying relay can make up both. */
 const UNSIGNED_MAX = 4_194_304;
 
 /** One record of a key. */
@@ -36,6 +38,8 @@ class View<V> {
   readonly records = new Map<string, V>();
   /** By the hash of a key, the order up to which it is erased. */
   readonly floors = new Map<string, string>();
+  /** By key, the order of the newest record of an unwanted sender. */
+  readonly unwanted = new Map<string, string>();
 
   constructor(readonly relay: number) {}
 }
@@ -50,6 +54,8 @@ function isNewer(version: Version, other: Version | undefined): boolean {
 export class TableMerge<V extends Version> {
   /** The newest record of each key, unless that is a deletion. */
   readonly values = new Map<string, V>();
+  /** The keys whose values are not known, because unwanted senders have replaced them. */
+  readonly overwritten = new Set<string>();
   /** Once the caller has set it: the keys whose values have changed, which it takes out. */
   changed: Set<string> | undefined;
   readonly #namespace: Uint8Array;
@@ -60,10 +66,8 @@ export class TableMerge<V extends Version> {
   readonly #silent = new Set<number>();
   /** By hash. It is built at the first erasure, since most tables have none. */
   #keys: Map<string, string> | undefined;
-  /** The orders of the newest records of unwanted senders, by key and sender. */
-  readonly #unwanted = new Map<string, Map<string, string>>();
-  /** Those of the keys that have `SENDERS_MAX`. */
-  readonly #full = new Set<string>();
+  /** The keys of which some view has an unwanted record. */
+  readonly #contested = new Set<string>();
   readonly #disputed = new Set<string>();
 
   constructor(namespace: string) {
@@ -77,39 +81,23 @@ export class TableMerge<V extends Version> {
     for (const [key, version] of records) {
       if (isNewer(version, own.get(key))) own.set(key, version);
       if (this.#keys) this.#keys.set(this.#hashOf(key), key);
+      else if (this.#contested.has(key)) this.#settle([key]);
       else if (isNewer(version, this.#newest(key))) this.#set(key, version);
     }
     if (this.#keys) this.#settle(records.keys());
     return own.size > known;
   }
 
-  /** Notes records of a sender that the reader does not admit. */
-  addUnwanted(sender: string, records: ReadonlyMap<string, V>): void {
+  /** Notes records that a relay has shown of a sender whom the reader has not named. */
+  addUnwanted(relay: number, records: ReadonlyMap<string, V>): void {
+    const own = this.#viewOf(relay).unwanted;
     for (const [key, version] of records) {
-      if (!this.#unwanted.has(key) && this.#unwanted.size >= UNSIGNED_MAX) continue;
-      const orders = this.#unwanted.get(key) ?? new Map<string, string>();
-      this.#unwanted.set(key, orders);
-      if (orderOf(version) > (orders.get(sender) ?? "")) orders.set(sender, orderOf(version));
-      if (orders.size > SENDERS_MAX) orders.delete([...orders].reduce((x, y) => (x[1] < y[1] ? x : y))[0]);
-      if (orders.size === SENDERS_MAX) this.#full.add(key);
+      if (!own.has(key) && own.size >= UNSIGNED_MAX) continue;
+      if (orderOf(version) > (own.get(key) ?? "")) own.set(key, orderOf(version));
+      this.#contested.add(key);
+      this.#keys?.set(this.#hashOf(key), key);
     }
-  }
-
-  /** Returns whether unwanted senders may have pushed a key's record out of honest relays. */
-  isCrowded(key: string): boolean {
-    if (!this.#full.has(key)) return false;
-    const shown = this.#newest(key);
-    return (
-      !shown ||
-      !!this.#unwanted
-        .get(key)
-        ?.values()
-        .every((order) => orderOf(shown) < order)
-    );
-  }
-
-  get firstCrowded(): string | undefined {
-    return this.#full.values().find((key) => this.isCrowded(key));
+    this.#settle(records.keys());
   }
 
   get firstDisputed(): string | undefined {
@@ -130,6 +118,7 @@ export class TableMerge<V extends Version> {
     const { floors } = this.#viewOf(relay);
     if (!this.#keys) {
       const known = new Set(this.#allViews.values().flatMap(({ records }) => records.keys()));
+      for (const key of this.#contested) known.add(key);
       this.#keys = new Map(known.values().map((key) => [this.#hashOf(key), key]));
     }
     if ((floors.has(hash) || floors.size < UNSIGNED_MAX) && order > (floors.get(hash) ?? "")) floors.set(hash, order);
@@ -138,7 +127,7 @@ export class TableMerge<V extends Version> {
 
   /** Returns whether a key has been erased, and has had no record since. */
   isErased(key: string): boolean {
-    if (!this.#keys || this.#newest(key)) return false;
+    if (!this.#keys || this.#newest(key) || this.overwritten.has(key)) return false;
     const hash = this.#hashOf(key);
     return this.#allViews.some(({ floors }) => floors.has(hash));
   }
@@ -154,7 +143,8 @@ export class TableMerge<V extends Version> {
     }
     for (const [key, version] of unfinished.records) former.records.set(key, version);
     for (const [hash, order] of unfinished.floors) former.floors.set(hash, order);
-    this.#settle(unfinished.records.keys());
+    for (const [key, order] of unfinished.unwanted) former.unwanted.set(key, order);
+    this.#settle([...unfinished.records.keys(), ...unfinished.unwanted.keys()]);
   }
 
   /** Notes that a relay's view is whole. */
@@ -162,7 +152,7 @@ export class TableMerge<V extends Version> {
     const former = this.#former.get(relay);
     if (!former) return;
     this.#former.delete(relay);
-    this.#settle(former.records.keys());
+    this.#settle([...former.records.keys(), ...former.unwanted.keys()]);
     this.#settleHashes(former.floors.keys());
   }
 
@@ -170,14 +160,14 @@ export class TableMerge<V extends Version> {
   answered(relay: number, firm: string): void {
     if (!this.#silent.delete(relay) && this.#firms.get(relay) === firm) return;
     this.#firms.set(relay, firm);
-    this.#settleErased();
+    this.#settleDoubtful();
   }
 
   /** Notes that a relay does not answer. */
   failed(relay: number): void {
     if (this.#silent.has(relay)) return;
     this.#silent.add(relay);
-    this.#settleErased();
+    this.#settleDoubtful();
   }
 
   get #allViews(): View<V>[] {
@@ -209,7 +199,9 @@ export class TableMerge<V extends Version> {
     return eraser === holder || (cannotTakeBack && !this.#isPartner(eraser));
   }
 
-  #settleErased(): void {
+  /** Settles the keys that depend on which relays answer. */
+  #settleDoubtful(): void {
+    this.#settle([...this.#contested]);
     for (const { floors } of this.#allViews) this.#settleHashes(floors.keys());
   }
 
@@ -234,10 +226,25 @@ export class TableMerge<V extends Version> {
         if (isNewer(version, newest)) newest = version;
       }
       const erasers = new Set(isErased && newest ? erasersOf(newest).filter((relay) => !this.#isPartner(relay)) : []);
-      if (erasers.size) this.#disputed.add(key);
+      if (erasers.size > holders.size) newest = undefined;
+      const overwriters = this.#contested.has(key) ? this.#overwriters(key, hash, newest) : new Set<number>();
+      const isOverwritten = overwriters.size > holders.difference(overwriters).difference(this.#silent).size;
+      if (erasers.size || (overwriters.size && !isOverwritten)) this.#disputed.add(key);
       else this.#disputed.delete(key);
-      this.#set(key, erasers.size > holders.size ? undefined : newest);
+      if (isOverwritten && !this.overwritten.has(key)) this.changed?.add(key);
+      if (isOverwritten) this.overwritten.add(key);
+      else this.overwritten.delete(key);
+      this.#set(key, isOverwritten ? undefined : newest);
     }
+  }
+
+  /** Returns the relays that show an unwanted record above a key's newest wanted one. */
+  #overwriters(key: string, hash: string, newest: V | undefined): Set<number> {
+    const views = this.#allViews.filter(({ unwanted }) => unwanted.has(key));
+    if (!views.length) this.#contested.delete(key);
+    const isAbove = ({ unwanted, floors }: View<V>): boolean =>
+      [newest && orderOf(newest), floors.get(hash)].every((order = "") => order < (unwanted.get(key) ?? ""));
+    return new Set(views.filter(isAbove).map(({ relay }) => relay));
   }
 
   #set(key: string, version: V | undefined): void {

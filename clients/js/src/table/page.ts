@@ -42,12 +42,12 @@ export function isListed({ records }: PageEntry, index: number): boolean {
 }
 
 /** Returns the page after a cursor. The relay holds back an empty one for `waitMs`. */
-export function readPage(gateway: Gateway, cursor: string, allSenders: boolean, waitMs: number): Promise<TablePage> {
-  return read(gateway, "/v1/table", { cursor, all: `${allSenders}`, wait_ms: `${waitMs}` }, waitMs);
+export function readPage(gateway: Gateway, cursor: string, waitMs: number): Promise<TablePage> {
+  return read(gateway, "/v1/table", { cursor, wait_ms: `${waitMs}` }, waitMs);
 }
 
-export function readKey(gateway: Gateway, key: string, allSenders: boolean): Promise<TablePage> {
-  return read(gateway, "/v1/table/key", { key, all: `${allSenders}` }, 0);
+export function readKey(gateway: Gateway, key: string): Promise<TablePage> {
+  return read(gateway, "/v1/table/key", { key }, 0);
 }
 
 async function read(gateway: Gateway, path: string, values: object, waitMs: number): Promise<TablePage> {

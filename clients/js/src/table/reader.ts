@@ -3,7 +3,6 @@
 import { isRetry } from "../blob/envelope.js";
 import { rowsOf } from "../blob/pack.js";
 import { type Content, contentOf, recordOf } from "../blob/read.js";
-import { toHex } from "../bytes.js";
 import { agreedOffsetMs } from "../clock.js";
 import type { Connection } from "../connection.js";
 import { RemoteError } from "../errors.js";
@@ -139,8 +138,9 @@ export class TableReader {
     for (const entry of entries) {
       const { signed, records } = entry;
       if (signed.header.timestamp > latestMs) waiting.push(entry);
-      else if (!this.#senders.accepts(signed)) merge.addUnwanted(toHex(signed.header.senderPubKey), records);
-      else if (merge.add(relay, records)) hasGrown = true;
+      else if (this.#senders.accepts(signed)) hasGrown = merge.add(relay, records) || hasGrown;
+      // At an honest relay, what the policy refuses replaces no value.
+      else if (this.#owners.counts(signed)) merge.addUnwanted(relay, records);
     }
     this.#waiting.set(gateway, waiting.slice(0, WAITING_MAX));
     for (const { keyHash, order } of page.erased) merge.erase(relay, keyHash, order);

@@ -10,7 +10,7 @@ import { ArgumentError, RemoteError } from "../errors.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { Condition, opening } from "../wait.js";
-import { crowded, doubtOf, doubtOfKeys, tellingFault } from "./faults.js";
+import { doubtOf, doubtOfKeys, requireNotOverwritten, tellingFault } from "./faults.js";
 import { Feed } from "./feed.js";
 import { type TableOptions, TableReader } from "./reader.js";
 
@@ -82,10 +82,10 @@ export class Table implements Iterable<[string, Message]> {
     return this.#reader.merge.values.size;
   }
 
-  /** Returns a key's newest record. Throws if unwanted senders may have pushed that out of the relays. */
+  /** Returns a key's newest record. Throws `KeyOverwrittenError` if that is of an unwanted sender. */
   get(key: string): Message | undefined {
     const { merge } = this.#reader;
-    if (merge.isCrowded(key)) throw crowded(this.topic, key);
+    requireNotOverwritten(merge, this.topic, key);
     return merge.values.get(key)?.message;
   }
 
@@ -117,15 +117,16 @@ export class Table implements Iterable<[string, Message]> {
   /**
    * Yields the keys that have changed since it was opened, and then those that do, until it is closed. A key that
    * changes several times before it is yielded comes once. Throws once all relays refuse the topic or the token.
+   * After a `KeyOverwrittenError`, the next call goes on with the other changes.
    */
   async *changes(): AsyncGenerator<TableChange, void> {
-    const { changed, values } = this.#reader.merge;
+    const { changed } = this.#reader.merge;
     if (!changed) throw new ArgumentError("the table is not open");
     while (!this.#closed) {
       for (const key of changed) {
         if (this.#stop.signal.aborted && !this.#failure) return;
         changed.delete(key);
-        yield { key, message: values.get(key)?.message, erased: this.isErased(key) };
+        yield { key, message: this.get(key), erased: this.isErased(key) };
       }
       if (this.#failure) throw this.#failure.error;
       await this.#news.wait(Infinity, this.#stop.signal);

@@ -12,8 +12,6 @@ from luxrelay.bus.records.pack import pack_head
 KEY_HASH_BYTES: Final = 20
 ORDER_BYTES: Final = 70
 """Of `luxrelay.bus.records.order.record_order`."""
-SENDERS_MAX: Final = 4
-"""A table keeps the newest record of so many senders of a key."""
 AHEAD_MS: Final = 1000
 """A record that is dated later than this after a relay's clock waits for its time."""
 

@@ -11,8 +11,9 @@ may be hiding a key or replaying an erased one: the key is *disputed*, and count
 more say so than show a record.
 *A relay may withdraw its pages*, when a record has turned out to be refused or a repeat. Its former
 view counts until the new one is whole, so that no key falls back meanwhile.
-*A key is crowded* if as many unwanted senders as a relay keeps have newer records than any wanted
-one. Honest relays may then have dropped the wanted record, so its value is not known.
+*A key is overwritten* if its newest record is of an unwanted sender. Relays keep no older one, so
+its value is not known. But a lying relay can sign such a record itself. So while other relays show
+a wanted record, the key is disputed too, and overwritten only if they are the fewer.
 *Does not know*: signatures, senders, policies and clocks. The caller leaves out what fails those.
 
 Source: docs/reference/http.md.
@@ -24,10 +25,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from luxrelay.bus.records.pack import INDEX_BYTES
-from luxrelay.bus.tables.keyed import SENDERS_MAX, key_hash
+from luxrelay.bus.tables.keyed import key_hash
 
 UNSIGNED_MAX: Final = 4_194_304
-"""Erased keys of one view, and keys of unwanted senders: a lying relay can make up both."""
+"""Erased keys of one view, and its keys of unwanted senders: a lying relay can make up both."""
 
 type Version[Source] = tuple[bytes, int, bool, Source]
 """The order of a message without an index, the record's index, whether it is a deletion, and what
@@ -40,6 +41,8 @@ class _View[Source]:
     records: dict[str, Version[Source]] = field(default_factory=dict)
     floors: dict[bytes, bytes] = field(default_factory=dict)
     """By the hash of a key, the order up to which it is erased."""
+    unwanted: dict[str, bytes] = field(default_factory=dict)
+    """By key, the order of the newest record of an unwanted sender."""
 
 
 def _order(version: Version[object]) -> bytes:
@@ -71,10 +74,10 @@ class TableMerge[Source]:
         """The newest record of each key, unless that is a deletion."""
         self._deletions: dict[str, Version[Source]] = {}
         self._disputed: set[str] = set()
-        self._unwanted: dict[str, dict[bytes, bytes]] = {}
-        """The orders of the newest records of unwanted senders, by key and sender."""
-        self._full: set[str] = set()
-        """Those of the keys that have `SENDERS_MAX`."""
+        self._contested: set[str] = set()
+        """The keys of which some view has an unwanted record."""
+        self.overwritten: set[str] = set()
+        """The keys whose values are not known, because unwanted senders have replaced them."""
         self.changed: OrderedDict[str, None] | None = None
         """Once the caller has set it: the keys whose values have changed, which it takes out."""
 
@@ -92,32 +95,22 @@ class TableMerge[Source]:
             return len(own) > known
         for key, version in records.items():
             shown = self.values.get(key) or self._deletions.get(key)
-            if shown is None or (shown is not version and shown[:2] < version[:2]):
+            if key in self._contested:
+                self._settle([key])
+            elif shown is None or (shown is not version and shown[:2] < version[:2]):
                 self._set(key, version)
         return len(own) > known
 
-    def add_unwanted(self, sender: bytes, records: Mapping[str, Version[Source]]) -> None:
-        """Note records of a sender that the reader does not admit."""
+    def add_unwanted(self, relay: int, records: Mapping[str, Version[Source]]) -> None:
+        """Note records that a relay has shown of a sender whom the reader has not named."""
+        own = self._views[relay].unwanted
         for key, version in records.items():
-            if key in self._unwanted or len(self._unwanted) < UNSIGNED_MAX:
-                orders = self._unwanted.setdefault(key, {})
-                newest = {**orders, sender: max(_order(version), orders.get(sender, b""))}
-                if len(newest) > SENDERS_MAX:
-                    del newest[min(newest, key=newest.__getitem__)]
-                self._unwanted[key] = newest
-                if len(newest) == SENDERS_MAX:
-                    self._full.add(key)
-
-    def is_crowded(self, key: str) -> bool:
-        """Return whether unwanted senders may have pushed a key's record out of the relays."""
-        if key not in self._full:
-            return False
-        shown = self.values.get(key) or self._deletions.get(key)
-        return shown is None or _order(shown) < min(self._unwanted[key].values())
-
-    def first_crowded(self) -> str | None:
-        """Return a key that `is_crowded`."""
-        return next(filter(self.is_crowded, self._full.copy()), None)
+            if key in own or len(own) < UNSIGNED_MAX:
+                own[key] = max(_order(version), own.get(key, b""))
+                self._contested.add(key)
+                if self._keys is not None:
+                    self._keys[key_hash(self._topic, key)] = key
+        self._settle(records)
 
     def remove(self, is_refused: Callable[[Source], bool]) -> None:
         """Take records out of all views, because the reader no longer admits their senders."""
@@ -130,7 +123,7 @@ class TableMerge[Source]:
     def erase(self, relay: int, name: bytes, order: bytes) -> None:
         """Take a relay's word that the key with a hash is erased up to an order."""
         if self._keys is None:
-            known = (key for view in self._all_views() for key in view.records)
+            known = self._contested.union(*(view.records for view in self._all_views()))
             self._keys = {key_hash(self._topic, key): key for key in known}
         floors = self._views[relay].floors
         if name in floors or len(floors) < UNSIGNED_MAX:
@@ -146,37 +139,38 @@ class TableMerge[Source]:
             former = self._former[relay]
             former.records |= unfinished.records
             former.floors |= unfinished.floors
-            self._settle(unfinished.records)
+            former.unwanted |= unfinished.unwanted
+            self._settle({*unfinished.records, *unfinished.unwanted})
 
     def complete(self, relay: int) -> None:
         """Note that a relay's view is whole."""
         if (former := self._former.pop(relay, None)) is not None:
             own = self._views[relay].records
             self._settle([key for key, held in former.records.items() if own.get(key) is not held])
-            self._settle_erased(former.floors)
+            self._settle_doubtful(former.floors)
 
     def answered(self, relay: int, firm: str) -> None:
         """Note that a relay has answered, and its member of a consortium."""
         if relay in self._silent or self._firms.get(relay) != firm:
             self._silent.discard(relay)
             self._firms[relay] = firm
-            self._settle_erased()
+            self._settle_doubtful()
 
     def failed(self, relay: int) -> None:
         """Note that a relay does not answer."""
         if relay not in self._silent:
             self._silent.add(relay)
-            self._settle_erased()
+            self._settle_doubtful()
 
     def is_erased(self, key: str) -> bool:
         """Return whether a key has been erased, and has had no record since."""
         if self._keys is None or key in self.values or key in self._deletions:
             return False
         name = key_hash(self._topic, key)
-        return any(name in view.floors for view in self._all_views())
+        return key not in self.overwritten and any(name in x.floors for x in self._all_views())
 
     def first_disputed(self) -> str | None:
-        """Return a key that one relay has erased, and another still shows."""
+        """Return a key that one relay calls erased or overwritten, and another still shows."""
         return min(self._disputed.copy(), default=None)
 
     def _all_views(self) -> list[_View[Source]]:
@@ -192,7 +186,9 @@ class TableMerge[Source]:
         cannot_take_back = holder in self._silent or self._is_partner(holder)
         return cannot_take_back and not self._is_partner(eraser)
 
-    def _settle_erased(self, further: Iterable[bytes] = ()) -> None:
+    def _settle_doubtful(self, further: Iterable[bytes] = ()) -> None:
+        """Settle the keys that depend on which relays answer, and those with further hashes."""
+        self._settle(sorted(self._contested))
         if keys := self._keys:
             names = set(further).union(*(view.floors for view in self._all_views()))
             self._settle([keys[name] for name in sorted(names) if name in keys])
@@ -212,8 +208,29 @@ class TableMerge[Source]:
             newest = max((version for _, version in shown), key=_order, default=None)
             erasers = _erasers(floors, newest) if newest else set()
             erasers = {x for x in erasers if not self._is_partner(x)}
-            (self._disputed.add if erasers else self._disputed.discard)(key)
-            self._set(key, None if len(erasers) > len({x for x, _ in shown}) else newest)
+            if len(erasers) > len({x for x, _ in shown}):
+                newest = None
+            overwriters = self._overwriters(key, name, newest) if key in self._contested else set()
+            holders = {x for x, _ in shown} - overwriters - self._silent
+            is_overwritten = len(overwriters) > len(holders)
+            is_disputed = erasers or (overwriters and not is_overwritten)
+            (self._disputed.add if is_disputed else self._disputed.discard)(key)
+            if not is_overwritten:
+                self._set(key, newest)
+                self.overwritten.discard(key)
+            elif key not in self.overwritten:
+                self.overwritten.add(key)  # first, or another thread would find the key absent
+                self._set(key, None)
+                if self.changed is not None:
+                    self.changed[key] = None
+
+    def _overwriters(self, key: str, name: bytes, newest: Version[Source] | None) -> set[int]:
+        """Return the relays that show an unwanted record above a key's newest wanted one."""
+        views = [view for view in self._all_views() if key in view.unwanted]
+        if not views:
+            self._contested.discard(key)
+        lowest = b"" if newest is None else _order(newest)
+        return {x.relay for x in views if x.unwanted[key] > max(lowest, x.floors.get(name, b""))}
 
     def _set(self, key: str, version: Version[Source] | None) -> None:
         before = self.values.get(key)

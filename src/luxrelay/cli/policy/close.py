@@ -244,7 +244,7 @@ def table_headers(client: RelayClient, topic: NamespaceId) -> Iterator[MsgHeader
     page = TablePage(more=True)
     while page.more:
         try:
-            page = client.call(tables.page(topic, page.cursor, 0, all_senders=True))
+            page = client.call(tables.page(topic, page.cursor, 0))
         except ClientRefusedError as error:
             if error.status in {404, 409}:
                 return

@@ -210,20 +210,17 @@ class HttpRelay(HttpProbe):
         """Get signed documents."""
         return await self._call(lanes.policy_page(topic, cursor))
 
-    async def table_page(
-        self, topic: str, cursor: str, *, all_senders: bool, waits: bool
-    ) -> TablePage:
+    async def table_page(self, topic: str, cursor: str, *, waits: bool) -> TablePage:
         """Get ``/v1/table``. It takes no slot, or a few open tables would have them all."""
         await self._require_within_limits()
         stall = self._shared._stall  # noqa: SLF001  nothing shows meanwhile that the relay lives
         limit_s = min(self._shared._timeout_s, stall.seconds() if stall else math.inf)  # noqa: SLF001
         wait_s = limit_s / 2 if waits else 0
-        call = tables.page(self._table_of(topic), cursor, wait_s, all_senders=all_senders)
-        return await self._client.call(call)
+        return await self._client.call(tables.page(self._table_of(topic), cursor, wait_s))
 
-    async def table_key(self, topic: str, key: str, *, all_senders: bool) -> TablePage:
+    async def table_key(self, topic: str, key: str) -> TablePage:
         """Get ``/v1/table/key``."""
-        return await self._call(tables.key(self._table_of(topic), key, all_senders=all_senders))
+        return await self._call(tables.key(self._table_of(topic), key))
 
     def _table_of(self, topic: str) -> str | NamespaceId:
         return topic_namespace(topic) if self._credentials.withholds else topic

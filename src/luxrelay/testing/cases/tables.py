@@ -36,17 +36,15 @@ def _step(what: str, relay: int, **more: str) -> Json:
     return {"do": what, "relay": relay, **more}
 
 
-def _unwanted(*times: int) -> list[Json]:
-    return [
-        _record(0, x, "other") | {"do": "unwanted", "sender": to_hex(bytes([x]))} for x in times
-    ]
+def _unwanted(relay: int, time: int) -> Json:
+    return _record(relay, time, "other") | {"do": "unwanted"}
 
 
 def _case(name: str, steps: list[Json], value: str | None = None, state: str = "") -> Case:
     expect = {
         "values": {} if value is None else {_KEY: value},
         "erased": [_KEY] * (state == "erased"),
-        "crowded": [_KEY] * (state == "crowded"),
+        "overwritten": [_KEY] * (state == "overwritten"),
     }
     return Case(name, {"topicId": to_hex(_TOPIC), "relays": 2, "steps": steps}, expect)
 
@@ -56,6 +54,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     own = [_step("answered", 0, firm="shipper"), _step("answered", 1, firm="shipper")]
     mixed = [own[0], _step("answered", 1, firm="carrier")]
     both = [_record(0, 5, "a"), _record(1, 5, "a")]
+    others = [_unwanted(0, 6), _unwanted(1, 6)]
     again = [_record(0, 6, "repeat"), _step("restart", 0), _record(0, 5, "a")]
     yield (
         "valid-merges",
@@ -74,9 +73,20 @@ def files() -> Iterator[tuple[str, list[Case]]]:
             _case("a record after an erasure", [*own, _erased(0, 5), _record(0, 6, "b")], "b"),
             _case("a relay begins again", again, "repeat"),
             _case("and is current", [*again, _step("complete", 0)], "a"),
-            _case("three other senders", [both[0], *_unwanted(6, 7, 8)], "a"),
-            _case("four other senders", [both[0], *_unwanted(6, 7, 8, 9)], "a", "crowded"),
-            _case("one of them is older", [both[0], *_unwanted(4, 7, 8, 9)], "a"),
+            _case("another sender has overwritten it", [*both, *others], state="overwritten"),
+            _case("only another sender is shown", others[:1], state="overwritten"),
+            _case("it is written again", [*both, *others, _record(1, 7, "b")], "b"),
+            _case(
+                "the relay that has not seen that is away",
+                [*own, *both, others[0], _step("failed", 1)],
+                state="overwritten",
+            ),
+            _case(
+                "the other sender's record is withdrawn",
+                [others[0], _step("restart", 0), both[0], _step("complete", 0)],
+                "a",
+            ),
+            _case("that record is erased", [others[0], _erased(0, 6)], state="erased"),
         ],
     )
     yield (
@@ -86,6 +96,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
             _case("a relay is stale", [_record(1, 6, "b"), _record(0, 5, "a")], "b"),
             _case("a relay has missed a deletion", [_record(0, 6, None), _record(1, 5, "a")]),
             _case("one relay claims an erasure", [*own, *both, _erased(0, 5)], "a"),
+            _case("one relay shows another sender", [*own, *both, others[0]], "a"),
             _case("a partner has erased", [*mixed, *both, _erased(1, 5), _step("failed", 0)], "a"),
         ],
     )
@@ -102,7 +113,7 @@ def answer(given: Json) -> Json:
             case "record":
                 merge.add(relay, records)
             case "unwanted":
-                merge.add_unwanted(from_hex(step["sender"]), records)
+                merge.add_unwanted(relay, records)
             case "erased":
                 merge.erase(relay, from_hex(step["keyHash"]), order)
             case "answered":
@@ -117,5 +128,5 @@ def answer(given: Json) -> Json:
     return {
         "values": {key: version[3] for key, version in merge.values.items()},
         "erased": list(filter(merge.is_erased, keys)),
-        "crowded": list(filter(merge.is_crowded, keys)),
+        "overwritten": sorted(merge.overwritten),
     }

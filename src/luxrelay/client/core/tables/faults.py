@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from luxrelay.bus.tables.view import TableMerge
 from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.relay_choice import may_retry
-from luxrelay.errors import ClientRefusedError, ClientRemoteError, KeyErasedError, LuxRelayError
+from luxrelay.errors import ClientRefusedError, KeyErasedError, KeyOverwrittenError, LuxRelayError
 
 
 def telling_fault(faults: Collection[LuxRelayError]) -> LuxRelayError:
@@ -37,23 +37,31 @@ def doubt_of(said: Collection[str], absent: Mapping[str, str], *, needs_all: boo
 
 def doubtful_key(merge: TableMerge[TopicMessage]) -> str:
     """Return why some key may be wrong although the relays have answered; empty if none may."""
-    if (key := merge.first_crowded()) is not None:
-        return _crowded(key)
+    if (key := min(merge.overwritten.copy(), default=None)) is not None:
+        return _overwritten(key)
     if (key := merge.first_disputed()) is not None:
-        return f"the relays disagree whether the key {key!r:.100} is erased"
+        return f"the relays disagree whether the key {key!r:.100} is erased or overwritten"
     return ""
 
 
-def _crowded(key: str) -> str:
+def _overwritten(key: str) -> str:
     return f"other senders have overwritten the key {key!r:.100}, so its value is not known"
+
+
+def require_not_overwritten(merge: TableMerge[TopicMessage], topic: str, key: str) -> None:
+    """Raise `KeyOverwrittenError` if a key's newest record is of an unwanted sender."""
+    if key in merge.overwritten:
+        hint = "limit the topic's writers with a policy, and publish the value again"
+        error = KeyOverwrittenError(_overwritten(key), where=topic, hint=hint)
+        error.key = key
+        raise error
 
 
 def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMessage | None:
     """Return a key's newest record, or None; raise if it is erased, or not known."""
+    if (version := merge.values.get(key)) is not None:
+        return version[3]
+    require_not_overwritten(merge, topic, key)
     if merge.is_erased(key):
         raise KeyErasedError(f"the key {key!r:.100} is erased", where=topic)
-    if merge.is_crowded(key):
-        hint = "limit the topic's writers with a policy, and publish the value again"
-        raise ClientRemoteError(_crowded(key), where=topic, hint=hint)
-    version = merge.values.get(key)
-    return None if version is None else version[3]
+    return None

@@ -8,7 +8,7 @@ from luxrelay.bus.tables.view import TableMerge
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.ports import ReadRelay
-from luxrelay.client.core.relay_choice import FAULTS
+from luxrelay.client.core.relay_choice import FAULTS, Round
 from luxrelay.client.core.tables.entries import EntryReader
 from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault, value_of
 from luxrelay.errors import BusArgumentError, ClientArgumentError, LuxRelayError
@@ -41,7 +41,7 @@ async def _ask_all(
         index, place = relays.index(relay), relays.place(relay)
         try:
             await core.limits(relays, relay)
-            page = await relay.table_key(reader.topic, key, all_senders=reader.is_selective)
+            page = await relay.table_key(reader.topic, key)
             entries = await reader.verified(page.entries, relay.checks)
         except FAULTS as fault:
             faults.append(fault)
@@ -56,10 +56,13 @@ async def _ask_all(
         for mark in page.erased:
             merge.erase(index, *mark)
 
-    asked = relays.current, *relays.responsive_others(relays.current)
+    current = Round(relays).next_relay()  # it leaves a relay that has timed out
+    asked = current, *relays.responsive_others(current)
     await core.runtime.together([partial(ask, each) for each in asked])
     if not said:
         raise telling_fault(faults)
+    if relays.place(current) in said:
+        relays.worked(current)
     doubt = doubt_of(said.values(), absent, needs_all=reader.is_selective)
     if doubt := doubt or doubtful_key(merge):
         core.report_incomplete(doubt, "a table")
