@@ -38,6 +38,7 @@ export const Code = {
   uncheckable: 1214,
   catchingUp: 1215,
   erased: 1216,
+  tableFull: 1217,
 } as const;
 
 /** Refusals that may end by themselves, and that another relay may not share. */
@@ -240,7 +241,7 @@ export class Outbox {
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
-      this.entries = this.entries.flatMap((entry) => cutAgain(entry, this.packBytesMax));
+      this.entries = this.entries.flatMap((entry) => cutAgain(entry, entry.mustUnpack ? 0 : this.packBytesMax));
       let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
@@ -366,8 +367,11 @@ export class Outbox {
     }
   }
 
-  /** Returns whether a refused pack is to be cut again; later ones are then as small. */
-  #shrinks({ payload, verdict }: Signed): boolean {
+  /** Returns whether a refused pack is to be cut again; a limit holds for later ones too. */
+  #shrinks(entry: Signed): boolean {
+    const { payload, verdict } = entry;
+    // Its changes and deletions may fit.
+    if (verdict?.code === Code.tableFull) return (entry.mustUnpack = recordCount(payload) > 1);
     const isRate = verdict?.code === Code.rateLimited;
     if (!isRate && verdict?.code !== Code.blobTooLarge) return false;
     const shrinks = recordCount(payload) > 1;

@@ -193,7 +193,7 @@ test("the views of a table are merged as the vectors say", () => {
   assert.ok(cases.length > 15);
   for (const { name, given, expect } of cases) {
     const merge = new TableMerge(given.topicId.slice(2));
-    for (const { do: what, relay, key, order = "", value, sender, keyHash, firm } of given.steps) {
+    for (const { do: what, relay, key, order = "", value, keyHash, firm } of given.steps) {
       const version = { order: order.slice(2, -4), index: parseInt(order.slice(-4), 16), deleted: !value, value };
       if (what === "record") merge.add(relay, new Map([[key, version]]));
       else if (what === "unwanted") merge.addUnwanted(relay, new Map([[key, version]]));

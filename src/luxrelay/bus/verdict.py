@@ -95,6 +95,8 @@ class Code(IntEnum):
     """The relay has just started, or is impaired, and has stored nothing; publish again."""
     ERASED = 1216
     """An operator's erasure order covers the message; do not sign it again."""
+    TABLE_FULL = 1217
+    """The topic's table has no room for a record key of the message; later messages may fit."""
 
 
 class ExceededBudget(NamedTuple):

@@ -67,7 +67,7 @@ _LISTED: Final = {
     for code in (
         Code.INVALID_NAMESPACE, Code.SEQUENCE_GAP, Code.POLICY_VIOLATION, Code.INVALID_SIGNATURE,
         Code.RATE_LIMITED, Code.FEE_TOO_LOW, Code.TIMESTAMP_INVALID, Code.STORE_FULL,
-        Code.SIDECAR_INVALID, Code.UNCHECKABLE, Code.UNSUPPORTED_COMMITMENT,
+        Code.SIDECAR_INVALID, Code.UNCHECKABLE, Code.UNSUPPORTED_COMMITMENT, Code.TABLE_FULL,
     )
     if origin == "publish" or code is not Code.INVALID_NAMESPACE  # peers carry more than we do
 }  # fmt: skip

@@ -52,6 +52,8 @@ class PutOutcome(IntEnum):
     message could be evicted for it."""
     ERASED = 5
     """An erasure order covers it."""
+    TABLE_FULL = 6
+    """Its topic's table has no room for it, and it came in an `IncomingMessage.request`."""
 
 
 class Fate(StrEnum):

@@ -29,6 +29,7 @@ _FINAL: Final[dict[int, str]] = {
     Code.POLICY_VIOLATION: "the topic's policy forbids it",
     Code.BLOB_TOO_LARGE: "its payload is larger than the relay takes",
     Code.ERASED: "an operator has erased it",
+    Code.TABLE_FULL: "the topic's table is full",
 }
 """Refusals that another attempt would meet again."""
 

@@ -432,9 +432,12 @@ class PublishBacklog(SigningQueue):
         return message.receipt.code in {Code.TIMESTAMP_INVALID, Code.EXPIRED} and (aged or moved)
 
     def _shrinks(self, message: QueuedMessage) -> bool:
-        """Return whether a refused pack is to be cut again; later ones are then as small."""
+        """Return whether a refused pack is to be cut again; a limit holds for later ones too."""
         assert message.receipt is not None
         code = message.receipt.code
+        if code == Code.TABLE_FULL and message.count > 1:  # its changes and deletions may fit
+            self._has_records = message.must_unpack = True
+            return True
         if code not in {Code.BLOB_TOO_LARGE, Code.RATE_LIMITED}:
             return False
         if message.count > 1:

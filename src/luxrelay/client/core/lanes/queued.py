@@ -74,6 +74,8 @@ class QueuedMessage:
     """Records that are in no pack yet; ``payload`` is then empty."""
     columns: Columns | None = None
     """The records of a new pack, so that its first signature need not unpack it."""
+    must_unpack: bool = False
+    """A relay has refused one of its records, so each has to go as a message of its own."""
     size_bytes: int = field(init=False)
     """The bytes that it counts against the queue's limit."""
 

@@ -3,6 +3,7 @@
 *A table never evicts*, since nothing would bring a key back. A full one refuses new keys. Its keys
 can still change while it is less than a quarter above its limit, and can always be deleted. What
 another relay has acknowledged is taken up to twice the limit, as relays fill at different times.
+*That refusal is final*, or the changes and deletions behind it in its lane would wait for ever.
 *A table also refuses new keys once it is as large as the room that all tables have left*, so a few
 large ones leave room for the others.
 *The log and the table are two writes.* An intent row before them makes the next opening read the
@@ -16,7 +17,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.stored_records import stated_records
-from luxrelay.bus.tables.keyed import key_hash, keyed_records
+from luxrelay.bus.tables.keyed import KeyedRecord, key_hash, keyed_records
 from luxrelay.errors import StoreError
 from luxrelay.node.store import layout
 from luxrelay.node.store.messages import IncomingMessage, PeerMessage, PutOutcome
@@ -28,6 +29,8 @@ from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
 STORE_PERCENT: Final = 50
 """Of ``max_storage_bytes``, and on top of it: the room of all tables."""
 _CHANGES_SHARE: Final = 1.25
+_DELETIONS_SHARE: Final = 1.5
+"""Up to it, a key that the table lacks can be deleted; its record may be on the way from a peer."""
 _REPLICATED_SHARE: Final = 2.0
 _CUTS_WHEN_FULL: Final = 4
 
@@ -72,7 +75,7 @@ class TableIntake:
             if any(each.is_dropped for each in kept.values()):
                 kept, homeless = self._tables_of(messages)
             refused = self._refused(kept, messages, now_ms)
-            refused.update(at for at, each in enumerate(messages) if each.parent in homeless)
+            refused |= {at: PutOutcome.FULL for at, x in enumerate(messages) if x.parent in homeless}
             taken = [each for at, each in enumerate(messages) if at not in refused]
             intents = tables.database.batch()
             for topic, table in kept.items():
@@ -87,7 +90,7 @@ class TableIntake:
         for table in kept.values():
             tables.fold(table, now_ms, WAITING_BYTES_MAX)
         others = iter(outcomes)
-        return [PutOutcome.FULL if at in refused else next(others) for at in range(len(messages))]
+        return [refused[at] if at in refused else next(others) for at in range(len(messages))]
 
     def add_displaced(self, messages: Sequence[IncomingMessage]) -> None:
         """Copy messages that were kept although they have lost their slots."""
@@ -203,24 +206,37 @@ class TableIntake:
 
     def _refused(
         self, kept: dict[NamespaceId, TopicTable], messages: Sequence[IncomingMessage], now_ms: int
-    ) -> set[int]:
-        """Return the positions of the messages for which their tables have no room."""
-        refused: set[int] = set()
+    ) -> dict[int, PutOutcome]:
+        """Return the outcomes of the messages for which their tables have no room, by position."""
+        refused: dict[int, PutOutcome] = {}
         for topic, table in kept.items():
-            if not self._tables.rules.name_if_kept(topic):
-                continue
-            own = {at: each for at, each in enumerate(messages) if each.parent == topic}
-            sizes = list(map(_most_bytes, own.values()))
-            room = first_room = self._exact_room(table, sum(sizes), now_ms)
-            stopped: set[NamespaceId] = set()
-            for (at, message), size_bytes in zip(own.items(), sizes, strict=True):
-                lane = message.header.namespace_id
-                # A later message of the lane would leave a hole.
-                if lane in stopped or (room.is_full and not _fits(table, message, room)):
-                    refused.add(at)
-                    stopped.add(lane)
-                elif not first_room.is_full:
-                    room = room._replace(size_bytes=room.size_bytes + size_bytes)
+            if self._tables.rules.name_if_kept(topic):
+                own = {at: each for at, each in enumerate(messages) if each.parent == topic}
+                refused |= self._refused_by(table, own, now_ms)
+        return refused
+
+    def _refused_by(
+        self, table: TopicTable, messages: dict[int, IncomingMessage], now_ms: int
+    ) -> dict[int, PutOutcome]:
+        sizes = list(map(_most_bytes, messages.values()))
+        room = self._exact_room(table, sum(sizes), now_ms)
+        # The earlier messages of a put are only estimated, so no refusal is final that they cause.
+        was_full = is_certain = room.is_full
+        refused: dict[int, PutOutcome] = {}
+        stopped: dict[tuple[int, NamespaceId], PutOutcome] = {}
+        for (at, message), size_bytes in zip(messages.items(), sizes, strict=True):
+            run = message.request, message.header.namespace_id
+            records = _records_of(message) if room.is_full else []
+            fits = not room.is_full or _fits(table, message, records, room)
+            if not fits and is_certain and message.request:
+                refused[at] = PutOutcome.TABLE_FULL
+                stopped.setdefault(run, PutOutcome.LOST_SLOT)
+            elif not fits or run in stopped:  # a later message of the lane would leave a hole
+                refused[at] = stopped.setdefault(run, PutOutcome.FULL)
+            elif not was_full:
+                room = room._replace(size_bytes=room.size_bytes + size_bytes)
+            if fits and any(is_deletion for _, _, _, is_deletion in records):
+                is_certain = False  # it may make room for the next ones
         return refused
 
 
@@ -236,16 +252,25 @@ def _most_bytes(message: IncomingMessage) -> int:
     return len(message.blob or message.excerpt) + rows.KEY_BYTES * records
 
 
-def _fits(table: TopicTable, message: IncomingMessage, room: TableRoom) -> bool:
-    """Return whether a full table takes a message."""
+def _records_of(message: IncomingMessage) -> list[KeyedRecord]:
+    content = Excerpt.decode(message.header, message.excerpt) if message.excerpt else message.blob
+    return keyed_records(content or b"")
+
+
+def _fits(
+    table: TopicTable, message: IncomingMessage, records: Sequence[KeyedRecord], room: TableRoom
+) -> bool:
+    """Return whether a full table takes a message with some records."""
     if message.replicated and room.used < _REPLICATED_SHARE:
         return True
-    content = Excerpt.decode(message.header, message.excerpt) if message.excerpt else message.blob
-    records = keyed_records(content or b"")
     found = table.get_many(rows.KEYS, [key_hash(table.topic, each[1]) for each in records])
-    if not all(each and KeyRow.decode(each).slots for each in found):
-        return False
-    return room.used < _CHANGES_SHARE or all(each[3] for each in records)
+    for (_, _, _, is_deletion), row in zip(records, found, strict=True):
+        is_known = bool(row and KeyRow.decode(row).slots)
+        if is_deletion and not (is_known or room.used < _DELETIONS_SHARE):
+            return False
+        if not is_deletion and not (is_known and room.used < _CHANGES_SHARE):
+            return False
+    return True
 
 
 def _why(room: TableRoom) -> str:
