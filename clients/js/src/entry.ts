@@ -32,8 +32,6 @@ export class Entry {
   earlier: readonly SignedBlob[] = [];
   /** Times that it got another sequence without proof. */
   unproven = 0;
-  /** A relay has refused one of its records, so each has to go as a message of its own. */
-  mustUnpack = false;
   /** The last answer. */
   verdict: Verdict | undefined;
   outcome: Outcome | undefined;

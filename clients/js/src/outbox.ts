@@ -241,7 +241,7 @@ export class Outbox {
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
-      this.entries = this.entries.flatMap((entry) => cutAgain(entry, entry.mustUnpack ? 0 : this.packBytesMax));
+      this.entries = this.entries.flatMap((entry) => cutAgain(entry, this.packBytesMax));
       let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;

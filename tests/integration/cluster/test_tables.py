@@ -5,6 +5,7 @@ import gzip
 import json
 import os
 import shutil
+import signal
 import urllib.request
 from base64 import b64decode
 from contextlib import closing
@@ -13,14 +14,20 @@ from pathlib import Path
 import pytest
 
 from luxrelay import AsyncClient, Client, connect
+from luxrelay.bus import Code
+from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.record import records_of
 from luxrelay.client import Change
-from luxrelay.errors import ClientRefusedError, ClientRemoteError, KeyErasedError
+from luxrelay.client.values import decode_records
+from luxrelay.client.wire import tables
+from luxrelay.errors import ClientRefusedError, KeyErasedError, KeyOverwrittenError, PublishError
 
 from .test_erasure_spreads import SECRET, confirmed, data, erase, files_with_secret
 from .test_patterns_carried import ROOM, WAIT_S, Relays
 
 pytestmark = pytest.mark.slow
 SHIPMENTS = "/fleet/1/shipments"
+FULL, FULL_KEYS = "/fleet/1/full", 4000
 CHAT = Path(os.environ.get("LUXRELAY_CHAT_FILE", "/nowhere"))
 
 
@@ -28,6 +35,8 @@ def with_tables(folder, count, eventually):
     relays = Relays(folder, count, eventually)
     relays.edit(r'(?m)^pattern = "/fleet/\*\*"', r"\g<0>\nkeep_latest = true\nttl_ms = 3000")
     relays.edit(r"\[store\]", "[store]\nexpire_interval_ms = 1000")
+    small = f'content_topic = "{FULL}"\nkeep_latest = true\nttl_ms = 3000\nquota_bytes = 262144'
+    relays.edit(r"\Z", f"\n[[namespace]]\n{small}\n")
     return relays
 
 
@@ -104,26 +113,100 @@ def test_a_topic_without_the_setting_says_so(two):
             client.table("/cars/1/van")
 
 
-def test_a_reader_of_named_senders_is_not_misled_by_others(two, topic):
-    def overwrite():
-        with Client(two.relay(1)) as outsider:
-            outsider.publish(topic, "forged", key="S1", id="next")
-
-    with Client(two.relay(1)) as writer:
-        writer.publish(topic, "first", key="S1")
-        overwrite()
-        assert texts(two, 1, topic=topic) == {"S1": "forged"}
-        assert texts(two, 1, topic=topic, senders=[writer.sender]) == {"S1": "first"}
-        writer.publish(topic, "second", key="S1", id="next")
-        assert writer.get(topic, "S1", senders=[writer.sender]).text == "second"
-
-        for _ in range(4):
-            with Client(two.relay(1)) as outsider:
+@pytest.mark.parametrize("way", ["overwrites", "deletes"])
+def test_a_reader_of_named_senders_gets_an_error_when_another(two, way):
+    topic = f"/fleet/1/{way}"
+    with Client(two.relay(1)) as writer, Client(two.relay(1)) as outsider:
+        named = {"senders": [writer.sender]}
+        for key in ("S1", "S2"):
+            writer.publish(topic, "first", key=key)
+        with writer.table(topic, **named) as table:
+            if way == "deletes":
+                outsider.delete(topic, "S1")
+            else:
                 outsider.publish(topic, "forged", key="S1")
-        with pytest.raises(ClientRemoteError, match="other senders have overwritten"):
-            writer.get(topic, "S1", senders=[writer.sender])
-        with writer.table(topic, senders=[writer.sender]) as table:
+            with pytest.raises(KeyOverwrittenError, match="other senders") as raised:
+                next(table.changes(WAIT_S))
+            assert (raised.value.key, list(table)) == ("S1", ["S2"])
             assert "'S1'" in table.incomplete
+            for read in (table.get, table.__getitem__, lambda x: writer.get(topic, x, **named)):
+                with pytest.raises(KeyOverwrittenError):
+                    read("S1")
+
+            writer.publish(topic, "second", key="S1")
+            assert next(table.changes(WAIT_S)).message.text == "second"
+            assert table.incomplete == ""
+
+
+def test_no_route_serves_a_replaced_record_after_the_retention(two, topic):
+    with Client(two.relay(1), pack=True) as first, Client(two.relay(1)) as second:
+        for number in range(100):
+            first.send(topic, f"v{number}", key=f"S{number}")
+        first.flush()
+        second.delete(topic, "S7")
+        second.publish(topic, "changed", key="S8")
+        await_expiry(two, 1, 2)
+
+    for number in (1, 2):
+        with two.relay(number).client() as raw:
+            pages = [raw.call(tables.page(topic, "", 0)), raw.call(tables.key(topic, "S9"))]
+            entries = [entry for page in pages for entry in page.entries]
+            messages = [x for each in entries for x in decode_records(each.message, raw.checks)]
+        contents = (x.blob or Excerpt.decode(x.header, x.excerpt) for x in messages)
+        served = {record.payload.decode() for each in contents for record in records_of(each)}
+        assert served == {"", "changed", *(f"v{n}" for n in range(100) if n not in {7, 8})}
+
+
+def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two):
+    both = connect([two.at(each).gateway for each in (1, 2)], two.token)
+    with Client(both, pack=True) as client:
+        # Each key takes more room in the table than in the log.
+        for number in range(FULL_KEYS):
+            client.send(FULL, "old", key=f"S{number}")
+        client.flush()
+        two.eventually(lambda: len(texts(two, 2, topic=FULL)) == FULL_KEYS, WAIT_S)
+        with pytest.raises(PublishError, match="table is full") as raised:
+            client.publish(FULL, "refused", key="new")
+        assert raised.value.verdict_code == Code.TABLE_FULL
+        client.delete(FULL, "never written")
+
+        for key in ("new 1", "S1", "new 2", "S2"):
+            client.send(FULL, "packed", key=key)
+        with pytest.raises(PublishError, match="table is full") as raised:
+            client.flush()
+        assert [each.key for each in raised.value.unsent] == ["new 1", "new 2"]
+        client.delete(FULL, "S3")
+        found = [client.get(FULL, each) for each in ("new 1", "S1", "S2", "S3")]
+        assert [each and each.text for each in found] == [None, "packed", "packed", None]
+
+
+def test_get_leaves_a_frozen_relay(two, topic, caplog):
+    both = connect([two.at(each).gateway for each in (1, 2)], two.token, failover_s=0.5)
+    with Client(both, replicas=2) as client:
+        client.publish(topic, "loaded", key="S1")
+        two.running[1].process.send_signal(signal.SIGSTOP)
+        try:
+            assert [client.get(topic, "S1").text for _ in range(2)] == ["loaded"] * 2
+        finally:
+            two.running[1].process.send_signal(signal.SIGCONT)
+    assert f"continuing at {two.at(2).gateway}" in caplog.text
+
+
+def test_a_loop_can_look_up_its_key_although_that_is_deleted(two, topic):
+    with Client(two.relay(1)) as client:
+        for key in "abc":
+            client.publish(topic, key, key=key)
+        with client.table(topic) as table:
+            assert dict(table) == {**table} == dict(table.items())
+            listed = list(table.keys())
+            for key in table:
+                for each in "abc":
+                    client.delete(topic, each)
+                two.eventually(lambda: not table, WAIT_S)
+                assert (table[key].text, key in table) == ("a", False)
+            for key in listed:
+                with pytest.raises(KeyError):
+                    table[key]
 
 
 def test_an_erased_key_leaves_no_byte_and_uncovers_nothing(two, topic):

@@ -262,18 +262,19 @@ def test_a_table_keeps_the_values_of_a_retired_key_and_drops_those_of_a_revoked_
     node.tables = '[[namespace]]\npattern = "/**"\nkeep_latest = true\n'
     firm = Firm(node, tmp_path)
     monkeypatch.setenv("LUXRELAY_TOKEN", firm.relay.token)
-    for sender in (STAYS, OUTSIDER):
+    for sender, key in ((STAYS, "crate"), (OUTSIDER, "box")):
         with Client(firm.connection, key=signing_key(number=sender)) as client:
-            client.publish(TOPIC, f"of {sender}", key="crate")
+            client.publish(TOPIC, f"of {sender}", key=key)
 
     with Client(firm.connection, owners=OWNERS) as reader, reader.table(TOPIC) as table:
         eventually(lambda: not reader.history(TOPIC).messages, every_s=0.2)
-        assert table["crate"].text == f"of {OUTSIDER}"
+        assert table["box"].text == f"of {OUTSIDER}"
         assert firm.replace(STAYS, JOINS, UNUSED, "--quiet-s", "1") == 0
         with firm.connection.client() as raw:
             version = raw.policy(NAMESPACE)["policies"][0]["version"] + 1
             raw.publish_policy(NAMESPACE, [listing(version, JOINS, start_ms=now_ms()).encode()])
-        eventually(lambda: table.get("crate") and table["crate"].text == f"of {STAYS}")
+        eventually(lambda: set(table) == {"crate"})
+        assert reader.get(TOPIC, "box") is None
         assert reader.get(TOPIC, "crate").text == f"of {STAYS}"
 
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator, Mapping
 
 type CallSite = tuple[int, int]
-"""A frame, and the instruction that it is executing."""
+"""A function, by the id of its code, and an instruction of it."""
 
 
 def call_site() -> CallSite:

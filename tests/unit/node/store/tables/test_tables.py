@@ -54,17 +54,20 @@ class Shop:
         self.store.tables.follow(rules)
         self.store.tables.expect()
 
-    def put(self, values, *, ahead_ms=0, replicated=False):
+    def message(self, values, *, ahead_ms=0, replicated=False):
         rows = [(x or b"", encode_fields(key=key, deleted=x is None)) for key, x in values.items()]
         signed = signed_pack(self.signer, *rows, time_ms=self.now + ahead_ms, version=2)
         header = MsgHeader.decode(signed.header)
-        message = IncomingMessage(
+        return IncomingMessage(
             header=header,
             blob=signed.blob,
             parent=PARENT,
             received_at=self.now,
             replicated=replicated,
         )
+
+    def put(self, values, **options):
+        message = self.message(values, **options)
         (outcome,) = self.store.put_many([message], self.now)
         return self.store.why_full(message) if outcome is PutOutcome.FULL else ""
 
@@ -124,7 +127,7 @@ def test_a_full_table_refuses_new_keys_until_some_are_deleted(stack, tmp_path):
         shop.expire()
     assert "delete keys, or raise its quota_bytes" in shop.put({"new": b"1"})
     assert "refuses new keys" in shop.warnings()
-    assert shop.put({"never written": None})
+    assert not shop.put({"never written": None})
     assert not shop.put({"S0": noise(0, 90_000)})
     assert shop.put({"S1": b"changed"})
     assert not shop.put({"of a peer": b"1"}, replicated=True)
@@ -132,6 +135,17 @@ def test_a_full_table_refuses_new_keys_until_some_are_deleted(stack, tmp_path):
     assert not shop.put(dict.fromkeys(["S0", "S1"]))
     assert not shop.put({"new": b"1"})
     assert shop.values().keys() == {"new", "of a peer", *(f"S{n}" for n in range(2, 10))}
+
+
+def test_only_a_refusal_that_no_earlier_message_of_the_request_can_end_is_final(stack, tmp_path):
+    shop = Shop(stack, tmp_path, replace(CONFIG, namespace_quotas={PARENT: 200_000}))
+    for number in range(10):
+        shop.put({f"S{number}": noise(number)})
+        shop.expire()
+    request = {"new": b"1"}, {"S1": b"changed"}, {"newer": b"1"}, {"S2": None}, {"newest": b"1"}
+    messages = [replace(shop.message(each), request=1) for each in request]
+    final, behind = PutOutcome.TABLE_FULL, PutOutcome.LOST_SLOT
+    assert shop.store.put_many(messages, shop.now) == [final, behind, final, behind, behind]
 
 
 def test_a_full_table_leaves_room_for_others(stack, tmp_path):
