@@ -174,7 +174,7 @@ def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two):
             client.send(FULL, "packed", key=key)
         with pytest.raises(PublishError, match="table is full") as raised:
             client.flush()
-        assert [each.key for each in raised.value.unsent] == ["new 1", "new 2"]
+        assert [each["key"] for each in raised.value.options] == ["new 1", "new 2"]
         client.delete(FULL, "S3")
         found = [client.get(FULL, each) for each in ("new 1", "S1", "S2", "S3")]
         assert [each and each.text for each in found] == [None, "packed", "packed", None]
@@ -184,11 +184,11 @@ def test_get_leaves_a_frozen_relay(two, topic, caplog):
     both = connect([two.at(each).gateway for each in (1, 2)], two.token, failover_s=0.5)
     with Client(both, replicas=2) as client:
         client.publish(topic, "loaded", key="S1")
-        two.running[1].process.send_signal(signal.SIGSTOP)
+        os.kill(two.at(1).pid, signal.SIGSTOP)
         try:
             assert [client.get(topic, "S1").text for _ in range(2)] == ["loaded"] * 2
         finally:
-            two.running[1].process.send_signal(signal.SIGCONT)
+            os.kill(two.at(1).pid, signal.SIGCONT)
     assert f"continuing at {two.at(2).gateway}" in caplog.text
 
 
