@@ -222,10 +222,13 @@ class TopicTables:
                 self._tables.pop(table.topic, None)
 
     def _resume(self, table: TopicTable) -> None:
-        """Go on from the log if that has all that was missed; else rows may be stale."""
+        """Go on from the log, unless the table has missed too much and its rows may be stale."""
+        now_ms = self.rules.clock_ms()
         with table.lock:
             missed = ContentId(bytes.fromhex(table.state.missed))
-            if missed and not self.is_logged(missed, self.rules.clock_ms()):
+            # After a week the peers have deleted theirs, with the deletions that this one lacks.
+            is_outdated = now_ms - table.state.off_ms > OFF_MS_MAX
+            if is_outdated or (missed and not self.is_logged(missed, now_ms)):
                 table.clear()
             else:
                 state = replace(table.state, off_ms=0, missed="", reread="")

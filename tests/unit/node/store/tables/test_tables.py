@@ -308,6 +308,13 @@ def test_a_table_without_the_setting_is_deleted_after_a_week(shop):
         assert table.state.keys == keys
 
 
+def test_a_relay_that_was_stopped_for_that_week_does_not_go_on_with_its_table(shop):
+    shop.put({"S1": b"1"})
+    shop.store.tables.note_off(shop.table(), shop.now)
+    shop.now += OFF_MS_MAX + 1
+    assert shop.values() == {}
+
+
 @pytest.mark.parametrize("way", ["export", "repair"])
 def test_exports_and_repairs_keep_values_deletions_and_erasures(shop, stack, tmp_path, way):
     shop.put(dict.fromkeys(["stays", "deleted", "erased"], b"1"))
