@@ -32,6 +32,8 @@ export class Entry {
   earlier: readonly SignedBlob[] = [];
   /** Times that it got another sequence without proof. */
   unproven = 0;
+  /** A relay has refused one of its records, so each has to go as a message of its own. */
+  mustUnpack = false;
   /** The last answer. */
   verdict: Verdict | undefined;
   outcome: Outcome | undefined;
@@ -81,10 +83,12 @@ export function* entriesOf(records: readonly Queued[], packer: Packer, rules?: P
   }
 }
 
-/** Returns a pack that has no header as packs of a smaller size, and any other message as it is. */
+/** Returns a pack that has no header as smaller packs or plain messages if need be, and any other message as it is. */
 export function cutAgain(entry: Entry, bytesMax: number): Entry[] {
-  const head = entry.payload.length > bytesMax && !entry.outcome ? packHead(entry.payload) : undefined;
+  const head =
+    (entry.mustUnpack || entry.payload.length > bytesMax) && !entry.outcome ? packHead(entry.payload) : undefined;
   if (!head || head.count < 2) return [entry];
   const records = entry.parts.length ? entry.parts : draftsOf(entry.payload).map((draft) => new Queued(draft));
+  if (entry.mustUnpack) return records.map(plainEntry);
   return [...entriesOf(records, new Packer(), { format: head.format, compress: !!head.body?.isCompressed, bytesMax })];
 }

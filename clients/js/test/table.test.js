@@ -19,7 +19,10 @@ gossip = { listen = ["/ip4/127.0.0.1/tcp/0"], carry = "open" }
 sync = { listen = "127.0.0.1:0" }
 http = { listen = "127.0.0.1:0" }
 gateway = { listen = "127.0.0.1:0", admin_listen = "127.0.0.1:0" }
-namespace = [{ pattern = "/test/**", keep_latest = true }]
+namespace = [
+  { pattern = "/test/**", keep_latest = true },
+  { pattern = "/full/**", keep_latest = true, quota_bytes = 262144 },
+]
 `;
 const folder = mkdtempSync(join(tmpdir(), "luxrelay-js-"));
 const children = [];
@@ -166,6 +169,23 @@ test("a value that another sender has replaced is an error, and not absent", asy
 
   await put(one, keyed(t, alice, 2, "k", "again", { timestamp: Date.now() + 5 }));
   assert.equal((await table.changes().next()).value.message.text, "again");
+});
+
+test("changes and deletions pass the new keys that a full table refuses", async (t) => {
+  const [client, topic] = [clientOf(t, direct(one), { pack: true }), "/full/1/table"];
+  await Promise.all(Array.from({ length: 4000 }, (_, number) => client.send(topic, "old", { key: `k${number}` })));
+  await client.flush(topic);
+  await assert.rejects(client.publish(topic, "refused", { key: "new" }), /table is full/);
+
+  await Promise.all(["new", "k1", "newer"].map((key) => client.send(topic, "packed", { key })));
+  await assert.rejects(client.flush(topic), /table is full/);
+  await client.delete(topic, "k2");
+
+  const found = await Promise.all(["new", "k1", "k2"].map((key) => client.get(topic, key)));
+  assert.deepEqual(
+    found.map((each) => each?.text),
+    [undefined, "packed", undefined],
+  );
 });
 
 test("an erased key is reported, and the other keys of its pack stay", async (t) => {

@@ -335,6 +335,7 @@ class AsyncClient(OpensOnUse):
 
         Raises:
             KeyErasedError: an operator has erased that record.
+            KeyOverwrittenError: that record is of a sender that ``senders`` lacks.
         """
         from luxrelay.client.core.tables.lookup import look_up
 

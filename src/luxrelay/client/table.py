@@ -3,7 +3,16 @@
 Source: docs/how-to/keep-the-latest.md.
 """
 
-from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    ValuesView,
+)
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple

@@ -322,12 +322,10 @@ class ReadRelay(LaneRelay, Probe, Protocol):
     async def policy_page(self, topic: NamespaceId, cursor: bytes) -> PolicyPage:
         """Return signed versions and closures of a topic's policy, not verified."""
 
-    async def table_page(
-        self, topic: str, cursor: str, *, all_senders: bool, waits: bool
-    ) -> TablePage:
+    async def table_page(self, topic: str, cursor: str, *, waits: bool) -> TablePage:
         """Return a part of a topic's table, not verified; it ``waits`` a while for a change."""
 
-    async def table_key(self, topic: str, key: str, *, all_senders: bool) -> TablePage:
+    async def table_key(self, topic: str, key: str) -> TablePage:
         """Return what a topic's table has of one key, not verified."""
 
     async def blob(self, commitment: bytes) -> bytes:

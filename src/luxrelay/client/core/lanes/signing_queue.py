@@ -168,7 +168,8 @@ class SigningQueue:
             if run := whole.run or self._to_cut_again(whole):
                 # No part of a message that was signed may stay a run, which is not recorded.
                 room = (end - first - len(made), bytes_max) if whole.run else (len(run), math.inf)
-                blobs = self._blobs(run, *room, packed=self.packing.is_on or whole.run is None)
+                packed = self.packing.is_on if whole.run else not whole.must_unpack
+                blobs = self._blobs(run, *room, packed=packed)
                 may_grow = keeps_rest and not left and whole.run is not None and self.packing.is_on
                 if may_grow and self.signed and sum(count for _, count in blobs) == len(run):
                     blobs.pop()
@@ -181,7 +182,8 @@ class SigningQueue:
     def _to_cut_again(self, message: QueuedMessage) -> Run | None:
         is_large = message.count > 1 and message.size_bytes > self.packing.bytes_max
         is_large |= message.count > self.packing.records_max
-        return Run.of_pack(message.payload) if is_large or self._is_unoffered(message) else None
+        is_refused = is_large or message.must_unpack or self._is_unoffered(message)
+        return Run.of_pack(message.payload) if is_refused else None
 
     def _is_unoffered(self, message: QueuedMessage) -> bool:
         return message.is_pack and not self.packing.is_offered(message.payload)

@@ -60,6 +60,7 @@ _PUBLIC: Final = "public, max-age=60"
 """No erasure order reaches a shared cache, so it has to ask again soon."""
 _REFUSED: Final = {
     Code.STORE_FULL: "store.full",
+    Code.TABLE_FULL: "store.full",
     Code.LOCAL_FAULT: "store.io",
     Code.CONTENTION: "gateway.conflict",
     Code.SEQUENCE_GAP: "gateway.conflict",

@@ -325,14 +325,16 @@ class Ingest:
         stopped: set[tuple[int, NamespaceId]] = set()
         for message, outcome in zip(messages, outcomes, strict=True):
             verdict = self._verdict(message, outcome)
-            if outcome is PutOutcome.LOST_SLOT and message.request:
+            if outcome in {PutOutcome.LOST_SLOT, PutOutcome.TABLE_FULL} and message.request:
                 run = message.request, message.header.namespace_id
-                if run in stopped and verdict is not _TAKEN:
+                if run in stopped and outcome is PutOutcome.LOST_SLOT and verdict is not _TAKEN:
                     verdict = BEHIND_REFUSED
                 stopped.add(run)
             yield verdict
 
     def _verdict(self, message: IncomingMessage, outcome: PutOutcome) -> Verdict:
+        if outcome is PutOutcome.TABLE_FULL:
+            return ignore(Code.TABLE_FULL, self._store.why_full(message))
         if outcome is PutOutcome.FULL:
             # A client waits out a full store, and its later messages wait behind this one.
             hopeless = not message.replicated and self._store.never_fits(message)

@@ -75,7 +75,9 @@ class TableIntake:
             if any(each.is_dropped for each in kept.values()):
                 kept, homeless = self._tables_of(messages)
             refused = self._refused(kept, messages, now_ms)
-            refused |= {at: PutOutcome.FULL for at, x in enumerate(messages) if x.parent in homeless}
+            refused |= {
+                at: PutOutcome.FULL for at, x in enumerate(messages) if x.parent in homeless
+            }
             taken = [each for at, each in enumerate(messages) if at not in refused]
             intents = tables.database.batch()
             for topic, table in kept.items():
