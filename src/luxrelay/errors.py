@@ -864,7 +864,7 @@ class KeyErasedError(RemoteError, KeyError):
 
 
 class KeyOverwrittenError(ClientRemoteError):
-    """The newest record of a key in a table is of a sender whom the reader has not named."""
+    """The newest record of a key in a table is of a sender whom the reader does not admit."""
 
     key: str = ""
     """The record key."""

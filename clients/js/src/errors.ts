@@ -34,7 +34,7 @@ export class KeyErasedError extends LuxRelayError {
   readonly code = "client.erased";
 }
 
-/** The newest record of a key in a table is of a sender whom the reader has not named. */
+/** The newest record of a key in a table is of a sender whom the reader does not admit. */
 export class KeyOverwrittenError extends RemoteError {
   constructor(
     message: string,

@@ -14,7 +14,7 @@ import { PYTHON, startRelay } from "./dev-relay.js";
 import { a, direct, eventually, frameOf, keyNumber, Network, put, signed, topicOf } from "./support.js";
 
 const CONFIG = `
-node = { data_dir = "data", log_level = "error", pack_format = 2 }
+node = { data_dir = "data", log_level = "error", packs = true, pack_format = 2 }
 gossip = { listen = ["/ip4/127.0.0.1/tcp/0"], carry = "open" }
 sync = { listen = "127.0.0.1:0" }
 http = { listen = "127.0.0.1:0" }
@@ -173,7 +173,7 @@ test("a value that another sender has replaced is an error, and not absent", asy
 
 test("changes and deletions pass the new keys that a full table refuses", async (t) => {
   const [client, topic] = [clientOf(t, direct(one), { pack: true }), "/full/1/table"];
-  await Promise.all(Array.from({ length: 4000 }, (_, number) => client.send(topic, "old", { key: `k${number}` })));
+  await Promise.all(Array.from({ length: 4090 }, (_, number) => client.send(topic, "old", { key: `k${number}` })));
   await client.flush(topic);
   await assert.rejects(client.publish(topic, "refused", { key: "new" }), /table is full/);
 

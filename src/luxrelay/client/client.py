@@ -335,7 +335,7 @@ class AsyncClient(OpensOnUse):
 
         Raises:
             KeyErasedError: an operator has erased that record.
-            KeyOverwrittenError: that record is of a sender that ``senders`` lacks.
+            KeyOverwrittenError: that record is of a sender that ``senders`` or the owner excludes.
         """
         from luxrelay.client.core.tables.lookup import look_up
 

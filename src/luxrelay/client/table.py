@@ -148,8 +148,8 @@ class AsyncTable(ClientPart, _Values):
 
         Raises:
             ClientRefusedError: all relays now refuse the topic or the token.
-            KeyOverwrittenError: a sender that ``senders`` lacks has written a key. The next call
-                goes on with the other changes.
+            KeyOverwrittenError: a sender that the reader does not admit has written a key. The
+                next call goes on with the other changes.
         """
         while change := await self._receive(self._take, timeout_s, lambda: None):
             yield change

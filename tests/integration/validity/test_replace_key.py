@@ -23,7 +23,7 @@ from luxrelay.cli.policy import close as _policy_close
 from luxrelay.cli.policy import replace as _policy_replace
 from luxrelay.client import LaneSigner, Query
 from luxrelay.client.io.http_relay import HttpRelay
-from luxrelay.errors import PublishError
+from luxrelay.errors import KeyOverwrittenError, PublishError
 from luxrelay.keyfile import create_key_file
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.spark.source import LuxRelaySource
@@ -262,20 +262,22 @@ def test_a_table_keeps_the_values_of_a_retired_key_and_drops_those_of_a_revoked_
     node.tables = '[[namespace]]\npattern = "/**"\nkeep_latest = true\n'
     firm = Firm(node, tmp_path)
     monkeypatch.setenv("LUXRELAY_TOKEN", firm.relay.token)
-    for sender, key in ((STAYS, "crate"), (OUTSIDER, "box")):
+    for sender, key in ((STAYS, "box"), (STAYS, "crate"), (OUTSIDER, "crate")):
         with Client(firm.connection, key=signing_key(number=sender)) as client:
             client.publish(TOPIC, f"of {sender}", key=key)
 
     with Client(firm.connection, owners=OWNERS) as reader, reader.table(TOPIC) as table:
         eventually(lambda: not reader.history(TOPIC).messages, every_s=0.2)
-        assert table["box"].text == f"of {OUTSIDER}"
+        assert table["crate"].text == f"of {OUTSIDER}"
         assert firm.replace(STAYS, JOINS, UNUSED, "--quiet-s", "1") == 0
         with firm.connection.client() as raw:
             version = raw.policy(NAMESPACE)["policies"][0]["version"] + 1
             raw.publish_policy(NAMESPACE, [listing(version, JOINS, start_ms=now_ms()).encode()])
-        eventually(lambda: set(table) == {"crate"})
-        assert reader.get(TOPIC, "box") is None
-        assert reader.get(TOPIC, "crate").text == f"of {STAYS}"
+        eventually(lambda: set(table) == {"box"})
+        assert reader.get(TOPIC, "box").text == f"of {STAYS}"
+        for read in (table.get, lambda key: reader.get(TOPIC, key)):
+            with pytest.raises(KeyOverwrittenError):
+                read("crate")
 
 
 def test_a_table_drops_a_key_that_is_revoked_while_it_reads_again_for_an_earlier_version(
@@ -301,4 +303,5 @@ def test_a_table_drops_a_key_that_is_revoked_while_it_reads_again_for_an_earlier
     with Client(firm.connection, owners=OWNERS) as reader, reader.table(TOPIC) as table:
         monkeypatch.setattr(HttpRelay, "table_page", page)
         publish_next()
-        eventually(lambda: table.get("crate") and table["crate"].text == f"of {STAYS}", 30)
+        eventually(lambda: "overwritten the key 'crate'" in table.incomplete, 30)
+        assert not table

@@ -88,7 +88,7 @@ export class TableMerge<V extends Version> {
     return own.size > known;
   }
 
-  /** Notes records that a relay has shown of a sender whom the reader has not named. */
+  /** Notes records that a relay has shown of a sender whom the reader does not admit. */
   addUnwanted(relay: number, records: ReadonlyMap<string, V>): void {
     const own = this.#viewOf(relay).unwanted;
     for (const [key, version] of records) {
@@ -104,11 +104,17 @@ export class TableMerge<V extends Version> {
     return this.#disputed.values().next().value;
   }
 
-  /** Takes records out of all views, because the reader no longer admits their senders. */
+  /** Counts records of all views as unwanted, because the reader no longer admits their senders. */
   remove(isRefused: (version: V) => boolean): void {
     const keys = new Set<string>();
-    for (const { records } of this.#allViews) {
-      for (const [key, version] of records) if (isRefused(version) && records.delete(key)) keys.add(key);
+    for (const { records, unwanted } of this.#allViews) {
+      for (const [key, version] of records) {
+        if (!isRefused(version)) continue;
+        records.delete(key);
+        if (orderOf(version) > (unwanted.get(key) ?? "")) unwanted.set(key, orderOf(version));
+        this.#contested.add(key);
+        keys.add(key);
+      }
     }
     this.#settle(keys);
   }

@@ -139,8 +139,7 @@ export class TableReader {
       const { signed, records } = entry;
       if (signed.header.timestamp > latestMs) waiting.push(entry);
       else if (this.#senders.accepts(signed)) hasGrown = merge.add(relay, records) || hasGrown;
-      // At an honest relay, what the policy refuses replaces no value.
-      else if (this.#owners.counts(signed)) merge.addUnwanted(relay, records);
+      else merge.addUnwanted(relay, records);
     }
     this.#waiting.set(gateway, waiting.slice(0, WAITING_MAX));
     for (const { keyHash, order } of page.erased) merge.erase(relay, keyHash, order);

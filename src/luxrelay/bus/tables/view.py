@@ -102,7 +102,7 @@ class TableMerge[Source]:
         return len(own) > known
 
     def add_unwanted(self, relay: int, records: Mapping[str, Version[Source]]) -> None:
-        """Note records that a relay has shown of a sender whom the reader has not named."""
+        """Note records that a relay has shown of a sender whom the reader does not admit."""
         own = self._views[relay].unwanted
         for key, version in records.items():
             if key in own or len(own) < UNSIGNED_MAX:
@@ -113,11 +113,12 @@ class TableMerge[Source]:
         self._settle(records)
 
     def remove(self, is_refused: Callable[[Source], bool]) -> None:
-        """Take records out of all views, because the reader no longer admits their senders."""
+        """Count records of all views as unwanted, because the reader no longer admits their senders."""
         for view in self._all_views():
             keys = [key for key, version in view.records.items() if is_refused(version[3])]
             for key in keys:
-                del view.records[key]
+                view.unwanted[key] = max(_order(view.records.pop(key)), view.unwanted.get(key, b""))
+            self._contested.update(keys)
             self._settle(keys)
 
     def erase(self, relay: int, name: bytes, order: bytes) -> None:

@@ -79,8 +79,7 @@ class EntryReader:
         """Merge an entry that a relay has shown; return whether it adds a key to that view."""
         if self._senders.wants(entry.message):
             return merge.add(relay, entry.records)
-        if self._owners.counts(entry.message):  # at an honest relay no other replaces a value
-            merge.add_unwanted(relay, entry.records)
+        merge.add_unwanted(relay, entry.records)
         return False
 
     def is_ahead(self, entry: VerifiedEntry) -> bool:
