@@ -83,7 +83,7 @@ class TableService:
         self._looked_to = ""
         """The last name that the search for topics without a table has reached."""
 
-    def page(self, name: str, cursor: bytes, **_unused: bool) -> TableAnswer:
+    def page(self, name: str, cursor: bytes) -> TableAnswer:
         """Return what a topic's table has after a cursor."""
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:
@@ -93,7 +93,7 @@ class TableService:
         page.more |= not (is_current and self._tables.is_settled(table, 0))
         return self._answer(name, page)
 
-    def get(self, name: str, key: str, **_unused: bool) -> TableAnswer:
+    def get(self, name: str, key: str) -> TableAnswer:
         """Return what a topic's table has of one key."""
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:

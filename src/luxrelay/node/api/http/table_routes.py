@@ -39,7 +39,7 @@ _ALL: Final = Param(
     name="all",
     kind=FLAG,
     default=False,
-    sentence="Also the newest records of a key's other senders, for a reader that names senders.",
+    sentence="Has no effect; a table has one record of each key.",
 )
 
 
@@ -105,7 +105,7 @@ async def _page(relay: Relay, request: HttpRequest) -> Response:
     deadline = trio.current_time() + values["wait_ms"] / 1000
 
     def encoded() -> tuple[Response, bool]:
-        page = page_of(tables.page(name, values["cursor"], all_senders=values["all"]))
+        page = page_of(tables.page(name, values["cursor"]))
         has_news = bool(page.entries or page.erased or page.more or page.restart)
         return as_json(page.to_json()), has_news
 
@@ -123,7 +123,7 @@ async def _key(relay: Relay, request: HttpRequest) -> Response:
     tables, name = await tables_for(relay, request)
 
     def encoded() -> Response:
-        answer = tables.get(name, values["key"], all_senders=values["all"])
+        answer = tables.get(name, values["key"])
         entries = answer.page.entries
         value = _value_json(entries[0]) if entries else None
         return as_json({**page_of(answer).to_json(), "value": value})

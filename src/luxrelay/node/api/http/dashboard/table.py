@@ -44,10 +44,7 @@ def table_route(relay: Relay, bound_network: str) -> Route:
         key = request.values["key"]
 
         def encode() -> Response:
-            if key:
-                found = tables.get(name, key, all_senders=False)
-            else:
-                found = tables.page(name, b"", all_senders=False)
+            found = tables.get(name, key) if key else tables.page(name, b"")
             shown = list(islice(records(found, None if key else LISTED_BYTES_MAX), RECORDS_MAX))
             is_erased = bool(key) and any(marks.floor for _, marks in found.page.marks)
             table = {
