@@ -28,7 +28,7 @@ from luxrelay.node.config.loading import NodeConfig, load_config, unknown_variab
 from luxrelay.node.config.retention import bounds_text
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder, RuntimeInfo
-from luxrelay.node.store.topic_rules import TopicRule, TopicRules
+from luxrelay.node.store.topic_rules import TopicRule
 
 _PORT: Final = 9643
 _OFFSETS: Final = range(-3, 4)
@@ -170,7 +170,8 @@ def _with_every_name(config: NodeConfig) -> NodeConfig:
     config = as_written(config)  # the relay adds the changes again
     if config.patterns or has_peers or config.following.carry != "open":
         return config
-    return replace(config, topic_rules=TopicRules((TopicRule(EVERY_NAME.text),)))
+    patterns = (TopicRule(EVERY_NAME.text),)
+    return replace(config, topic_rules=replace(config.topic_rules, patterns=patterns))
 
 
 def _configure(path: Path, port: int | None) -> None:

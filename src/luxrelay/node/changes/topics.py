@@ -151,7 +151,7 @@ def with_values(
 ) -> NodeConfig:
     """Do as `with_changes` does, with the result of `values_of`."""
     config = as_written(config)
-    if not values and (config.topic_rules.own or not config.patterns or not config.namespaces):
+    if not values:
         return config
     patterns = list(config.topic_rules.patterns)
     for (kind, text), own in values.items():
