@@ -91,7 +91,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=names,
         default=[],
         help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof, "
-        "attempts, handover, hold, losses; or the deletions of `closing`",
+        "attempts, handover, hold, losses; or the deletions of `closing`, or plots of `deletions`",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")

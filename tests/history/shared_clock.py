@@ -6,7 +6,7 @@ from pathlib import Path
 
 from .workload import Run
 
-_HOOK = str(Path(__file__).with_name("clock"))
+HOOK = str(Path(__file__).with_name("clock"))
 _TRUST_JUMPS = """
 from luxrelay.node.net import peer_clocks
 from luxrelay.node.store.retention import ClockGuard
@@ -23,9 +23,9 @@ class Clock:
     def __init__(self, path: Path) -> None:
         self._path, self.shift_ms = path, 0
         self._path.write_bytes(bytes(8))
-        others = [x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x and x != _HOOK]
+        others = [x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x and x != HOOK]
         self.variables = {
-            "PYTHONPATH": os.pathsep.join([_HOOK, *others]),
+            "PYTHONPATH": os.pathsep.join([HOOK, *others]),
             "HISTORY_CLOCK": str(path),
         }
 
