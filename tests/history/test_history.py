@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from . import alarms, progress, readings
+from . import alarms, fates, progress, readings
 from .applications import repeated_jobs
 from .clients import ROOT
 from .events import Event
@@ -294,3 +294,44 @@ def test_an_ordered_group_is_judged_by_the_order_of_receipts(ran, skipped, broke
     history = [Event(float(at), "ordered-1", 1, *line) for at, line in enumerate(lines)]
 
     assert bool(list(overtaken(history, ()))) == broken
+
+
+def _fates():
+    defaults = {"ttl_ms": fates.SHORT_MS, "when_full": "refuse", "keep_latest": True}
+    model = fates.Fates(["/a/b"], defaults)
+    model.set("/a/**", {})
+    for name in "old", "new":
+        model.write(fates.Record(name, "/a/b", "key", is_deletion=False), has_receipt=True)
+    return model
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "route", "served", "broken"),
+    [
+        (0, fates.LOG, {"old", "new"}, None),
+        (0, fates.LOG, {"new"}, "lost"),
+        (fates.SHORT_MS, fates.LOG, {"new"}, None),
+        (2 * fates.SHORT_MS, fates.LOG, {"new"}, "leaves"),
+        (0, fates.TABLE, {"old", "new"}, "leaves"),
+        (2 * fates.SHORT_MS, fates.TABLE, set(), "lost"),
+        (0, fates.ALL_SENDERS, {"old", "new"}, None),
+        (2 * fates.SHORT_MS, fates.ALL_SENDERS, {"old", "new"}, "leaves"),
+    ],
+)
+def test_what_a_relay_serves_of_a_replaced_value_is_judged(now_ms, route, served, broken):
+    (model := _fates()).age(now_ms)
+
+    found = list(model.judge("relay", "/a/b", {route: served}, is_whole=True))
+
+    assert [broken in each.promise for each in found] == [True] * bool(broken)
+
+
+def test_a_relay_that_catches_up_may_serve_a_deleted_record_only_until_it_was_seen_gone():
+    def promises():
+        found = model.judge("relay", "/a/b", {fates.LOG: {"new"}}, is_whole=False)
+        return [each.promise for each in found]
+
+    (model := _fates()).delete("/a/**")
+    assert promises() == []
+    model.confirm()
+    assert promises() == ["what is deleted never returns to the history (topic delete)"]

@@ -36,9 +36,11 @@ async function relayOn(t, release, folder) {
   return { gateway, client, store, expected };
 }
 
+/** CI takes only the first and the last, so that it does not grow with each release. */
+const chosen = (releases) => (process.env.TEST_ALL_RELEASES ? releases : [releases[0], releases.at(-1)]);
 const WITH_FLEET = ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2", "4631d4eb"];
 
-for (const release of ["e2253339", ...WITH_FLEET]) {
+for (const release of chosen(["e2253339", ...WITH_FLEET])) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {
     const { gateway, client, store } = await relayOn(t, release, "applications");
 
@@ -51,7 +53,7 @@ for (const release of ["e2253339", ...WITH_FLEET]) {
   });
 }
 
-for (const release of WITH_FLEET) {
+for (const release of chosen(WITH_FLEET)) {
   test(`positions of ${release} go on after most of their lanes have expired`, async (t) => {
     const { client, store, expected } = await relayOn(t, release, "fleet");
 

@@ -26,10 +26,14 @@ shifted_clocks = runpy.run_path(str(CLOCK))["shifted_clocks"]
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """A relay takes seconds to start, so CI gives it only a test's first and last release."""
+    """CI gives a test only its first and its last release, so that it does not grow with each."""
     cases = defaultdict(list)
     for item in items:
-        if item.path.parent == HERE and {"stored", "eventually"} <= set(item.fixturenames):
+        if (
+            item.path.parent == HERE
+            and "stored" in item.fixturenames
+            and "feeds" not in item.path.name
+        ):
             cases[item.function].append((RELEASES.index(item.callspec.params["stored"]), item))
     for own in cases.values():
         releases = [release for release, _ in own]

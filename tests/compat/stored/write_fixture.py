@@ -7,7 +7,7 @@ source out of git and starts itself again with that source on PYTHONPATH, so it 
 that release offers. ``expected.json`` says what the release itself read back.
 Then add the commit to ``recorded.py``.
 
-The writers use the interfaces of 0.8.0. Those of earlier releases are in the history, beside the
+The writers use the interfaces of 0.9.0. Those of earlier releases are in the history, beside the
 commit that added their fixture.
 """
 
@@ -31,6 +31,7 @@ import anyio
 import pyarrow.parquet as pq
 from release_processes import command, relay
 from write_applications import write_applications
+from write_feeds import write_feeds
 from write_firms import write_firms
 from write_fleet import write_fleet
 from write_jobs import write_jobs
@@ -68,6 +69,7 @@ PARTS = {
     "periods": write_periods,
     "seals": write_seals,
     "records": write_records,
+    "feeds": write_feeds,
 }
 """The writer of each subfolder."""
 BANNED = "12D3KooWGGZge4cnNezVKmNfyTU6QKrdSJiTtRqEZwAo5xGfYwa9"
