@@ -43,7 +43,9 @@ def test_the_rows_are_the_newest_of_the_log(tmp_path, eventually):
         assert {row["key"]: row for row in found} == {x: newest[x] for x in ("S0", "S2", "S3")}
         assert len(found) == 3
         assert {"KEY": "S0"} in read(options, StructType([StructField("KEY", StringType())]))
-        assert read(options | {"senders": "00" * 20}) == []
+        with pytest.raises(ArchiveError, match="other senders have overwritten"):
+            read(options | {"senders": "00" * 20})
+        assert read(options | {"senders": "00" * 20, "failOnDataLoss": "false"}) == []
         with pytest.raises(ClientRefusedError, match="table"):
             read(options | {"subscribe": ROOM})
 

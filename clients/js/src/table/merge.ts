@@ -9,8 +9,8 @@
  * what another shows, either may lie: the key is disputed, and counts as erased only if more relays say so.
  *
  * A key is overwritten if its newest record is of an unwanted sender. Relays keep no older one, so its value is not
- * known. But a lying relay can sign such a record itself. So while other relays show a wanted record, the key is
- * disputed too, and overwritten only if they are the fewer.
+ * known. But a lying relay can sign such a record itself. So while other relays show a wanted record or an erasure, the
+ * key is disputed too, and overwritten only if they are fewer.
  *
  * A relay may withdraw its pages. Its former view counts until the new one is whole, so no key falls back meanwhile.
  *
@@ -234,6 +234,7 @@ export class TableMerge<V extends Version> {
       const erasers = new Set(isErased && newest ? erasersOf(newest).filter((relay) => !this.#isPartner(relay)) : []);
       if (erasers.size > holders.size) newest = undefined;
       const overwriters = this.#contested.has(key) ? this.#overwriters(key, hash, newest) : new Set<number>();
+      for (const { relay, floors } of views) if (floors.has(hash)) holders.add(relay);
       const isOverwritten = overwriters.size > holders.difference(overwriters).difference(this.#silent).size;
       if (erasers.size || (overwriters.size && !isOverwritten)) this.#disputed.add(key);
       else this.#disputed.delete(key);

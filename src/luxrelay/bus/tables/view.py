@@ -13,7 +13,7 @@ more say so than show a record.
 view counts until the new one is whole, so that no key falls back meanwhile.
 *A key is overwritten* if its newest record is of an unwanted sender. Relays keep no older one, so
 its value is not known. But a lying relay can sign such a record itself. So while other relays show
-a wanted record, the key is disputed too, and overwritten only if they are the fewer.
+a wanted record or an erasure, the key is disputed too, and overwritten only if they are fewer.
 *Does not know*: signatures, senders, policies and clocks. The caller leaves out what fails those.
 
 Source: docs/reference/http.md.
@@ -113,7 +113,7 @@ class TableMerge[Source]:
         self._settle(records)
 
     def remove(self, is_refused: Callable[[Source], bool]) -> None:
-        """Count records of all views as unwanted, because the reader no longer admits their senders."""
+        """Count records as unwanted, because the reader no longer admits their senders."""
         for view in self._all_views():
             keys = [key for key, version in view.records.items() if is_refused(version[3])]
             for key in keys:
@@ -212,7 +212,7 @@ class TableMerge[Source]:
             if len(erasers) > len({x for x, _ in shown}):
                 newest = None
             overwriters = self._overwriters(key, name, newest) if key in self._contested else set()
-            holders = {x for x, _ in shown} - overwriters - self._silent
+            holders = {x for x, _ in (*shown, *floors)} - overwriters - self._silent
             is_overwritten = len(overwriters) > len(holders)
             is_disputed = erasers or (overwriters and not is_overwritten)
             (self._disputed.add if is_disputed else self._disputed.discard)(key)

@@ -5,7 +5,7 @@ carry so that nothing returns through it.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from luxrelay.bus import NamespaceId, topic_namespace
@@ -151,8 +151,9 @@ class EffectiveTopics:
         others = [names_of(each) for each in (*self._subjects(), *followed)] if is_pattern else []
         found: list[SignedCutOff] = []
         parts = [subject, *filter(None, map(subject.common, others)), *_with_letters(subject)]
+        excluded = partial(self._excluded, now_ms=now_ms, other=after)
         for part in parts:
-            was, stays = self._excluded(part.text, now_ms), after._excluded(part.text, now_ms)
+            was, stays = excluded(part.text), after._excluded(part.text, now_ms, self)
             for with_tables, old_ms, new_ms in zip((False, True), was, stays, strict=True):
                 is_known = any(
                     x.with_tables >= with_tables
@@ -162,7 +163,7 @@ class EffectiveTopics:
                 )
                 is_part_of_the_next = not with_tables and old_ms == was.table_ms
                 if new_ms < old_ms and not (is_known or is_part_of_the_next):
-                    found.append(self._pinned(part, with_tables, others, now_ms))
+                    found.append(self._pinned(part, with_tables, others, excluded))
         is_new = change.values.get(DELETED) != self._deleted.get(change.subject, {}).get(DELETED)
         if is_pattern and is_new and not change.values[CARRIED]:
             carriers = [*after.config.patterns, *filter(after._has_own_place, after._subjects())]
@@ -171,14 +172,22 @@ class EffectiveTopics:
             found.append(SignedCutOff(subject.text, until_ms, True, tuple(sorted(spared))))
         return found
 
-    def _excluded(self, name: str, now_ms: int) -> CutOff:
-        """Return a topic's cut-off, with what its deletion or shortened retention excludes now."""
+    def _excluded(self, name: str, now_ms: int, other: EffectiveTopics) -> CutOff:
+        """Return a topic's cut-off, with what its deletion or shortened retention excludes now.
+
+        Any retention that a change has set counts so if the topic has a table, here or in the
+        ``other`` topics. An expired value would else return to it, and its deletion would not.
+        """
         if self.is_gone(name):
             return CutOff(now_ms, now_ms)
         log_ms, table_ms = self.cut_off(name)
         settings = self.settings(name)
         giver = settings.sources.get("ttl_ms")
-        if giver is not None and giver.rule.is_shortened:
+        if giver is None:
+            return CutOff(log_ms, table_ms)
+        is_signed = "ttl_ms" in self._values.get(ChangeSubject.of_topics(giver.rule.text), {})
+        has_table = settings.keep_latest or other.settings(name).keep_latest
+        if giver.rule.is_shortened or (is_signed and has_table):
             log_ms = max(log_ms, now_ms - settings.ttl_ms)
         return CutOff(log_ms, table_ms)
 
@@ -187,15 +196,15 @@ class EffectiveTopics:
         part: TopicPattern,
         with_tables: bool,
         others: Sequence[TopicPattern],
-        now_ms: int,
+        excluded: Callable[[str], CutOff],
     ) -> SignedCutOff:
-        until_ms = self._excluded(part.text, now_ms)[with_tables]
+        until_ms = excluded(part.text)[with_tables]
         prefixes = (part.under(each.text) for each in self.config.topic_rules.prefixes)
         spared = {
             narrower.text
             for other in (*others, *(x for each in others for x in _with_letters(each)))
             if (narrower := part.common(other)) is not None
-            and self._excluded(narrower.text, now_ms)[with_tables] < until_ms
+            and excluded(narrower.text)[with_tables] < until_ms
         }
         if not with_tables and looks_like_pattern(part.text):
             # A prefix has no name that stands for it, so any that may count first is spared.

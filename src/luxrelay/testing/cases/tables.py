@@ -97,6 +97,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
             _case("a relay has missed a deletion", [_record(0, 6, None), _record(1, 5, "a")]),
             _case("one relay claims an erasure", [*own, *both, _erased(0, 5)], "a"),
             _case("one relay shows another sender", [*own, *both, others[0]], "a"),
+            _case("it does so for an erased key", [others[0], _erased(1, 5)], state="erased"),
             _case("a partner has erased", [*mixed, *both, _erased(1, 5), _step("failed", 0)], "a"),
         ],
     )

@@ -249,6 +249,13 @@ def test_a_retention_that_has_deleted_nothing_sets_no_cut_off(operator):
     assert operator.topics().cut_off("/logs/web") == (0, 0)
 
 
+@pytest.mark.parametrize("had_table", [False, True])
+def test_a_longer_retention_brings_no_expired_value_into_a_table(operator, had_table):
+    operator.set("/logs/web", ttl_ms=DAY, keep_latest=had_table)
+    longer_ms = operator.set("/logs/web", ttl_ms=30 * DAY, keep_latest=True)
+    assert operator.topics().cut_off("/logs/web") == (longer_ms - DAY, 0)
+
+
 @pytest.mark.parametrize("name", ["/logs/web", "/logs/**"])
 def test_a_deletion_that_is_withdrawn_or_has_a_rival_sets_no_cut_off(operator, name):
     deletion = operator.change(name, carried=False, deleted_ms=NOW)

@@ -333,12 +333,11 @@ class Ingest:
             yield verdict
 
     def _verdict(self, message: IncomingMessage, outcome: PutOutcome) -> Verdict:
-        if outcome is PutOutcome.TABLE_FULL:
-            return ignore(Code.TABLE_FULL, self._store.why_full(message))
-        if outcome is PutOutcome.FULL:
+        if outcome in {PutOutcome.FULL, PutOutcome.TABLE_FULL}:
             # A client waits out a full store, and its later messages wait behind this one.
             hopeless = not message.replicated and self._store.never_fits(message)
-            code = Code.BLOB_TOO_LARGE if hopeless else Code.STORE_FULL
+            code = Code.STORE_FULL if outcome is PutOutcome.FULL else Code.TABLE_FULL
+            code = Code.BLOB_TOO_LARGE if hopeless else code
             return ignore(code, self._store.why_full(message))
         if outcome is PutOutcome.LOST_SLOT and not message.replicated:
             header = message.header

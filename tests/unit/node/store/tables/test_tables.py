@@ -1,6 +1,9 @@
 """A table's room, its setting, and what a crash, an export and a repair leave of it."""
 
 import gc
+import os
+import subprocess
+import sys
 import tracemalloc
 from contextlib import ExitStack
 from dataclasses import replace
@@ -10,6 +13,7 @@ from random import Random
 import pytest
 from packed import signed_pack
 from relay_pages import PARENT, now_ms
+from releases import source_of
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
 from luxrelay.bus.erasure.orders import Order
@@ -191,6 +195,37 @@ def test_a_deletion_by_another_sender_frees_the_room(shop):
     shop.put({"S1": noise(1)})
     shop.change_sender()
     shop.put({"S1": None})
+    assert shop.table().state.size_bytes < 1000
+
+
+TWO_SENDERS = """
+import os, pathlib, sys, time
+from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus.records.envelope import MessageEnvelope
+from luxrelay.client import LaneSigner
+from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
+
+folder, name = sys.argv[1:]
+topic, now = topic_namespace(name), int(time.time() * 1000)
+with RelayStore.open(pathlib.Path(folder), RelayStoreConfig(), now_ms=now) as store:
+    table = store.tables.open(topic, name)
+    for age_ms, value in ((2, os.urandom(20_000)), (1, b"new")):
+        blob = MessageEnvelope(key="S1").encode() + value
+        header = LaneSigner(SigningKey.generate(), topic).sign(blob, now - age_ms).header
+        message = {"header": MsgHeader.decode(header), "blob": blob, "parent": topic}
+        store.put_many([IncomingMessage(**message, received_at=now)], now)
+    while not store.tables.advance(table, now):
+        pass
+"""
+
+
+@pytest.mark.slow
+def test_a_table_of_the_last_release_frees_the_records_of_earlier_senders(stack, tmp_path):
+    variables = os.environ | {"PYTHONPATH": str(source_of())}
+    subprocess.run([sys.executable, "-c", TWO_SENDERS, tmp_path, NAME], env=variables, check=True)
+    shop = Shop(stack, tmp_path)
+    assert shop.store.tables.find(PARENT).state.size_bytes > 20_000
+    assert shop.values() == {"S1": b"new"}
     assert shop.table().state.size_bytes < 1000
 
 
