@@ -345,6 +345,8 @@ class RelayContext:
     """Its sync port, likewise."""
     tokens: tuple[str, ...] = field(default=(), repr=False)
     """One for each relay, if they share none; ``token`` is then empty."""
+    key_file: str = ""
+    """The signing key for changes and erasures; only `luxrelay dev` names one."""
 
     @classmethod
     def of(
@@ -421,6 +423,7 @@ class Contexts:
                     str(each.get("admin", "")),
                     str(each.get("sync", "")),
                     tuple(map(str, each.get("tokens", ()))),
+                    str(each.get("key_file", "")),
                 )
                 for name, each in parsed["named"].items()
             }

@@ -223,8 +223,11 @@ def _token(path: Path, config: NodeConfig) -> str:
 def _ready(name: str, path: Path, config: NodeConfig, token: str, runtime: RuntimeInfo) -> None:
     scheme = "https://" if config.gateway.tls_certificate else "http://"
     url, admin = scheme + runtime.gateway, runtime.admin and scheme + runtime.admin
+    key = path.with_name(ERASE_KEY_FILE).absolute()
+    key_file = str(key) if fs.exists(key) else ""
+    context = RelayContext(url, token, admin=admin, sync=runtime.sync, key_file=key_file)
     with Contexts.changed() as contexts:
-        contexts.put(name, RelayContext(url, token, admin=admin, sync=runtime.sync))
+        contexts.put(name, context)
         before, contexts.current = contexts.current, name
     instead = f" instead of {before}" if before not in {"", name} else ""
     shown = {

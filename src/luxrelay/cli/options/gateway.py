@@ -100,6 +100,11 @@ def use_context(arguments: argparse.Namespace) -> bool:
     return True
 
 
+def context_key(arguments: argparse.Namespace) -> Path | None:
+    """Return the signing key that the command's context names, as that of `luxrelay dev` does."""
+    return getattr(arguments, "context_key", None)
+
+
 def _use_named_context(arguments: argparse.Namespace) -> None:
     """Use only a context named by --context, for a command that also works without a relay."""
     if arguments.context:
@@ -128,6 +133,7 @@ def _adopt(
     arguments: argparse.Namespace, contexts: Contexts, context: RelayContext, urls: Sequence[str]
 ) -> None:
     arguments.gateway, arguments.context_token = ",".join(urls), context.first_token
+    arguments.context_key = Path(context.key_file) if context.key_file else None
     arguments.context_urls = urls
     arguments.context_tokens = context.own_tokens if urls == context.urls else {}
     arguments.context_name = arguments.context or contexts.current
