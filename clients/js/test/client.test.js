@@ -228,16 +228,24 @@ test("an acknowledgement during an outage is saved after it", async (t) => {
   assert.equal((await member.receive()).text, "second");
 });
 
-test("a member moves only after a timeout, and returns to the first relay", async (t) => {
+test("a member that has lost its relay does not wait a timeout for it", async (t) => {
+  const network = new Network();
+  const client = clientOf(t, network.connect([a, b], { timeoutMs: 600_000 }));
+  await put(b, signed(t, keyNumber(1), 1, "at b"));
+  const member = await client.subscribe(topicOf(t), { group: "g", onEvent: () => undefined });
+  network.stop(a);
+
+  assert.equal((await member.receive(60_000))?.text, "at b");
+});
+
+test("a member moves, and returns to the first relay", async (t) => {
   const [network, events] = [new Network(), []];
   const client = clientOf(t, network.connect([a, b], { timeoutMs: 1500 }));
   await put(b, signed(t, keyNumber(1), 1, "at b"));
   const member = await client.subscribe(topicOf(t), { group: "g", onEvent: (event) => events.push(event.type) });
   network.stop(a);
-  const stoppedAt = performance.now();
 
   await (await member.receive()).ack();
-  assert.ok(performance.now() - stoppedAt >= 1500);
   network.down.clear();
   await put(a, signed(t, keyNumber(2), 1, "at a"));
 

@@ -12,11 +12,12 @@ from tests.integration.gateway.test_multiplexing import Client as Socket
 
 from luxrelay import Client, connect
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.model.groups import LEASE_S
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow
-TOPICS = [f"/jobs/1/{number}" for number in range(8)]
+TOPICS = [f"/jobs/1/{number}" for number in range(9)]
 DEAD, REJECTED = "/jobs/1/dead", "/jobs/1/rejected"
 _unused = iter(TOPICS)
 
@@ -255,6 +256,19 @@ def test_a_killed_coordinator_is_replaced_and_takes_nothing_back(jobs, eventuall
     eventually(lambda: [jobs.status(site)["deadLettered"] for site in range(3)] == [2, 2, 2])
 
 
+@pytest.mark.long
+def test_the_successor_of_a_stopped_coordinator_waits_for_a_member_that_has_a_job(jobs):
+    jobs.submit(["held", "next"])
+    held = jobs.worker(0, member="slow").enter(window=1).jobs(1)
+    jobs.relays[0].end(signal.SIGTERM)
+    new = jobs.worker(1, member="new").enter(window=2)
+    time.sleep(LEASE_S / 2)
+    jobs.worker(2, member="slow").enter(holding=list(held.values()))
+    assert list(new.jobs(1)) == ["next"]
+    assert [each["attempt"] for each in new.of(new.stream)] == [1]
+
+
+@pytest.mark.long
 def test_a_thawed_coordinator_repeats_nothing_that_was_finished_meanwhile(jobs):
     jobs.submit(range(5))
     stayer, worker = jobs.worker(0).enter(), jobs.worker(1).enter()

@@ -195,6 +195,15 @@ async def test_members_leave_a_relay_that_is_cut_off_together_and_return_togethe
 
 
 @virtual
+async def test_a_member_that_loses_its_relay_joins_at_another_at_once():
+    relays = cluster()
+    await members(relays, 1)
+    relays[0].up = False
+    await trio.sleep(FAILOVER_S / 2)
+    assert at(relays, "join")[-1] == 1
+
+
+@virtual
 async def test_of_two_relays_that_each_lack_something_members_use_the_first():
     a, b = relays = cluster()[:2]
     put([b], message())

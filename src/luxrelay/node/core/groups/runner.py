@@ -331,7 +331,7 @@ class GroupRunner:
     def expect(self, peer: bytes, offer: GroupOffer) -> None:
         """Learn of a peer's members; if it is lost, they will come here with their leases."""
         if not self._members or self._handover_until:
-            self._state.awaited.hear(peer, offer.holders, offer.members, trio.current_time())
+            self.holders.hear(peer, offer)
 
     def expect_return(self, since: float) -> None:
         """Learn that a peer has not served its members since a time; they may still run jobs."""

@@ -298,9 +298,9 @@ class GroupMachine:
     def _awaits_members(self, now: float) -> bool:
         """Return whether members may still run jobs that an earlier coordinator has given them."""
         dispatcher, self._awaited_until = self.dispatcher, None
-        if not (dispatcher.members and self.awaited.names):
+        if not dispatcher.members:
             return False
-        if self.awaited.are_missing([x.name for x in dispatcher.members if x.reported]):
+        if self.awaited.are_missing(x.name for x in dispatcher.members if x.reported):
             since = self.awaited.begin(now)
             deadlines = (job.deadline for job in self.jobs.values() if job.deadline > now)
             until = self.awaited.end(lease_s(dispatcher.settings.ack_wait_ms, deadlines, since))

@@ -6,7 +6,7 @@ named its jobs, or until their leases have ended.
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from luxrelay.bus.model.groups import LEASE_S
@@ -44,12 +44,19 @@ class AwaitedMembers:
 
     @property
     def names(self) -> list[str]:
-        """Those that the next coordinator has to wait for, should this one be lost too."""
+        """The members that are awaited."""
         return [*self._names, *[""] * self._unlisted[0]]
 
-    def are_missing(self, present: Collection[str]) -> bool:
+    @property
+    def has_begun(self) -> bool:
+        """Whether this relay has taken the group over, and waits."""
+        return self._since is not None
+
+    def are_missing(self, returned: Iterable[str]) -> bool:
         """Return whether some of them are not among the members that have named their jobs."""
-        names = self.names
+        if not (names := self.names):
+            return False
+        present = list(returned)
         return len(present) < len(names) or not set(present).issuperset(filter(None, names))
 
     def begin(self, now: float) -> float:
@@ -68,3 +75,4 @@ class AwaitedMembers:
         self._source = b"-"
         self._names = ()
         self._unlisted = 0, -math.inf
+        self._since = None

@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from luxrelay.node.core.groups.jobs.records import MemberRecord
+from luxrelay.node.core.groups.peers.exchange import GroupOffer
 from luxrelay.node.core.groups.ports import Peers
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.storage.saver import Saver
@@ -41,13 +42,24 @@ class LeaseHolders:
         self._saver = saver
         self._peers = peers
         self._record = record
-        self._saved = self._told = self.names()
+        self._told = self.names()
+        self._saved = self._names()
 
     def names(self) -> list[str]:
-        """Return the members that the next coordinator has to wait for."""
+        """Return the members that a peer has to wait for if it takes over from this relay."""
+        # A list that went back to its origin would keep itself alive.
+        takes_over = bool(self._state.dispatcher.members) or self._state.awaited.has_begun
+        return self._names(with_awaited=takes_over)
+
+    def _names(self, *, with_awaited: bool = True) -> list[str]:
         holders = self._state.dispatcher.holders()
         own = Counter(each.name for each in holders if each.jobs or each in self._connected)
-        return sorted((own | Counter(self._state.awaited.names)).elements())
+        return sorted((own | Counter(self._state.awaited.names * with_awaited)).elements())
+
+    def hear(self, peer: bytes, offer: GroupOffer) -> None:
+        """Take a peer's names; they are saved, since the whole cluster may restart."""
+        self._state.awaited.hear(peer, offer.holders, offer.members, trio.current_time())
+        self.follow()
 
     async def announce(self) -> None:
         """Return once the file and the peers have the names, or have had their time."""
@@ -61,7 +73,7 @@ class LeaseHolders:
         if (names := self.names()) != self._told:
             self._told = names
             self._peers.changed(self._record(), (), ())
-        if names != self._saved:
+        if self._names() != self._saved:
             self._saver.request()
 
     def end(self) -> None:
@@ -70,6 +82,6 @@ class LeaseHolders:
         self.follow()
 
     def to_save(self, *, whole: bool) -> Sequence[str] | None:
-        """Return `names`, or None if a line of the file need not repeat them."""
-        before, self._saved = self._saved, self.names()
+        """Return the names for the file, or None if a line need not repeat them."""
+        before, self._saved = self._saved, self._names()
         return self._saved if whole or self._saved != before else None
