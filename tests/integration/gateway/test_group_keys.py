@@ -178,12 +178,16 @@ def test_beyond_the_limit_on_parked_keys_a_failed_job_holds_its_key(shop, eventu
         park(shop, jobs, eventually)
         one(jobs).reject()
         assert "parked keys" in eventually(lambda: shop.relay.status().blocked)[0].detail
+        assert list(shop.relay.status().blocked_keys.values()) == ["b"]
         assert has_nothing_else(shop, jobs)
 
 
 def test_a_refused_job_holds_no_key_even_without_a_letter(shop):
     publish(shop, "a0", "a1")
-    with worker(shop, max_attempts=0) as jobs:
+    group = Group("billing", ordered="key")
+    reader = shop.relay.stand.token("read")
+    with shop.relay.subscriber(token=reader, group=group, ack=None) as jobs:
+        assert not shop.relay.status().dead_letters
         one(jobs).reject(f"{REFUSED_JOB}no writer")
         assert finish(jobs, 1) == ["a1"]
 

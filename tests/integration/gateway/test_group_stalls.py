@@ -1,17 +1,21 @@
 """No input lets one group keep the relay's loop, or one kind of work keep a group."""
 
 import threading
+from contextlib import closing
 
 import pytest
 
 from luxrelay import Group
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.fields import encode_fields
-from luxrelay.bus.records.pack import new_pack
+from luxrelay.bus.records.pack import PackHead, new_pack
+from luxrelay.node.core.feed import AwaitedPeers
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
 from luxrelay.node.core.groups.letters import dead_letters
 
-from .conftest import TOPIC
-from .test_consumer_groups import WAIT_S, one, relays  # noqa: F401
+from .conftest import TOPIC, now_ms
+from .end_users import BrowserSocket
+from .test_consumer_groups import WAIT_S, delivered, one, relays  # noqa: F401
 from .test_group_keys import finish, publish, shop, worker  # noqa: F401
 
 # ruff: noqa: F811  the fixtures are imported
@@ -48,3 +52,29 @@ def test_other_keys_are_read_between_two_batches_of_dead_letters(shop, monkeypat
             assert shop.relay.status().dead_lettered < 4
         finally:
             turns.release()
+
+
+def test_a_pack_with_ids_and_keys_is_expanded_once(shop, monkeypatch):
+    cells = [encode_fields(id=str(number), key=str(number)) for number in range(3)]
+    shop.relay.publish(new_pack(([b"x"] * 3, cells)))
+    expansions, columns = [], PackHead.columns
+    monkeypatch.setattr(PackHead, "columns", lambda *x: expansions.append(1) or columns(*x))
+    with closing(BrowserSocket(shop.relay.stand.address, shop.token)) as member:
+        member.send(type="join", topic=TOPIC, group="billing", ordered="key")
+        member.until("joined")
+        member.send(type="report", window=3, records=True)
+        delivered(member, 3)
+    assert len(expansions) == 1
+
+
+def test_a_key_waits_for_a_missing_message_while_a_peer_delivers_a_backlog(shop, monkeypatch):
+    feed = shop.relay.stand.relay.parts.feed
+    monkeypatch.setattr(feed, "awaited_peers", lambda: AwaitedPeers(is_behind=True))
+    blobs = [wrap(b"a%d" % number, MessageEnvelope(key="a")) for number in range(3)]
+    first, second, third = (shop.relay.signer.sign(each, now_ms()) for each in blobs)
+    shop.relay.stand.publish([first, third])
+    with worker(shop) as jobs:
+        assert finish(jobs, 1) == ["a0"]
+        assert jobs.receive(0.3) is None
+        shop.relay.stand.publish([second])
+        assert finish(jobs, 2) == ["a1", "a2"]

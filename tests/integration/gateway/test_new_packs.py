@@ -172,9 +172,9 @@ def test_a_member_that_has_not_announced_it_costs_the_jobs_no_attempt(relay):
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_group_runs_each_id_once_in_and_between_packs_and_messages(relay, ordered, eventually):
     relay.socket(ordered=ordered).close()
-    relay.publish(wrap(b"first", MessageEnvelope(id="a")))
+    relay.publish(wrap(b"first", MessageEnvelope(id="a", key="a")))
     send(relay, "a", "b", "b", None, "c", None)
-    relay.publish(wrap(b"copy", MessageEnvelope(id="c")))
+    relay.publish(wrap(b"copy", MessageEnvelope(id="c", key="c")))
     send(relay, "c", "d", "b")
     send(relay, "d", "a")
     assert sorted(work(relay, 6, eventually)) == ["2.1", "2.3", "2.4", "2.5", "4.1", "first"]

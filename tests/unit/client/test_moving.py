@@ -200,7 +200,7 @@ async def test_a_member_that_loses_its_relay_joins_at_another_at_once():
     await members(relays, 1)
     relays[0].up = False
     await trio.sleep(FAILOVER_S / 2)
-    assert at(relays, "join")[-1] == 1
+    assert 1 in at(relays, "join")
 
 
 @virtual

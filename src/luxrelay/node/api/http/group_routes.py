@@ -4,7 +4,7 @@ A topic may be longer than a request's head allows, so the admin calls name it i
 """
 
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.model.history import cursor_of
@@ -24,10 +24,9 @@ from luxrelay.node.api.http.schemas import ref
 from luxrelay.node.core.access.auth import Scope
 from luxrelay.node.core.groups.access import owner_of
 from luxrelay.node.core.groups.keys.parked_jobs import GroupParks
+from luxrelay.node.core.groups.overview import BLOCKED_SHOWN
 from luxrelay.node.core.groups.values import GroupStatus, JobStatus, order_of
 from luxrelay.node.core.relay import Relay
-
-_BLOCKED_SHOWN: Final = 8
 
 
 def group_json(status: GroupStatus, parks: GroupParks) -> dict[str, Any]:
@@ -71,6 +70,13 @@ def group_json(status: GroupStatus, parks: GroupParks) -> dict[str, Any]:
         "oldest": status.oldest and _job_json(status.oldest, is_parked=parks.is_oldest_parked),
         "overdue": status.overdue and _job_json(status.overdue),
     }
+
+
+def _blocked_by(status: GroupStatus) -> list[dict[str, Any]]:
+    keys = status.blocked_keys
+    return [
+        blocked_json(x) | {"key": keys.get(x.content_id)} for x in status.blocked[:BLOCKED_SHOWN]
+    ]
 
 
 def _job_json(job: JobStatus, *, is_parked: bool = False) -> dict[str, Any]:
@@ -163,7 +169,7 @@ class GroupRoutes:
         named = Scope.ADMIN in request.caller.scopes or not owner_of(request.caller)
         groups = [
             group_json(x, parks[x.topic, x.name])
-            | {"blockedBy": list(map(blocked_json, x.blocked[:_BLOCKED_SHOWN]))}
+            | {"blockedBy": _blocked_by(x)}
             | ({"owner": x.owner} if named else {})
             for x in statuses
         ]

@@ -603,6 +603,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "contentId": bytes_in_hex(32),
             "reason": {"enum": ["payload", "dead_letter"]},
             "detail": _TEXT,
+            "key": {"type": ["string", "null"]},
         }
     ),
     "Block": _object(

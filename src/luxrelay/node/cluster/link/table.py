@@ -155,6 +155,7 @@ class LinkTable:
             is_comparing=any(now - max(x.heard_at, x.part_at) < BRINGING_S for x in opened),
             is_bringing=any(now - x.missed_at < BRINGING_S for x in opened),
             live=live - returning,
+            is_behind=any(each.is_bringing() for each in links.values()),
         )
 
     def note_linked_elsewhere(self, peers: Iterable[bytes]) -> None:

@@ -1,16 +1,19 @@
 """`GroupOverview`: one group as operators and the other relays see it."""
 
-from collections.abc import Sized
+from collections.abc import Sequence, Sized
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Final
 
 import trio
 
-from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import Blocked
+from luxrelay.errors import StoreError
+from luxrelay.node.core.groups.jobs.labels import record_key_of
 from luxrelay.node.core.groups.jobs.oldest import overdue_job
 from luxrelay.node.core.groups.keys.driver import KeyDriver
-from luxrelay.node.core.groups.lanes.reading import heads_of
+from luxrelay.node.core.groups.lanes.reading import heads_of, messages_in
 from luxrelay.node.core.groups.ports import GroupRole, Peers
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.values import (
@@ -24,6 +27,8 @@ from luxrelay.node.core.groups.waiting.driver import WaitingDriver
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.store.quotas import WARN_BYTES_PERCENT
 
+BLOCKED_SHOWN: Final = 8
+"""The blocked jobs that the list of groups names."""
 _BLOCKED_SENT_MAX: Final = 256
 _EXPIRING_SHARE: Final = 3
 """A job is *expiring* once it has been due for a third of the time to live. A delay takes half of
@@ -77,6 +82,16 @@ class GroupOverview:
         if shared := self._at_coordinator():
             return list(shared.blocked)
         return list(self._state.dispatcher.blocked.copy().values())
+
+    def _keys_of(self, blocked: Sequence[Blocked], now_ms: int) -> dict[ContentId, str]:
+        """Return the record keys of the first jobs; a notice has none, as health is public."""
+        keys = {}
+        with suppress(StoreError):
+            for name, seq, job_id, *_ in blocked[:BLOCKED_SHOWN]:
+                for message in messages_in(self._parts.store, name, [(seq, seq)], now_ms):
+                    if key := record_key_of(message, job_id):
+                        keys[job_id] = key
+        return keys
 
     def overdue(self) -> JobStatus | None:
         """Return a job that a member has held so long that its handler may hang."""
@@ -149,6 +164,7 @@ class GroupOverview:
         lag = figures.lag
         running = min(lag, self._running(shared))
         parks = self._keys.parked()
+        blocked = self.blocked()
         return GroupStatus(
             topic=record.topic,
             name=record.name,
@@ -166,7 +182,8 @@ class GroupOverview:
             expired=state.counts.expired,
             duplicates=state.jobs.ids.duplicates,
             peer_members=max(0, members + self.members_elsewhere() - clients),
-            blocked=self.blocked(),
+            blocked=blocked,
+            blocked_keys=self._keys_of(blocked, now_ms),
             oldest=(shared and shared.oldest) or figures.oldest,
             # The same reading of the clock, or the overdue job could seem older than the oldest.
             overdue=shared.overdue if shared else overdue_job(state, now, now_ms),

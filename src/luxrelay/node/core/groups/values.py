@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import batched
 from typing import Final, NamedTuple
 
@@ -106,8 +106,6 @@ class Counts:
     redelivered: int = 0
     dead_lettered: int = 0
     expired: int = 0
-    members: int = 0
-    """Members at the last acknowledgement."""
     elsewhere: Totals = Totals()  # noqa: RUF009  immutable
     """What other coordinators have added; the other numbers are this relay's."""
 
@@ -238,6 +236,8 @@ class GroupStatus:
     parked_keys: int = 0
     parked: Sequence[ParkedKey] = ()
     """The first few of them."""
+    blocked_keys: Mapping[ContentId, str] = field(default_factory=dict)
+    """The record keys of the first few ``blocked`` jobs, if they have one and are stored here."""
 
     @property
     def due(self) -> int:
@@ -420,6 +420,8 @@ class JobMetadata(NamedTuple):
     may_repeat: bool = False
     """The table has had to delete ids of its time."""
     keys: MessageKeys | None = None
+    stored: int = 0
+    """A bit for each record of a pack, if the read has had to expand it anyway."""
 
 
 class WaitingRow(NamedTuple):

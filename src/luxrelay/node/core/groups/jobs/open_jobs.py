@@ -155,7 +155,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
                 if saved and saved.due_ms and not ordered:  # or endless retries keep all others out
                     time_ms = max(time_ms, min(saved.due_ms, now_ms))
                 job = GroupJob(message, (time_ms, name, seq, content_id), late, contested=contested)
-                self._add(lane, job, saved, now)
+                self._add(lane, job, saved, metadata.stored if metadata else 0, now)
                 if (
                     metadata is None or self._apply_metadata(job, metadata, now, now_ms)
                 ) and not ordered:
@@ -232,12 +232,14 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self.held = {}
         self.offer_new(now)
 
-    def _add(self, lane: GroupLaneState, job: GroupJob, saved: SavedJob | None, now: float) -> None:
+    def _add(
+        self, lane: GroupLaneState, job: GroupJob, saved: SavedJob | None, stored: int, now: float
+    ) -> None:
         restore_job(job, lane.attempts.get(job.seq, 0), saved, now, self.epoch_ms)
         job.may_repeat = sent_ms(job.message) <= self.repeats_ms
         if request := REQUEST_LINE.match(job.message.blob or b""):
             job.deadline = self.time_of(int(request[2]))
-        self.packs.take(job, lane.packs.get(job.content_id))
+        self.packs.take(job, lane.packs.get(job.content_id), stored)
         if job.message.blob is None and job.message.header.blob_len > 0:
             job.lacks_payload = not (job.pack and job.pack.stored)
         self.dispatcher.keep_payload(job)

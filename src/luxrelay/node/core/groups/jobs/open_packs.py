@@ -154,9 +154,9 @@ class OpenPacks:
 
     # Packs.
 
-    def take(self, job: GroupJob, saved: SavedPack | None = None) -> None:
+    def take(self, job: GroupJob, saved: SavedPack | None = None, stored: int = 0) -> None:
         """Take a job that the dispatcher does not have, if it is a pack; again with its payload."""
-        stored = records_in(job.message)
+        stored = stored or records_in(job.message)
         if (pack := job.pack) is None:
             if not stored and saved is None:
                 return

@@ -4,16 +4,15 @@ A group keeps only the hashes of keys, so an erasure has nothing to remove from 
 """
 
 from collections.abc import Callable, Iterator
-from functools import cache, partial
 from typing import Final
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.groups import key_hash
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
-from luxrelay.bus.records.fields import decode_fields, id_and_key
 from luxrelay.bus.records.order import message_order
-from luxrelay.bus.records.stored_records import may_be_pack, rows_by_index
+from luxrelay.bus.records.stored_records import may_be_pack
+from luxrelay.node.core.groups.jobs.labels import Labels, labels_of
 from luxrelay.node.core.groups.values import (
     TIME_MS_MAX,
     KeyEntry,
@@ -28,7 +27,11 @@ _OWN: Final = b"\1"
 
 
 def keys_of(
-    message: StoredMessage, park_of: Callable[[str], Park | None], *, per_sender: bool
+    message: StoredMessage,
+    park_of: Callable[[str], Park | None],
+    *,
+    per_sender: bool,
+    labels: Labels | None = None,
 ) -> MessageKeys | None:
     """Return None for a message without keys; ``park_of`` takes the id of a letter, in hex."""
     if not may_be_pack(message):
@@ -43,17 +46,10 @@ def keys_of(
             continue
         return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key}, has_run=True)
     scope = header.sender_address if per_sender else b""
-    hashed = cache(partial(key_hash, sender=scope))
-    if rows := rows_by_index(header, message.blob, message.excerpt):
-        texts = ((index, _key_in(cell)) for index, (_, cell) in rows.items() if cell)
-        keys = {index: hashed(text) for index, text in texts if text}
-    else:
-        keys = {} if envelope.key is None else {0: hashed(envelope.key)}
+    labels = (labels_of(message) if labels is None else labels) or {0: ("", envelope.key or "")}
+    hashes = {text: key_hash(text, scope) for text in {key for _, key in labels.values()}}
+    keys = {index: hashes[key] for index, (_, key) in labels.items() if key}
     return MessageKeys(_place(header, envelope.delay_ms), keys, envelope.retry) if keys else None
-
-
-def _key_in(cell: bytes) -> str | None:
-    return both[1] if (both := id_and_key(cell)) else decode_fields(cell).key
 
 
 def _place(header: MsgHeader, delay_ms: int) -> bytes:

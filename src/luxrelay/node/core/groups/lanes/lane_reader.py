@@ -147,7 +147,8 @@ class GroupReader:
 
         """
         self._schedule.taken_are_read()
-        gaps, long = [], catching_up and self._dispatcher.settings.ordered
+        settings = self._dispatcher.settings
+        gaps, long = [], catching_up and (settings.ordered or settings.by_key)
         for read in reads:
             if (page := pages.get(read.namespace_id)) is None:
                 self._schedule.add(read.namespace_id, read.from_ms)

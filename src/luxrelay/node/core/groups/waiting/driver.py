@@ -13,10 +13,12 @@ import trio
 
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Gap
+from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.seq_ranges import SeqRanges, of_seqs, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.jobs.census import JobCensus
+from luxrelay.node.core.groups.jobs.labels import Labels, labels_of
 from luxrelay.node.core.groups.jobs.open_packs import records_in
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.keys.message_keys import entries_of, keys_of
@@ -60,8 +62,9 @@ FORGOTTEN_MAX: Final = 8192
 """Finished slots that are deleted in one transaction, for which saves wait."""
 GAPS_MAX: Final = 65_536
 """Gaps after which a check for expired rows leaves the rest to the next one."""
-READ_IDS_MAX: Final = 32_768
-"""Ids of records in one read."""
+READ_IDS_MAX: Final = 8192
+"""The most ids or keys of records in one read. They must fit well within what `WaitingJobs` keeps
+in memory, or a backlog would be written to disk and read again."""
 ROWS_AHEAD: Final = 32
 """Rows that come back before their keys' turn, so that a busy key does not wait for each."""
 _RETRY_S: Final = 1.0
@@ -309,6 +312,7 @@ class WaitingDriver:
 
     def _metadata(self, messages: Iterable[StoredMessage]) -> dict[ContentId, JobMetadata]:
         found = {}
+        by_key = self._state.dispatcher.settings.by_key
         # Peers need not all list each other, but they agree on when the group was created.
         record = self._record()
         cluster = {*self._parts.replicas.relays, str(record.created_ms)}
@@ -316,19 +320,24 @@ class WaitingDriver:
             metadata = metadata_of(message, self.ids.hash_ids, group=record.name, cluster=cluster)
             if metadata is not None:
                 found[message.header.content_id] = metadata = self.ids.look_up(metadata)
-            if ids := record_ids_of(message, self.ids.hash_ids):
+            labels = labels_of(message, only_with_ids=not by_key) if self._most_ids(message) else {}
+            if labels:
+                own = metadata or JobMetadata(None)
+                found[message.header.content_id] = metadata = own._replace(stored=bits_of(labels))
+            if ids := record_ids_of(message, labels, self.ids.hash_ids):
                 own = metadata or JobMetadata(None)
                 found[message.header.content_id] = self.ids.look_up_records(own, ids)
-            if keys := self._keys_of(message):
+            if keys := self._keys_of(message, labels):
                 own = found.get(message.header.content_id, JobMetadata(None))
                 is_foreign = own.is_foreign or keys.place.startswith(NO_PLACE)
                 found[message.header.content_id] = own._replace(keys=keys, is_foreign=is_foreign)
         return found
 
-    def _keys_of(self, message: StoredMessage) -> MessageKeys | None:
+    def _keys_of(self, message: StoredMessage, labels: Labels | None = None) -> MessageKeys | None:
         if not (settings := self._state.dispatcher.settings).by_key:
             return None
-        return keys_of(message, self._state.parks.of_letter, per_sender=settings.ids_per_sender)
+        park_of = self._state.parks.of_letter
+        return keys_of(message, park_of, per_sender=settings.ids_per_sender, labels=labels)
 
     # Peers.
 
