@@ -16,10 +16,14 @@ TOPIC = SETTINGS["topic"]
 def write():
     name, run, pack = SETTINGS["name"], SETTINGS["run"], SETTINGS["pack"]
     rng, numbers = Random(f"{SETTINGS['seed']} {name} {run}"), count(1)
+    sent = 0
     with Client(relays(), key=Path(SETTINGS["home"], "key.pem"), replicas=2, pack=pack) as client:
         while not asked_to_stop():
             # The largest is rare, since the ordered group needs a round trip for each record.
-            size = rng.choices((1, 30, 800), (15, 14, 1))[0] if pack else 2
+            size = rng.choices((1, 30, 800), (15, 14, 1))[0] if pack is not False else 2
+            if pack is None and not sent:  # a client packs unasked only once it is busy
+                size = 300
+            sent += size
             words = [f"{name}.{run}.{next(numbers)}" for _ in range(size)]
             tell("sending")
             try:
