@@ -9,10 +9,9 @@ Source: docs/tutorial/get-started.md, docs/development/architecture.md.
 # Public signatures name types that are not imported at run time, and `inspect` would evaluate them.
 from __future__ import annotations
 
-import os
-
 # ruff: noqa: PLC0415
 import threading
+from asyncio import AbstractEventLoop, _get_running_loop
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from datetime import datetime
@@ -31,6 +30,7 @@ from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.arguments import StateFiles, as_bytes, optional_timeout, state_paths
+from luxrelay.client.blocking.fork_flag import fork_flag
 from luxrelay.client.blocking.form import FORKED_SEND_S, BlockingForm
 from luxrelay.client.config import IN_FLIGHT, RETRY_DELAYS_S, PublisherConfig, SubscriberConfig
 from luxrelay.client.connection import Connection, Tokens, connect
@@ -50,7 +50,7 @@ from luxrelay.client.core.senders import addresses
 from luxrelay.client.core.topics import name_or_id, namespace_of
 from luxrelay.client.io.credentials import TokenCallback
 from luxrelay.client.io.failover import ask_first_firm
-from luxrelay.client.io.flags import has_just_turned
+from luxrelay.client.io.flags import next_turn
 from luxrelay.client.io.references import alias
 from luxrelay.client.io.tasks import running_task
 from luxrelay.client.part import ClientPart, OpensOnUse
@@ -174,6 +174,9 @@ class AsyncClient(OpensOnUse):
         self._lanes = PublishLaneTable(self._core, sender)
         # A pack is made in the event loop, which its KZG commitment would stop for 85 ms.
         self._wrapper = PayloadWrapper(pack=pack is not False and not kzg)
+        self._send_loop: AbstractEventLoop | None = None
+        self._send_until = 0.0
+        """Up to this time of that loop, `send` neither yields nor looks for a cancellation."""
         self._callers = Callers(self._core, self._lanes.lane, self.address)
 
     @property
@@ -259,9 +262,21 @@ class AsyncClient(OpensOnUse):
                 this payload is not queued.
             ClientArgumentError: the payload is too large, or the client is not open.
         """
-        if not has_just_turned():  # looking for a cancellation takes longer than all the rest
-            await self._core.runtime.share()
+        # A forked child has another loop or none, and a closed client has no room in its buffers.
+        loop = self._send_loop
+        if (
+            loop is not None
+            and loop is _get_running_loop()
+            and loop.time() < self._send_until
+            and ciphertext is None
+            and not (delay_s or deleted)
+            and self._lanes.send_record(topic, payload, attributes, id, key)
+        ):
+            return
+        await self._core.runtime.share()
         self._require_open()
+        if self._wrapper.packs:
+            self._send_loop, self._send_until = next_turn()
         blob = self._wrapper.queued(
             as_bytes(payload), ciphertext, attributes, id, delay_s, key, deleted
         )
@@ -727,6 +742,9 @@ class Client(BlockingForm[AsyncClient]):
         self._parts: dict[BlockingForm[Any], None] = {}
         super().__init__(make(key=key, config=config, lazy=lazy, state=state))
         sender = self._running._lanes.sender  # noqa: SLF001
+        self._lanes = self._running._lanes  # noqa: SLF001
+        self._only_queues = fork_flag()
+        """Set while `send` has nothing to do in this process but queue the record in `_lanes`."""
         self._wait_s = sender.config.wait_s
         # Not the file: a worker may have given up the right to read it.
         own_key = None if key is None else sender.key
@@ -816,9 +834,28 @@ class Client(BlockingForm[AsyncClient]):
         a web server's worker for example, publishes with ``timeout_s=10`` unless ``wait_s`` is set.
         Under gunicorn, a full queue is likewise waited for only 10 s.
         """
-        # Without the two calls in the usual case, since each costs a twentieth of a record.
-        inner = self._running if self._pid == os.getpid() else self._inner
-        data = payload if type(payload) is bytes else as_bytes(payload)
+        if not (
+            self._only_queues[0]
+            and self._open
+            and ciphertext is None
+            and not (delay_s or deleted)
+            and self._lanes.send_record(topic, payload, attributes, id, key)
+        ):
+            self._send(topic, as_bytes(payload), ciphertext, attributes, id, delay_s, key, deleted)
+
+    def _send(  # noqa: PLR0917  the arguments of `send`
+        self,
+        topic: str | bytes,
+        data: bytes,
+        ciphertext: TFHECiphertext | None,
+        attributes: Mapping[str, str] | None,
+        id: str | None,  # noqa: A002
+        delay_s: float,
+        key: str | None,
+        deleted: bool,
+    ) -> None:
+        """Do what `send` does in any process, for any record, and also when the queue is full."""
+        inner = self._inner
         wrapper = inner._wrapper  # noqa: SLF001
         wait_s = self._wait_s
         is_outside_block = self._block_pid != self._pid
@@ -834,6 +871,9 @@ class Client(BlockingForm[AsyncClient]):
             self._call(send, topic, blob, ciphertext, wait_s, publish_s=wait_s)
         if is_outside_block:
             self._secure_queue(self._kept.flush)
+        if wrapper.packs and (not is_outside_block or self._exit_hooks.closes_at_exit):
+            self._lanes = inner._lanes  # noqa: SLF001
+            self._only_queues[0] = 1
 
     def _send_records(self, topic: str, payloads: list[bytes], cells: list[bytes] | None) -> None:
         """Queue up to a pack's number of records, inside a ``with`` block; raises as `send`."""

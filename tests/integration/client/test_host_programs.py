@@ -216,6 +216,22 @@ def test_workers_that_do_not_close_lose_nothing(run, relay, topic, method):
     assert stored(relay, topic) == [f"{name}{n:02}" for name in "abc" for n in range(20)]
 
 
+def test_a_worker_that_has_sent_while_it_imported_the_program_loses_nothing(run, relay, topic):
+    errors = run("""
+        publisher = Client(relay)
+        for _ in range(2):
+            publisher.send(topic, "import")
+        def work(count):
+            for _ in range(count):
+                publisher.send(topic, "job")
+        if __name__ == "__main__":
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                pool.map(work, [50])
+    """)
+    assert errors == ""
+    assert sorted(stored(relay, topic)) == ["import"] * 4 + ["job"] * 50
+
+
 @pytest.mark.parametrize("runner", ["asyncio.run", "asyncio.new_event_loop().run_until_complete"])
 def test_the_queue_of_an_unclosed_asynchronous_publisher_is_reported(run, runner):
     errors = run(f"""

@@ -6,7 +6,7 @@ import math
 import anyio
 import pytest
 
-from luxrelay.client.io.flags import has_just_turned, new_flag, share_loop
+from luxrelay.client.io.flags import new_flag, next_turn, share_loop
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
@@ -50,7 +50,8 @@ def test_a_task_that_never_waits_can_be_cancelled(backend, skips):
     async def main():
         with anyio.move_on_after(0.01) as scope:
             for _ in range(10**7):
-                if not (skips and has_just_turned()):
+                loop, until = next_turn()
+                if not (skips and loop and loop.time() < until):
                     await share_loop()
         return scope.cancelled_caught
 

@@ -20,7 +20,7 @@ def put_while(buffer, line, interruption):
     before = sys.gettrace()
     sys.settrace(trace)
     try:
-        return buffer.put(SAME), results
+        return buffer.put(SAME, 20), results
     finally:
         sys.settrace(before)
 
@@ -29,12 +29,12 @@ def test_the_loop_takes_exactly_what_was_accepted():
     outcomes = set()
     for line in count():
         buffer = SendBuffer(10, 1000)
-        assert buffer.put(b"first")
+        assert buffer.put(b"first", 20)
         accepted, taken = put_while(buffer, line, buffer.take)
         if not taken:
             break
         assert taken == [[b"first", *[SAME] * accepted]]
-        assert not buffer.put(b"late")
+        assert not buffer.put(b"late", 20)
         outcomes.add(accepted)
     assert outcomes == {False, True}
 
@@ -43,7 +43,7 @@ def test_two_calls_with_one_object_get_a_place_each_while_there_is_room():
     for room in (1, 2):
         for line in count():
             buffer = SendBuffer(room, 1000)
-            accepted, others = put_while(buffer, line, lambda b=buffer: b.put(SAME))
+            accepted, others = put_while(buffer, line, lambda b=buffer: b.put(SAME, 20))
             if not others:
                 break
             assert len(buffer.take()) == accepted + sum(others) == room

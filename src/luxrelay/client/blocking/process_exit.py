@@ -42,6 +42,16 @@ class ExitHooks:
             return self._forked
         return not multiprocessing.current_process().daemon and not multiprocessing.parent_process()
 
+    @property
+    def closes_at_exit(self) -> bool:
+        """Whether this is a main program, for which `flush_at_exit` will never have work."""
+        if self._forked or (multiprocessing := _multiprocessing()) is None:
+            return not self._forked
+        process = multiprocessing.current_process()
+        # A child that still imports the main module does not know its parent yet.
+        is_child = getattr(process, "_inheriting", False) or multiprocessing.parent_process()
+        return not (is_child or process.daemon)
+
     def flush_at_exit(self, flush: Callable[[], None]) -> bool:
         """Register a flush for the exit; return False if this process may end without hooks."""
         multiprocessing = _multiprocessing()

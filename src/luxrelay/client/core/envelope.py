@@ -21,7 +21,7 @@ from luxrelay.client.core.lanes.run import DelayedRow, Sendable
 from luxrelay.client.values import checked_payload
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 
-_RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - ENVELOPE_BYTES_MAX
+RECORD_BYTES_MAX: Final = MAX_BLOB_BYTES - ENVELOPE_BYTES_MAX
 """Such a payload fits a blob with any envelope."""
 
 
@@ -29,7 +29,8 @@ class PayloadWrapper:
     """Makes the blobs of one client's messages; any thread may call it."""
 
     def __init__(self, *, pack: bool = False) -> None:
-        self._packs = pack
+        self.packs = pack
+        """Whether ``send`` queues records; otherwise it queues the blobs of plain messages."""
 
     def queued(  # noqa: PLR0917  keywords would slow each `send`
         self,
@@ -42,8 +43,8 @@ class PayloadWrapper:
         deleted: bool = False,
     ) -> Sendable:
         """Return what ``send`` queues: a record if it may go into a pack, else a `blob`."""
-        size_max = 0 if deleted else _RECORD_BYTES_MAX  # `blob` has the errors
-        if ciphertext is not None or not self._packs or len(payload) > size_max:
+        size_max = 0 if deleted else RECORD_BYTES_MAX  # `blob` has the errors
+        if ciphertext is not None or not self.packs or len(payload) > size_max:
             blob = self.blob(payload, attributes, job_id, delay_s, key=key, deleted=deleted)
             return checked_payload(blob)
         if attributes is None and job_id is None and key is None and not deleted:

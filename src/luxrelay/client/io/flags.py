@@ -120,12 +120,15 @@ def new_flag() -> Flag:
     return AsyncioFlag() if (trio := running_trio()) is None else _TrioFlag(trio)
 
 
-def has_just_turned() -> bool:
-    """Return whether a call may skip `share_loop`; a cancellation then waits for a later call."""
-    if running_trio() is not None or (waits := _Waits.last) is None:
-        return False
+def next_turn() -> tuple[asyncio.AbstractEventLoop | None, float]:
+    """Return the running loop, and its time until which calls may skip `share_loop`.
+
+    A cancellation then waits for a later call. On trio no call may, and the loop is None.
+    """
+    if running_trio() is not None:
+        return None, 0.0
     loop = asyncio.get_running_loop()
-    return waits.loop() is loop and loop.time() - waits.turned_at < _SLICE_S
+    return loop, _waits_of(loop).turned_at + _SLICE_S
 
 
 async def share_loop() -> None:

@@ -44,9 +44,8 @@ class SendBuffer:
     def __len__(self) -> int:
         return len(self._items)
 
-    def put(self, item: Sendable) -> bool:
-        """Queue a blob or a record, from any thread; False if the event loop has to."""
-        size = len(item[0]) + len(item[1]) if type(item) is tuple else len(item)
+    def put(self, item: Sendable, size: int) -> bool:
+        """Queue a blob or a record of so many bytes, from any thread; False if the loop has to."""
         self._free_bytes -= size + self._overhead_bytes
         ticket = next(self._tickets)
         if self._free_bytes < 0 or ticket >= self._count_max:

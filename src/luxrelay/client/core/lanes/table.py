@@ -1,19 +1,22 @@
 """`PublishLaneTable`: the lanes of one key, each begun with its first message."""
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from itertools import islice
 from typing import Any, Final
 
 from luxrelay.bus import TFHECiphertext
+from luxrelay.bus.records.fields import encode_fields
 from luxrelay.client.core.activity import FairSemaphore
 from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.envelope import RECORD_BYTES_MAX
 from luxrelay.client.core.lanes.lane import PublishLane, close_lanes
 from luxrelay.client.core.lanes.run import Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.topics import name_or_id, namespace_of
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
+from luxrelay.errors import BusArgumentError
 
 LANES_MAX: Final = 32_768
 """Lanes beyond which idle ones are forgotten; such a topic costs one more round trip next time."""
@@ -24,7 +27,7 @@ _SCANNED_MAX: Final = 8
 
 
 class PublishLaneTable:
-    """By topic; `send_here` may be called in any thread."""
+    """The lanes by topic; `send_record` and `send_here` may be called in any thread."""
 
     def __init__(self, core: ClientCore[Any], sender: SenderContext) -> None:
         self._core, self.sender = core, sender
@@ -79,7 +82,32 @@ class PublishLaneTable:
             lane = self._lanes[topic]
         except KeyError, TypeError:  # `send` says what is wrong with the topic
             return False
-        return lane.failure is None and lane.buffer.put(payload)
+        size = sum(map(len, payload)) if isinstance(payload, tuple) else len(payload)
+        return lane.failure is None and lane.buffer.put(payload, size)
+
+    def send_record(
+        self,
+        topic: str | bytes,
+        payload: bytes | str,
+        attributes: Mapping[str, str] | None,
+        job_id: str | None,
+        key: str | None,
+    ) -> bool:
+        """Do all that a usual ``send`` has to; False leaves it to the way that has the errors."""
+        try:
+            lane = self._lanes[topic]
+            if type(payload) is not bytes:
+                payload = str.encode(payload)  # type: ignore[arg-type]
+            size = len(payload)
+            cell = b""
+            if key is not None or job_id is not None or attributes is not None:
+                cell = encode_fields(attributes, job_id, key)
+                size += len(cell)
+        except KeyError, TypeError, UnicodeEncodeError, BusArgumentError:
+            return False
+        if size > RECORD_BYTES_MAX or lane.failure is not None:
+            return False
+        return lane.buffer.put((payload, cell), size)
 
     @property
     def stats(self) -> PublisherStats:
