@@ -31,6 +31,7 @@ PARTS = {
     "footprint": ("client.packs disk memory",),
     "mesh": ("network.mesh",),
     "consortium": ("network.consortium",),
+    "firms": ("client.firms",),
     "large-store": ("relay.large_store",),
     "store-size": ("relay.store_size",),
     "group": ("client.group",),

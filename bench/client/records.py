@@ -6,9 +6,8 @@ copy, and leaves out a client's start and what the relays use while idle. Trees 
 turns in each round, since the machine's speed changes within minutes. The shapes in TypeScript are
 left out until ``make npm`` has built that client.
 
-The release has no keys, so it runs `group-by-key` in no order.
-
-Prints one JSON line a result; its ratio is this tree's time over the release's.
+Prints one JSON line a result; its ratio is this tree's time over the release's, and
+``client_ratio`` is that of the clients alone.
 Usage: ``python -m bench.client.records [SHAPE ...] [--rounds 3] [--scale 1]``
 """
 
@@ -51,17 +50,16 @@ class Shape(NamedTuple):
     per_s: float = math.inf
     senders: int = 1
     taker: str = ""
-    release_part: int = 1
-    """The release sends this many times fewer records, or it would take minutes."""
     is_typescript: bool = False
 
 
 SHAPES = {
     "plain": Shape(400_000, taker="read"),
+    "key": Shape(400_000, "key"),
     "key-file": Shape(400_000, "key-file"),
     "async": Shape(400_000, "async"),
-    "id": Shape(400_000, "id", taker="read", release_part=100),
-    "key-and-id": Shape(400_000, "key-and-id", taker="read", release_part=100),
+    "id": Shape(400_000, "id", taker="read"),
+    "key-and-id": Shape(400_000, "key-and-id", taker="read"),
     "attributes": Shape(200_000, "attributes", taker="read"),
     "1kB": Shape(50_000, size_bytes=1000),
     "10kB": Shape(5000, size_bytes=10_000, taker="read"),
@@ -74,15 +72,13 @@ SHAPES = {
     "8-senders": Shape(1250, per_s=250, senders=8),
     "group": Shape(100_000, taker="work"),
     "group-async": Shape(50_000, "async", taker="work"),
-    "group-id": Shape(100_000, "id", taker="work", release_part=20),
+    "group-id": Shape(100_000, "id", taker="work"),
     "group-by-key": Shape(100_000, "key", taker="work"),
     "100-topics": Shape(100_000, topics=100),
-    "2000-topics": Shape(100_000, topics=2000, release_part=10),
+    "2000-topics": Shape(100_000, topics=2000),
     "typescript": Shape(400_000, taker="read", is_typescript=True),
-    "typescript-key-and-id": Shape(
-        400_000, "key-and-id", taker="read", release_part=100, is_typescript=True
-    ),
-    "typescript-group": Shape(100_000, taker="work", release_part=30, is_typescript=True),
+    "typescript-key-and-id": Shape(400_000, "key-and-id", taker="read", is_typescript=True),
+    "typescript-group": Shape(100_000, taker="work", is_typescript=True),
 }
 AIMS = {"plain": 0.4}
 OTHER_AIM = 0.5
@@ -92,11 +88,10 @@ KEYED_AIM = 1.5
 class Tree:
     """A package's relays, and clients of the same package."""
 
-    def __init__(self, source: Path, relays: Ours, folder: Path, *, is_release: bool) -> None:
+    def __init__(self, source: Path, relays: Ours, folder: Path) -> None:
         self._relays = relays
         self._folder = folder
         self._js_entry = source.parent / JS_ENTRY
-        self._is_release = is_release
         self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
         time.sleep(IDLE_S)  # the work of the start
         self._idle_cores = self._cores(IDLE_S)
@@ -109,13 +104,11 @@ class Tree:
     def figures(self, name: str, topic: str, scale: float) -> Iterator[tuple[str, Figure]]:
         """Yield the rows of a shape."""
         shape = SHAPES[name]
-        part = shape.release_part if self._is_release else 1
         job = shape._asdict() | {
-            "records": math.ceil(scale * shape.records / part),
+            "records": math.ceil(scale * shape.records),
             "relays": self._relays.addresses,
             "token": self._relays.token,
             "topic": topic,
-            "has_keys": not self._is_release,
         }
         sent = self._run(job | {"role": "send"}, shape.senders)
         if shape.taker != "work":
@@ -127,15 +120,15 @@ class Tree:
         with ExitStack() as stack:
             clients = [stack.enter_context(self._client(job)) for _ in range(count)]
             for client in clients:
-                _tell(client, json.dumps(job))
+                tell(client, json.dumps(job))
             for client in clients:
-                _hear(client)
+                hear(client)
             self._settle()
             began = time.monotonic()
             relays_s = -servers_cpu_s(self._relays.pids)
             for client in clients:
-                _tell(client, "go")
-            clients_s = sum(float(_hear(client)) for client in clients)
+                tell(client, "go")
+            clients_s = sum(float(hear(client)) for client in clients)
             took_s = time.monotonic() - began
             self._settle()
             relays_s += servers_cpu_s(self._relays.pids)
@@ -163,11 +156,13 @@ class Tree:
                 return
 
 
-def _tell(client: subprocess.Popen[str], line: str) -> None:
+def tell(client: subprocess.Popen[str], line: str) -> None:
+    """Give a client a line."""
     print(line, file=client.stdin, flush=True)
 
 
-def _hear(client: subprocess.Popen[str]) -> str:
+def hear(client: subprocess.Popen[str]) -> str:
+    """Return the next line of a client."""
     assert client.stdout is not None
     return client.stdout.readline() or sys.exit("a client has failed")
 
@@ -195,6 +190,7 @@ def result(name: str, rounds: list[tuple[Figure, Figure]]) -> dict[str, Any]:
         "ratio": total_us(ours) / total_us(theirs),
         "aim": AIMS.get(name, OTHER_AIM),
         "cpu_us": described(ours),
+        "client_ratio": ours.client_us / theirs.client_us,
     }
 
 
@@ -220,7 +216,7 @@ def main() -> None:
         for number, source in enumerate((ROOT / "src", unpack_release(home))):
             folder = home / str(number)
             servers = our_servers(folder, replicated=True, source=source, pattern="/records/**")
-            trees.append(Tree(source, stack.enter_context(servers), folder, is_release=number > 0))
+            trees.append(Tree(source, stack.enter_context(servers), folder))
         rounds: dict[str, list[tuple[Figure, Figure]]] = defaultdict(list)
         for number in range(options.rounds):
             order = -1 if number % 2 else 1

@@ -18,7 +18,6 @@ const topic = `${job.topic}/0`;
 const client = new Client(connect(job.relays, job.token));
 const payloads = Array.from({ length: DISTINCT_RECORDS }, (_, number) => new TextEncoder().encode(order(number)));
 const hasIds = job.options === "key-and-id";
-const hasKeys = hasIds && job.has_keys;
 
 /** Returns a line of JSON of about 130 bytes. */
 function order(number) {
@@ -44,8 +43,7 @@ async function measured(run) {
 }
 
 function optionsOf(number) {
-  if (hasKeys) return { key: `c${number % 9973}`, id: `order-${number}` };
-  return hasIds ? { id: `order-${number}` } : undefined;
+  return hasIds ? { key: `c${number % 9973}`, id: `order-${number}` } : undefined;
 }
 
 async function send() {
@@ -64,7 +62,7 @@ function read() {
     let number = -1;
     for await (const { payload, key, id } of await client.subscribe(topic)) {
       const isSame = number < 0 || Buffer.compare(payload, payloads[number % DISTINCT_RECORDS]) === 0;
-      if (!isSame || (number >= 0 && ((hasKeys && !key) || (hasIds && !id)))) {
+      if (!isSame || (number >= 0 && hasIds && !(key && id))) {
         throw new Error("a record is missing, changed or out of order");
       }
       if (++number === job.records) break;

@@ -71,7 +71,7 @@ def send(job: SimpleNamespace) -> None:
         asyncio.run(send_async(job))
         return
     topics, records = calls(job)
-    key = "sender.pem" if job.options == "key-file" else None
+    key = "sender.pem" if job.options == "key-file" else vars(job).get("key_file")
     with Client(job.relays, job.token, key=key) as client:
         for topic in topics:
             client.send(topic, b"first")
@@ -85,13 +85,13 @@ def send_all(
     client: Client, job: SimpleNamespace, records: Iterator[tuple[int, str, bytes]]
 ) -> None:
     """Run the loop that an application would have for the shape."""
-    if job.options == "key-and-id" and job.has_keys:
+    if job.options == "key-and-id":
         for number, topic, payload in records:
             client.send(topic, payload, key=f"c{number % 9973}", id=f"order-{number}")
-    elif job.options == "key" and job.has_keys:
+    elif job.options == "key":
         for number, topic, payload in records:
             client.send(topic, payload, key=f"c{number % 9973}")
-    elif job.options in {"id", "key-and-id"}:
+    elif job.options == "id":
         for number, topic, payload in records:
             client.send(topic, payload, id=f"order-{number}")
     elif job.options == "attributes":
@@ -125,7 +125,7 @@ async def send_async(job: SimpleNamespace) -> None:
 def read(job: SimpleNamespace) -> None:
     """Read and compare the records, and look at the fields that they were sent with."""
     topics, records = calls(job)
-    has_keys = job.options == "key-and-id" and job.has_keys
+    has_keys = job.options == "key-and-id"
     has_ids = job.options in {"id", "key-and-id"}
     has_attributes = job.options == "attributes"
     with Client(job.relays, job.token) as client, measured():
@@ -145,7 +145,7 @@ def work(job: SimpleNamespace) -> None:
     numbers = count()
     stop = threading.Event()
     topic = f"{job.topic}/0"
-    group = Group("workers", ordered="key" if job.options == "key" and job.has_keys else None)
+    group = Group("workers", ordered="key" if job.options == "key" else None)
 
     def handle(_job: object) -> None:
         if next(numbers) == job.records:

@@ -34,22 +34,23 @@ from luxrelay.node.folder import read_runtime
 SIZES = {"five": 5, "ten": 10}
 AIMS = {"five": 0.5}
 RECORDS = 100_000
-SHARED, TOPIC = "/bench/**", "/bench/1/packs"
+SHARED, PRIVATE, TOPIC = "/bench/**", "/own/**", "/bench/1/packs"
 
 
-def _command(*words: object) -> str:
+def command(*words: object) -> str:
+    """Run ``luxrelay``, and return what it has printed."""
     line = [sys.executable, "-m", "luxrelay", *map(str, words)]
     return subprocess.check_output(line, text=True)
 
 
 def _make_firms(folder: Path, relays: list[dict[str, str]]) -> None:
     roster = folder / "bench.roster"
-    _command("consortium", "init", "bench", "--share", SHARED, "--roster", roster)
+    command("consortium", "init", "bench", "--share", SHARED, "--roster", roster)
     for each in relays:
         text = (path := Path(each["config"])).read_text()
         listen = re.findall(r'listen = \["(.+?)"', text)[0]
         address = f"{listen}/p2p/{each['peerId']}"
-        _command("consortium", "add", each["name"], address, "--roster", roster)
+        command("consortium", "add", each["name"], address, "--roster", roster)
         text = re.sub(r"(?m)^peers = \[[^\]]*\]\n", "", text)
         path.write_text(f'{text}\n[consortium]\nroster = "{roster}"\nshare = ["{SHARED}"]\n')
 
@@ -58,7 +59,8 @@ def _make_firms(folder: Path, relays: list[dict[str, str]]) -> None:
 def network(folder: Path, size: int, *, firms: bool) -> Iterator[list[RelayProcess]]:
     """Yield the relays once they are ready."""
     words = "--relays", size, "--pattern", SHARED, "--port", free_port(size), "--out", folder
-    made = json.loads(_command("cluster", "init", *words, "--json"))["relays"]
+    words += "--pattern", PRIVATE
+    made = json.loads(command("cluster", "init", *words, "--json"))["relays"]
     if firms:
         _make_firms(folder, made)
     relays = [RelayProcess(folder / each["name"]) for each in made]
