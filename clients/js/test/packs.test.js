@@ -60,6 +60,30 @@ for (const [why, packs, options, count] of [
   });
 }
 
+for (const [what, rateLimit, most] of [
+  ["burst", { messagesPerSecond: 1000, bytesPerSecond: "1000000", burstMessages: 40 }, 40],
+  ["rate", { messagesPerSecond: 25, bytesPerSecond: "1000000", burstMessages: 300 }, 25],
+]) {
+  test(`a pack stays within the ${what} of a policy`, async (t) => {
+    const said = { packs: false, packsWithinBurst: true, policies: [{ encryptionMode: "plaintext", rateLimit }] };
+    const publisher = await openPublisher(t, { relay: announcing(said).connect([a]) });
+    await Promise.all(numbered(400).map((text) => publisher.send(text)));
+    await publisher.flush();
+    const messages = await receive(await openSubscriber(t), 400);
+    assert.equal(Math.max(...messages.map(({ index }) => index ?? 0)) + 1, most);
+  });
+}
+
+test("a busy sender that cannot pack says why, once", async (t) => {
+  const warnings = [];
+  const relay = announcing({ packObstacle: "the reason" }).connect([a]);
+  const publisher = await openPublisher(t, { relay, onWarning: ({ message }) => warnings.push(message) });
+  await Promise.all(numbered(300).map((text) => publisher.send(text)));
+  await publisher.flush();
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /not packed.*: the reason$/);
+});
+
 test("a client that stays busy packs a few records of each topic, although it flushes", async (t) => {
   const client = new Client(direct(a));
   t.after(() => client.close());

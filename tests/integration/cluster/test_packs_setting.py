@@ -87,6 +87,13 @@ def test_a_topics_own_word_comes_before_the_relays(new_node, sections, expected)
     runtime = started(node, **sections)
     assert [each for each in TOPICS if announces(runtime, each)] == expected
     assert [announces(runtime, each) for each in RATES] == [False, ROOM in expected]
+    is_on = sections.get("node", {}).get("packs", False) and not sections.keys() & {
+        "gossip",
+        "fees",
+    }
+    for topic in ROOM, *RATES:
+        assert announces(runtime, topic, "packsWithinBurst") == is_on
+    assert announces(runtime, "/own/off", "packObstacle") == "the topic has packs = false"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ import random
 import subprocess
 import sys
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -28,9 +29,16 @@ from .virtual import ROUND_TRIP_S, opened
 @dataclass(eq=False)
 class PackingRelay(Relay):
     allows: bool = True
+    says: dict = field(default_factory=dict)
+    """Further fields of its answer about a lane."""
+    stored_at: list = field(default_factory=list)
+
+    def _store(self, outgoing):
+        self.stored_at.append(trio.current_time())
+        return super()._store(outgoing)
 
     async def lane_status(self, parent, lane):
-        return replace(await super().lane_status(parent, lane), packs=self.allows)
+        return replace(await super().lane_status(parent, lane), packs=self.allows, **self.says)
 
     def counts(self):
         return [record_count(each.blob) for each in self.log]
@@ -63,6 +71,54 @@ async def test_a_short_burst_is_plain_and_a_long_one_is_packed():
     assert len(packed) < 30
     assert all(Excerpt.of_pack(each.header, each.blob) for each in packed)
     assert (lanes.stats.stored, lanes.sender.queue.records) == (len(short) + 4 * len(LINES), 0)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize(
+    ("document", "rate", "per_s", "burst"),
+    [
+        ({}, (200, 50), 200, 50),
+        ({}, (40, 1000), 40, 1000),
+        ({"senderMessagesPerS": 20, "senderBurstMessages": 60}, None, 20, 60),
+    ],
+    ids=["burst of a policy", "rate of a policy", "rate of a sender"],
+)
+@virtual
+async def test_packs_keep_to_the_burst_and_the_rate(document, rate, per_s, burst, version):
+    relay = PackingRelay(document=document, says={"rate": rate, "pack_format": version})
+    lanes = await unasked(relay)
+    await send_all(lanes, LINES[:1500])
+    await lanes.flush()
+    assert relay.payloads() == LINES[:1500]
+    assert max(relay.counts()) == min(per_s, burst)
+    for at, records in zip(relay.stored_at, accumulate(relay.counts()), strict=True):
+        assert records <= burst + per_s * (at - relay.stored_at[0])
+    assert relay.stored_at[-1] < 1.2 * 1500 / per_s
+
+
+@pytest.mark.parametrize(("allows", "cell"), [(False, b""), (True, b"Ran id\0")])
+@virtual
+async def test_a_busy_sender_that_cannot_pack_says_why_once(caplog, allows, cell):
+    lanes = await unasked(PackingRelay(allows=allows, says={"pack_obstacle": "the reason"}))
+    for count, expected in (BUSY_FROM - 1, 0), (30, 1), (30, 1):
+        for number in range(count):
+            await lanes.send(f"{TOPIC}/{number % 2}", (b"x", cell))
+        await lanes.flush()
+        assert caplog.text.count("so sending is many times slower: the reason") == expected
+
+
+@virtual
+async def test_a_sender_packs_soon_after_an_obstacle_has_gone(caplog):
+    relay = PackingRelay(allows=False, says={"pack_obstacle": "a partner is not heard yet"})
+    lanes = await unasked(relay)
+    await send_all(lanes, LINES[:BUSY_FROM])
+    await lanes.flush()
+    relay.allows, relay.says = True, {"pack_obstacle": "only the first format"}
+    await trio.sleep(1.5)
+    await send_all(lanes, LINES[:100])
+    await lanes.flush()
+    assert relay.counts()[-1] > 1
+    assert "first format" not in caplog.text
 
 
 @virtual

@@ -7,6 +7,7 @@ import pytest
 from luxrelay.bus.topics.patterns import TopicPattern
 from luxrelay.errors import FrameError
 from luxrelay.node.cluster.link.declined import ADVICE, RefusalCause
+from luxrelay.node.cluster.link.pack_consent import PackConsent
 from luxrelay.node.cluster.link.selection import Selection
 from luxrelay.node.cluster.link.terms import SAMPLES_MAX, OwnTerms, StatedTerms
 
@@ -74,3 +75,10 @@ def test_what_a_partner_says_is_bounded_and_stays_text():
 def test_a_malformed_frame_is_an_error(frame):
     with pytest.raises(FrameError):
         StatedTerms.decode(frame)
+
+
+def test_the_most_specific_sample_says_whether_a_partner_allows_packs():
+    samples = {"/f/**": True, "/f/raw/**": False, "/f/raw/new": True, "/f/*/old": False, "/f*": 0}
+    consent = PackConsent(StatedTerms.decode(StatedTerms(packs=samples).encode()).packs)
+    names = "/f/orders", "/f/raw/scans", "/f/raw/new", "/f/eu/old", "/other"
+    assert list(filter(consent.allows, names)) == ["/f/orders", "/f/raw/new"]
