@@ -31,11 +31,14 @@ def sha256_rows(columns: Sequence[Column]) -> bytes:
 @cache
 def backend() -> HashRows:
     """Return the backend of this process."""
-    try:
-        from luxrelay_speedups import sha256_rows as native  # noqa: PLC0415  # optional
-    except ImportError:  # also if the module is from an earlier release
+    if switched_off():
         return with_hashlib
-    return with_hashlib if switched_off() else native
+    try:
+        import luxrelay_speedups  # noqa: PLC0415  # optional
+    except ImportError:
+        return with_hashlib
+    # A module from an earlier release only verifies signatures.
+    return getattr(luxrelay_speedups, "sha256_rows", with_hashlib)
 
 
 def with_hashlib(columns: Sequence[Column]) -> bytes:

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import anyio
 
-from luxrelay.bus.crypto.ed25519 import backend
+from luxrelay.bus.crypto import ed25519, row_hashes
 from luxrelay.client.blocking.threads import ThreadWakeup, start_beside, start_native
 from luxrelay.client.io.flags import AsyncioFlag
 from luxrelay.client.io.tasks import choose_asyncio, patching_gevent, spawn
@@ -86,7 +86,8 @@ def import_for_loop() -> None:
     for name in _USED_BY_LOOP:
         with suppress(ImportError):  # anyio may rename its backend
             import_module(name)
-    backend()
+    ed25519.backend()
+    row_hashes.backend()
 
 
 @atexit.register
