@@ -20,7 +20,7 @@ SMALL_BYTES = 2**20
 """The only quota that a history can fill."""
 SETTINGS = "ttl_ms", "quota_bytes", "when_full", "keep_latest"
 
-LOG, TABLE, ALL_SENDERS = "history", "table", "table with all=true"
+LOG, TABLE, TABLE_ROUTE = "history", "table", "raw table"
 """The routes on which a relay serves records."""
 
 
@@ -57,7 +57,7 @@ class Record:
             self.table, self.table_cause = fate, cause or self.table_cause
 
     def fate_on(self, route: str) -> Fate:
-        if route == ALL_SENDERS:  # a replaced value may stay there while the log has it
+        if route == TABLE_ROUTE:  # a replaced value may stay there while the log has it
             return max(Fate.OPEN, min(self.log, self.table))
         return self.log if route == LOG else self.table
 

@@ -314,8 +314,8 @@ def _fates():
         (2 * fates.SHORT_MS, fates.LOG, {"new"}, "leaves"),
         (0, fates.TABLE, {"old", "new"}, "leaves"),
         (2 * fates.SHORT_MS, fates.TABLE, set(), "lost"),
-        (0, fates.ALL_SENDERS, {"old", "new"}, None),
-        (2 * fates.SHORT_MS, fates.ALL_SENDERS, {"old", "new"}, "leaves"),
+        (0, fates.TABLE_ROUTE, {"old", "new"}, None),
+        (2 * fates.SHORT_MS, fates.TABLE_ROUTE, {"old", "new"}, "leaves"),
     ],
 )
 def test_what_a_relay_serves_of_a_replaced_value_is_judged(now_ms, route, served, broken):

@@ -8,23 +8,25 @@ it and after it. `fates` knows what each relay may then serve.
 import shutil
 import signal
 import time
+from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from urllib.error import HTTPError
 
 from luxrelay import Client, connect
 from luxrelay.bus.records.envelope import unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import rows_of
+from luxrelay.client import Checks
 from luxrelay.client.values import Message, decode_records
-from luxrelay.client.wire import tables
 from luxrelay.errors import ClientRefusedError
 
 from ..events import Event, Finding
-from ..fates import ALL_SENDERS, LOG, SHORT_MS, TABLE, Fate
+from ..fates import LOG, SHORT_MS, TABLE, TABLE_ROUTE, Fate
 from ..faults import bring_back, stop_as_planned
 from ..operators import PLOTS, Operator, now_ms, settings_at
 from ..relays import Relay, StuckError, wait_for
@@ -181,7 +183,7 @@ class Deletions(Workload):
 
     def _served(self, relay: Relay, topic: str) -> dict[str, set[str]]:
         """Return the names of the records that a new reader gets from one relay, by route."""
-        served = {LOG: set(), TABLE: set(), ALL_SENDERS: set()}
+        served = {LOG: set(), TABLE: set(), TABLE_ROUTE: set()}
         with Client(connect(relay.gateway, self.run.cluster.token, timeout_s=60)) as client:
             with suppress(ClientRefusedError):  # the relay does not carry it
                 cursor = None
@@ -192,10 +194,7 @@ class Deletions(Workload):
                         break
             with suppress(ClientRefusedError), client.table(topic) as table:  # it has none
                 served[TABLE].update(_name(each.payload) for each in table.values())
-        with suppress(ClientRefusedError), relay.client() as plain:
-            for entry in plain.call(tables.page(topic, "", 0, all_senders=True)).entries:
-                for message in decode_records(entry.message, plain.checks):
-                    served[ALL_SENDERS].update(map(_name, _payloads(message)))
+        served[TABLE_ROUTE].update(map(_name, _table_payloads(relay, topic)))
         return served
 
     def _keep(self, operator: Operator, found: Sequence[Finding]) -> None:
@@ -235,6 +234,20 @@ def _together(team: Sequence[Operator], work: Callable[[Operator], None]) -> Non
 
 def _name(payload: bytes) -> str:
     return payload.partition(b" ")[0].decode(errors="replace")
+
+
+def _table_payloads(relay: Relay, topic: str) -> Iterator[bytes]:
+    """Yield all that the table's route hands out. Relays of 0.9.0 give more with ``all``."""
+    try:
+        page = relay.get(f"/v1/table?topic={topic}&all=true")
+    except HTTPError as error:
+        with error:
+            if error.code in {404, 409}:  # the topic is not carried, or has no table
+                return
+            raise
+    for entry in page["entries"]:
+        for message in decode_records(b64decode(entry["message"]), Checks()):
+            yield from _payloads(message)
 
 
 def _payloads(message: Message) -> list[bytes]:
