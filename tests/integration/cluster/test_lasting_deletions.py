@@ -4,10 +4,14 @@ import shutil
 from contextlib import closing
 
 import pytest
+from clusters import Cluster
 from forked import run_command
+from releases import run_from, source_of
 
 from luxrelay import Client
 from luxrelay.bus import SigningKey
+from luxrelay.bus.changes.change import Change, ChangeSubject
+from luxrelay.keyfile import create_key_file, read_key_file
 
 from .test_changes import DAY_MS, Operated
 from .test_patterns_carried import ROOM, WAIT_S
@@ -95,3 +99,85 @@ def test_repeating_token_new_confirms_only_the_same_valid_token(relays, eventual
     assert "bob" not in run_command(*listing).stdout
     eventually(lambda: not relays.admits(1, token.strip()), WAIT_S)
     assert "already exists" in relays.run(1, *words, code=1)
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_a_withdrawn_change_deletes_nothing_also_at_a_new_disk(relays):
+    relays.run(1, "topic", "set", TRUCK, "--quota", "30MiB")
+    relays.publish(1, [ROOM, TRUCK, VAN], replicas=2)
+    relays.stop(2)
+    alone = {"code": 1, **ERASING}
+    relays.run(1, "topic", "set", ROOM, "--retention", "1s", "--yes", "--wait-s", 1, **alone)
+    for _ in range(2):
+        relays.run(1, "topic", "delete", "/fleet/**", "--yes", "--wait-s", 0, **alone)
+    assert len(relays.described(1, "/fleet/**")["changes"]) == 1
+    for name in ROOM, "/fleet/**":
+        relays.run(1, "topic", "set", name, "--retention", "30d", "--wait-s", 0, code=1)
+    relays.start(2)
+    relays.destroy(2)
+    relays.start(2)
+    relays.wait_until_all_hold(3)
+    assert [relays.readable(2, topic) for topic in (ROOM, TRUCK, VAN)] == [[b"on"]] * 3
+    assert relays.setting(2, TRUCK, "quota_bytes")[0] == 30 * 2**20
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_adopting_with_a_new_key_keeps_the_cut_offs(relays, eventually):
+    relays.publish(1, [ROOM, TRUCK], replicas=2)
+    relays.run(1, "topic", "set", ROOM, "--retention", "1s", "--yes", **ERASING)
+    relays.run(1, "topic", "set", ROOM, "--retention", "1d")
+    relays.run(1, "topic", "delete", "/fleet/**", "--yes", **ERASING)
+    relays.run(1, "topic", "create", "/fleet/**")
+    before = [relays.described(1, name)["cutOffs"] for name in (ROOM, "/fleet/**")]
+    assert all(before)
+    create_key_file(relays.folder / "new.key", key := SigningKey.generate())
+    relays.edit("operator_keys = .*", f'operator_keys = ["{key.public_field.hex()}"]')
+    for number in 1, 2:
+        relays.stop(number)
+        relays.start(number)
+    relays.run(1, "cluster", "adopt", "--yes", key="new.key")
+    assert "cluster adopt" not in relays.warnings(1)
+    relays.destroy(2)
+    relays.start(2)
+    eventually(lambda: relays.setting(2, ROOM)[0] == DAY_MS, WAIT_S)
+    assert [relays.described(2, name)["cutOffs"] for name in (ROOM, "/fleet/**")] == before
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_a_relay_of_the_last_release_takes_every_change(relays, eventually):
+    source = source_of()
+    relays.destroy(2)
+    Cluster.start(relays, 2, variables={"PYTHONPATH": str(source)})
+    relays.publish(1, [ROOM, TRUCK], b"old", replicas=2)
+    relays.run(1, "topic", "set", ROOM, "--retention", "1s", "--yes", **ERASING)
+    eventually(lambda: not relays.readable(1, ROOM), WAIT_S)
+    assert "2 of 2" in relays.run(1, "topic", "set", ROOM, "--retention", "1d")
+    assert "2 of 2" in relays.run(1, "topic", "delete", "/fleet/**", "--yes", **ERASING)
+    assert "2 of 2" in relays.run(2, "topic", "create", "/fleet/**")
+    at = "--gateway", relays.at(1).gateway, "--token-file", relays.folder / "app.token"
+    words = "topic", "set", ROOM, "--quota", "30MiB", "--key", relays.folder / "operator.key"
+    assert run_from(source, *words, *at).returncode == 0
+    relays.publish(2, [ROOM, TRUCK], b"new", replicas=2)
+    assert "refused" not in relays.warnings(1) + relays.warnings(2)
+    relays.stop(2)
+    relays.start(2)
+    for number in 1, 2:
+        assert [relays.readable(number, topic) for topic in (ROOM, TRUCK)] == [[b"new"]] * 2
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_a_message_that_is_dated_just_before_a_deletion_is_signed_again(relays):
+    with relays.relay(1).client() as client:
+        cluster = client.described("/v1/cluster/topics")
+    values = {"carried": False, "deleted_ms": int(cluster["timeMs"]) + 3000}
+    change = Change(
+        subject=ChangeSubject.of_topics(TRUCK), values=values, network=cluster["network"]
+    )
+    relays.post(1, change.signed(read_key_file(relays.folder / "erase.key")))
+    relays.eventually(lambda: relays.described(1, TRUCK)["deletedMs"], WAIT_S)
+    relays.publish(1, [TRUCK])
+    assert relays.readable(1, TRUCK) == [b"on"]
