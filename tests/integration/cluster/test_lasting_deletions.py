@@ -181,3 +181,20 @@ def test_a_message_that_is_dated_just_before_a_deletion_is_signed_again(relays):
     relays.eventually(lambda: relays.described(1, TRUCK)["deletedMs"], WAIT_S)
     relays.publish(1, [TRUCK])
     assert relays.readable(1, TRUCK) == [b"on"]
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_an_import_brings_nothing_deleted_back(relays):
+    data, export = relays.folder / "relay-2/data", relays.folder / "export.jsonl"
+    relays.publish(1, [ROOM, TRUCK, VAN], replicas=2)
+    relays.stop(2)
+    assert run_command("store", "export", data, "--out", export).returncode == 0
+    relays.start(2)
+    relays.run(1, "topic", "set", ROOM, "--retention", "1s", "--yes", **ERASING)
+    relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+    relays.destroy(2)
+    assert "3 messages stored" in run_command("store", "import", data, export).stdout
+    relays.start(2)
+    for number in 2, 1:
+        assert [relays.readable(number, x) for x in (ROOM, TRUCK, VAN)] == [[], [], [b"on"]]

@@ -7,7 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from luxrelay.base.settings.units import QUANTITIES
-from luxrelay.bus.changes.change import CARRIED, DELETED, ORIGIN, TOPIC_SETTINGS, Change, Origin
+from luxrelay.bus.changes.change import (
+    CARRIED,
+    DELETED,
+    ORIGIN,
+    SHORTENED,
+    TOPIC_SETTINGS,
+    Change,
+    Origin,
+)
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, is_name
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_gateway
@@ -163,7 +171,7 @@ def _create(arguments: argparse.Namespace) -> int:
         if not _is_made(session, topic, values) or topic.get("origin") == Origin.PATTERN:
             is_new = not topic["set"].get(CARRIED) or topic.get("origin")
             changes.append(
-                session.change_of(topic, values | ({ORIGIN: Origin.OWN} if is_new else {}))
+                _change_of(session, topic, values | ({ORIGIN: Origin.OWN} if is_new else {}))
             )
         changes += related.new_letters(session, topic)
         return _make(arguments, session, topic, changes, "created")
@@ -182,7 +190,7 @@ def _set(arguments: argparse.Namespace) -> int:
             raise UsageError("a queue cannot evict", where=arguments.name, hint=hint)
         if "quota_bytes" in unset and topic["carriedBy"] == "cluster" and topic.get("origin") == "":
             values[ORIGIN] = Origin.OWN  # a topic that 0.9.0 has changed returns to its pattern's
-        changes = [] if _is_made(session, topic, values) else [session.change_of(topic, values)]
+        changes = [] if _is_made(session, topic, values) else [_change_of(session, topic, values)]
         if values.get("queue_groups"):
             changes += related.new_letters(session, topic)
         if is_withdrawn := related.is_being_deleted(topic):
@@ -235,6 +243,15 @@ def _existing(topic: dict[str, Any]) -> dict[str, Any]:
         hint = "check the spelling; `luxrelay topic create` adds it"
         raise UsageError(f"the relay has no such {topic['kind']}", where=topic["name"], hint=hint)
     return topic
+
+
+def _change_of(
+    session: ClusterSession, topic: Mapping[str, Any], values: Mapping[str, Any]
+) -> Change:
+    """Return a change of settings; only of a shorter retention does the preview decide more."""
+    before_ms = topic["settings"]["ttl_ms"]["value"]
+    is_no_shorter = "ttl_ms" in values and (values["ttl_ms"] or before_ms) >= before_ms
+    return session.change_of(topic, {**values, SHORTENED: False} if is_no_shorter else values)
 
 
 def _has(topic: Mapping[str, Any], values: Mapping[str, Any]) -> bool:

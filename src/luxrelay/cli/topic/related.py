@@ -6,7 +6,7 @@ The functions take topics and patterns as the relay describes them.
 from collections.abc import Mapping
 from typing import Any
 
-from luxrelay.bus.changes.change import CARRIED, Change, Origin, SubjectKind
+from luxrelay.bus.changes.change import CARRIED, SHORTENED, Change, Origin, SubjectKind
 from luxrelay.bus.changes.cut_offs import names_of
 from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.topics.patterns import is_name
@@ -48,7 +48,8 @@ def kept_letters(session: ClusterSession, topic: Described) -> list[Change]:
     retention = letters["settings"]["ttl_ms"]
     if not retention["source"].startswith("jobs of"):
         return []
-    return [session.change_of(letters, {CARRIED: True, "ttl_ms": retention["value"]})]
+    values = {CARRIED: True, "ttl_ms": retention["value"], SHORTENED: False}
+    return [session.change_of(letters, values)]
 
 
 def _only_under(session: ClusterSession, pattern: Described) -> list[Described]:

@@ -73,7 +73,7 @@ class Descriptions:
             "latest": sorted({each.digest.hex() for each in newest}),
             "set": {name: x.value for name, x in wanted.items() if name not in ADDED},
             "origin": wanted[ORIGIN].value if ORIGIN in wanted else "",
-            "isShortened": SHORTENED in wanted and wanted[SHORTENED].value,
+            "isShortened": SHORTENED in wanted and bool(wanted[SHORTENED].value),
             "cutOffs": settings[CUT_OFFS].value if CUT_OFFS in settings else [],
             "newestMs": max((each.newest_ms for each in heads if each.messages), default=0),
             "hasUnlistedKey": depends_on_unlisted(own, self._keys),

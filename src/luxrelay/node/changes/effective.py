@@ -13,6 +13,7 @@ from luxrelay.bus.changes.change import (
     CARRIED,
     CUT_OFFS,
     DELETED,
+    SHORTENED,
     Change,
     ChangeSubject,
     SubjectKind,
@@ -70,6 +71,8 @@ class EffectiveTopics:
                 self._of_topics.setdefault(each.topics, []).append(each)
         times = [*(x.until_ms for x in signed), *(x[DELETED] for x in self._deleted.values())]
         self.latest_cut_off_ms: int = max(times, default=0)
+        self.has_deleted = bool(times) or any(x.get(SHORTENED) for x in self._values.values())
+        """Whether `ended_ms` gives any topic a date."""
         names = [*self._of_topics, *(x.name for x in self._values if x.kind is SubjectKind.TOPIC)]
         self.names = {topic_namespace(name): name for name in names}
         """The topics that the changes name, which the relay may no longer know otherwise."""
@@ -100,6 +103,19 @@ class EffectiveTopics:
         if not (name and self.latest_cut_off_ms):
             return CutOff()
         return self._cached(name, self._is_followed(topic_namespace(name)))
+
+    def ended_ms(self, name: str, now_ms: int) -> int:
+        """Return the date up to which a topic's log must have nothing; 0 for none.
+
+        A shortened retention needs no cut-off while it is in force, since the store applies it to
+        whatever arrives. Only an import brings older messages in, with an expiry of their own.
+        """
+        settings, log_ms = self.settings(name), self.cut_off(name).log_ms
+        giver = settings.sources.get("ttl_ms")
+        if giver is None or not giver.rule.shortened_ms:
+            return log_ms
+        # The operator's clock has dated the change, and may have been ahead.
+        return max(log_ms, min(giver.rule.shortened_ms, now_ms) - settings.ttl_ms)
 
     def _cut_off(self, name: str, is_followed: bool) -> CutOff:
         subject = ChangeSubject(SubjectKind.TOPIC, name)
@@ -187,7 +203,7 @@ class EffectiveTopics:
             return CutOff(log_ms, table_ms)
         is_signed = "ttl_ms" in self._values.get(ChangeSubject.of_topics(giver.rule.text), {})
         has_table = settings.keep_latest or other.settings(name).keep_latest
-        if giver.rule.is_shortened or (is_signed and has_table):
+        if giver.rule.shortened_ms or (is_signed and has_table):
             log_ms = max(log_ms, now_ms - settings.ttl_ms)
         return CutOff(log_ms, table_ms)
 
@@ -199,21 +215,19 @@ class EffectiveTopics:
         excluded: Callable[[str], CutOff],
     ) -> SignedCutOff:
         until_ms = excluded(part.text)[with_tables]
-        prefixes = (part.under(each.text) for each in self.config.topic_rules.prefixes)
+        if not looks_like_pattern(part.text):
+            return SignedCutOff(part.text, until_ms, with_tables)
         spared = {
             narrower.text
             for other in (*others, *(x for each in others for x in _with_letters(each)))
             if (narrower := part.common(other)) is not None
             and excluded(narrower.text)[with_tables] < until_ms
         }
-        if not with_tables and looks_like_pattern(part.text):
-            # A prefix has no name that stands for it, so any that may count first is spared.
-            rules = self.config.topic_rules.prefixes
-            spared |= {
-                narrower.text
-                for rule, narrower in zip(rules, prefixes, strict=True)
-                if narrower and rule.ttl_ms and len(rule.text) > len(part.beginning)
-            }
+        # A prefix has no name that stands for it, so any whose retention may count is spared.
+        for rule in () if with_tables else self.config.topic_rules.prefixes:
+            narrower = part.under(rule.text)
+            if narrower is not None and rule.ttl_ms and len(rule.text) > len(part.beginning):
+                spared.add(narrower.text)
         return SignedCutOff(part.text, until_ms, with_tables, tuple(sorted(spared)))
 
     def _subjects(self) -> list[str]:

@@ -333,17 +333,16 @@ class ChangeKeeper:
     def _delete(self, before: EffectiveTopics, after: EffectiveTopics) -> None:
         """Delete the stored messages that the cut-offs cover, and all of a topic that goes now."""
         store, ends, cleared = self.parts.store, dict[NamespaceId, int](), list[NamespaceId]()
-        for topic, name in StoredTopics.of(store).named(after) if after.latest_cut_off_ms else ():
-            cut_off = after.cut_off(name)
-            is_deleted = cut_off.table_ms > before.cut_off(name).table_ms
-            if cut_off.log_ms:
-                ends[topic] = (
-                    TIME_MAX_MS if is_deleted and after.is_gone(name) else cut_off.log_ms + 1
-                )
+        now_ms = self._clock_ms()
+        for topic, name in StoredTopics.of(store).named(after) if after.has_deleted else ():
+            is_deleted = after.cut_off(name).table_ms > before.cut_off(name).table_ms
+            if is_deleted and after.is_gone(name):
+                ends[topic] = TIME_MAX_MS
+            elif name and (ended_ms := after.ended_ms(name, now_ms)):
+                ends[topic] = ended_ms + 1
             # A table that stays in use drops its rows by their dates.
             if is_deleted and not after.settings(name, topic).keep_latest:
                 cleared.append(topic)
-        now_ms = self._clock_ms()
         ends = {k: x for k, x in ends.items() if self._store.has_before(k, x)}
         while ends and self._store.is_moving:
             self._store.move_some(now_ms)

@@ -110,10 +110,12 @@ def decided(config: NodeConfig, changes: Collection[Change]) -> dict[str, Decide
     if cut_offs := [x for x in cut_offs if x.values[CARRIED] == found[CARRIED].value]:
         found[CUT_OFFS] = Decided(joined(*(x.values[CUT_OFFS] for x in cut_offs)), cut_offs[0], ())
     if (retention := found.get("ttl_ms")) is not None:
-        # A command of 0.9.0 shows only by its key that it deletes.
         change = retention.change
-        is_shortened = change.values.get(SHORTENED, change.key in config.erase_keys)
-        found[SHORTENED] = Decided(is_shortened, change, ())
+        # A command of 0.9.0 shows only by its key that it may have deleted. It gets the earliest
+        # date, so that the upgrade ends no message that was restored on purpose.
+        is_undated = SHORTENED not in change.values and change.key in config.erase_keys
+        dated_ms = max(1, change.time_ms) if change.values.get(SHORTENED) else int(is_undated)
+        found[SHORTENED] = Decided(dated_ms, change, ())
     return found
 
 
@@ -179,7 +181,7 @@ def _change_pattern(patterns: list[TopicRule], text: str, values: Mapping[str, A
     if not values[CARRIED]:
         return
     table = NamespaceTable(pattern=text) if written is None else table_of_rule(written)
-    rule = rule_of(_changed(table, values), (), text)._replace(is_shortened=_is_shortened(values))
+    rule = rule_of(_changed(table, values), (), text)._replace(shortened_ms=_shortened_ms(values))
     if ORIGIN in values and not table.quota_bytes:
         rule = rule._replace(inherits=Inherits.ALL)
     if ORIGIN in values and written is None:
@@ -190,8 +192,8 @@ def _change_pattern(patterns: list[TopicRule], text: str, values: Mapping[str, A
     patterns.insert(at, rule)
 
 
-def _is_shortened(values: Mapping[str, Any]) -> bool:
-    return "ttl_ms" in values and values[SHORTENED]
+def _shortened_ms(values: Mapping[str, Any]) -> int:
+    return int(values[SHORTENED]) if "ttl_ms" in values else 0
 
 
 def depends_on_unlisted(changes: Collection[Change], keys: Collection[bytes]) -> bool:
@@ -247,7 +249,7 @@ def _entry(
         entry_of(table, name),
         table=written.table if written else NAMESPACES_MAX,
         inherits=inherits,
-        is_shortened=values[CARRIED] and _is_shortened(values),
+        shortened_ms=_shortened_ms(values) if values[CARRIED] else 0,
     )
     if POLICY in values and not has_policy_in_file:
         return replace(entry, policy_hash=b"", documents=_documents(values[POLICY]))

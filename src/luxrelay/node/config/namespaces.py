@@ -157,14 +157,14 @@ class NamespaceEntry:
     documents: tuple[SignedPolicy, ...] = field(default=(), repr=False)
     """The signed policy that a change of the cluster has given it."""
     inherits: Inherits = field(default=Inherits.WHAT_KEEPS_MORE, compare=False, repr=False)
-    is_shortened: bool = field(default=False, compare=False, repr=False)
-    """Whether the change that has set its own time to live has deleted messages."""
+    shortened_ms: int = field(default=0, compare=False, repr=False)
+    """The date of the change that has set its own time to live, if that has deleted messages."""
 
     @property
     def rule(self) -> TopicRule:
         """Its own values, as the store takes them."""
         return _rule(self.content_topic, self.source)._replace(
-            queue_groups=self.queue_groups, inherits=self.inherits, is_shortened=self.is_shortened
+            queue_groups=self.queue_groups, inherits=self.inherits, shortened_ms=self.shortened_ms
         )
 
 

@@ -61,8 +61,8 @@ class TopicRule(NamedTuple):
     keep_latest: bool | None = None
     queue_groups: tuple[str, ...] = ()
     inherits: Inherits = Inherits.WHAT_KEEPS_MORE
-    is_shortened: bool = False
-    """Whether the change that has set ``ttl_ms`` has deleted messages."""
+    shortened_ms: int = 0
+    """The date of the change that has set ``ttl_ms``, if it has deleted messages."""
 
     @property
     def account(self) -> NamespaceId:

@@ -58,7 +58,9 @@ class Operator:
         kept |= {key: own[key] for key in ("cut_offs", "deleted_ms") if key in own}
         newest = latest([each for each in self.changes if each.subject == subject]).values()
         replaces = tuple(each.digest for rivals in newest for each in rivals)
-        change = Change(subject=subject, values=kept | values, replaces=replaces)
+        change = Change(
+            subject=subject, values=kept | values, replaces=replaces, time_ms=self.now_ms
+        )
         new = self.topics().cut_offs_for(change, self.topics(change), [], self.now_ms)
         cut_offs = joined(kept["cut_offs"], (each.to_json() for each in new))
         return replace(change, values={**change.values, "cut_offs": cut_offs})
@@ -235,6 +237,14 @@ def test_a_longer_retention_keeps_the_cut_off_of_a_shortened_one_for_the_log_onl
     cut_off = operator.topics().cut_off
     assert cut_off("/logs/web") == cut_off("/logs/other") == (longer_ms - 1000, 0)
     assert cut_off("/logs/audit") == cut_off("/logs/signed") == (0, 0)
+
+
+def test_a_shortened_retention_ends_only_what_had_expired_at_its_date(operator):
+    set_ms = operator.set("/logs/**", ttl_ms=1000, shortened=True)
+    ended_ms = operator.topics().ended_ms
+    assert ended_ms("/logs/web", set_ms + DAY) == set_ms - 1000
+    assert ended_ms("/logs/web", set_ms - DAY) == set_ms - DAY - 1000  # the operator's clock is off
+    assert ended_ms("/logs/signed", set_ms) == 0
 
 
 def test_a_topic_that_leaves_a_shortened_pattern_takes_the_cut_off_along(operator):

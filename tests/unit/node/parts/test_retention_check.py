@@ -43,7 +43,7 @@ OWN_TABLE = '"2h"\n[[namespace]]\ncontent_topic = "/fleet/1"\n'
         (
             '"60d"',
             '"50d"',
-            ["ttl_ms falls from 60d to 50d for 3 stored messages (1.4MiB) of /fleet/1"],
+            ["ttl_ms falls from 60d to 50d for 3 stored messages (1.4MiB) of /fleet/1: SIGHUP or"],
         ),
         ("/fleet/**", "/cars/**", ["from 60d to 7d", "quota_bytes"]),
         ('"60d"', '"1d"', ["from 60d to 1d", "older than 30d"]),
