@@ -33,7 +33,8 @@ _SECTIONS: Final = {
     ),
     "For operators of relays": (
         Command("topic", "topic.command", "create, change, describe and delete a cluster's topics"),
-        Command("token", "token", "create a token that works at every relay of a cluster"),
+        Command("token", "token", "create, list and revoke the tokens of a cluster"),
+        Command("erase", "erase.command", "permanently delete messages or a record key"),
         Command("cluster", "cluster.command", "set up and change relays that replicate each other"),
         Command(
             "consortium",

@@ -11,6 +11,7 @@ from luxrelay.bus.changes.change import RECORD, Change, ChangeSubject, SubjectKi
 from luxrelay.cli.node.token import add_token_options, print_token, save_token, token_options
 from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.token_revoking import register_revoking
 from luxrelay.cli.topic.changing import ClusterSession, Outcome, add_signing, cluster_session
 from luxrelay.errors import ClientRefusedError
 from luxrelay.node.core.access.tokens import Token, entry_of, new_token, with_text
@@ -20,14 +21,12 @@ _FILE_BYTES_MAX: Final = 1_024
 
 def register(commands: SubParsers) -> None:
     """Add the command."""
-    parser = commands.add_parser(
-        "token", help="create a token that works at every relay of a cluster"
-    )
+    parser = commands.add_parser("token", help="create, list and revoke the tokens of a cluster")
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     new = add_command(
         actions,
         "new",
-        "create a token for every relay and print it; `luxrelay node token` lists and revokes",
+        "create a token for every relay and print it",
         "luxrelay token new --scope read --scope publish --out alice.token alice",
         _new,
     )
@@ -35,6 +34,7 @@ def register(commands: SubParsers) -> None:
     add_signing(new, may_delete=False)
     add_gateway(new)
     new.add_argument("--json", action="store_true", help="print JSON")
+    register_revoking(actions)
 
 
 def _new(arguments: argparse.Namespace) -> int:

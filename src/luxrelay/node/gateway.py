@@ -20,6 +20,7 @@ from luxrelay.node.api.service import GatewayService
 from luxrelay.node.assembly import Parts
 from luxrelay.node.certificates.in_use import Certificates
 from luxrelay.node.changes.calls import ChangeCalls
+from luxrelay.node.changes.revoking import RevocationCalls, Revoker
 from luxrelay.node.config.loading import NodeConfig
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.core.blocks.calls import BlockCalls
@@ -31,6 +32,7 @@ from luxrelay.node.core.parts import BannedPeer, GroupPeers, PeerControl, RelayP
 from luxrelay.node.core.relay import Relay
 from luxrelay.node.core.resolved.outlook import PartnerOutlook
 from luxrelay.node.core.topics.hosted import HostedNamespace
+from luxrelay.node.erasure.calls import ErasureCalls
 from luxrelay.node.health.groups import group_problems
 from luxrelay.node.health.problems import Problem
 from luxrelay.node.mesh.catch_up.listed_peers import listed_peers
@@ -97,6 +99,14 @@ def relay_of(config: NodeConfig, node: Parts, views: Views, tokens: TokenFile) -
         group_peers=GroupPeers(host=node.host, listed=listed_peers(config)),
         queues=node.topics.queues,
         queues_changed=node.topics.changed,
+        erasures=ErasureCalls(config, node.eraser.book, views.status),
+        revoking=RevocationCalls(
+            Revoker(node.revocations.users, node.revocations.tokens, tokens, config.gateway),
+            node.changes.book,
+            node.revocations.view,
+            node.host.peer_text,
+            node.clock_ms,
+        ),
         changes=ChangeCalls(
             node.changes, node.host.peer_text, node.peer_fitness.peer_names, node.clock_ms
         ),

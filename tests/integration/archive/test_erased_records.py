@@ -18,8 +18,13 @@ from luxrelay.archive.tables.account import open_gaps
 from luxrelay.archive.tables.delta import all_rows
 from luxrelay.archive.tables.folder import open_folder
 from luxrelay.archive.upkeep.verification import verify
+from luxrelay.bus import topic_namespace
 from luxrelay.bus.erasure.orders import Order, OrderScope
-from luxrelay.bus.records.pack import pack
+from luxrelay.bus.records.body import columns_of
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.excerpt import sign_pack
+from luxrelay.bus.records.fields import encode_fields
+from luxrelay.bus.records.pack import new_pack, pack
 from luxrelay.cli.main import main
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
@@ -134,3 +139,39 @@ def test_the_archive_erases_a_record_alone_and_keeps_the_others_once(spark, tmp_
     rows = spark.spark.sql("SELECT content_id, pack_id, text FROM chat ORDER BY seq, index").take(9)
     assert [row.text for row in rows] == ["a", "b", "c", "d"]
     assert (rows[1].content_id, rows[1].pack_id) == (id_of(first, 2), id_of(first))
+
+
+@pytest.mark.spark
+@pytest.mark.slow
+@pytest.mark.long
+def test_an_order_for_a_key_reaches_records_that_it_does_not_list(spark, tmp_path):
+    out, file = tmp_path / "archive", tmp_path / "erasures.jsonl"
+
+    def send_keys(seq, *keys):
+        rows = [(b"secret" if x == "ann" else b"other", encode_fields(key=x)) for x in keys]
+        place = {"namespace": LANE, "seq": seq, "timestamp": SIGNED_MS, "seed": seq.to_bytes(32)}
+        relay.publish([ROOM], seq, payload=sign_pack(new_pack(columns_of(rows)), KEY, **place))
+
+    def send_all(first):
+        send_keys(first, "ann", "bob")
+        send_keys(first + 1, "ann", "ann")
+        relay.publish([ROOM], first + 2, payload=wrap(b"secret", MessageEnvelope(key="ann")))
+        send_keys(first + 3, "bob", "bob")
+
+    def left():
+        return [each.body for each in ArchiveReader(out).by_namespace(LANE).messages]
+
+    with bare_relay(tmp_path / "relay") as relay:
+        options = {"relays": [relay.address], "out": out}
+        send_all(1)
+        ingest(spark, **options)
+        order = Order.of_record_key(topic_namespace(ROOM), "ann", SIGNED_MS)
+        file.write_bytes(order.signed(KEY).encode())
+
+        done = erase(spark, out=out, orders=file, signers=[KEY.public_field])
+        assert (done.messages, done.records, left()) == (2, 1, [b"other"] * 3)
+
+        send_all(5)  # the relay has not obeyed the order
+        ingest(spark, **options)
+        assert (left(), files_with(out, b"secret")) == ([b"other"] * 6, [])
+        assert not audit(spark, **options).gaps

@@ -9,11 +9,11 @@ from forked import run_command
 
 from luxrelay import Client
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.cli.erase import command as _node_erase
-from luxrelay.cli.erase import preview as _erase_preview
+from luxrelay.cli.erase import local as _node_erase
 from luxrelay.cli.main import main
 from luxrelay.cli.options.running_relay import status_of
 from luxrelay.client import LaneSigner
+from luxrelay.node.erasure import preview as _erase_preview
 
 from .test_erasure_spreads import SECRET, confirmed, data, erase, files_with_secret
 from .test_patterns_carried import ROOM, WAIT_S, Relays

@@ -41,7 +41,9 @@ pytestmark = pytest.mark.slow
 OTHER, UNNAMED = "/bank/1/payments", "/chat/1/café, late"
 FILES = (relay_sync_pb2, relay_node_pb2, relay_gateway_pb2)
 WHOLE_RELAY = {
-    "GET /v1/cluster/topics", "POST /v1/cluster/changes",
+    "GET /v1/cluster/topics", "POST /v1/cluster/changes", "POST /v1/cluster/tokens",
+    "GET /v1/cluster/erasures", "GET /v1/cluster/erasures/orders", "POST /v1/cluster/erasures",
+    "POST /v1/cluster/erasures/preview",
     "GET /v1/peers", "GET /v1/status", "GET /dashboard/live",
     "RelaySync/Reconcile", "RelayNode/SetWatermarks", "RelayGateway/ListPeers", "GET /v1/blocks",
     "RelayGateway/DescribeNode", "GET /v1/groups", "RelayNode/ExchangePolicies",
@@ -185,6 +187,9 @@ def http_call(stand: RunningGateway, method: str, path: str, operation: Any, *, 
             ],
             "/v1/namespaces/{namespace}/policy": [{"documents": ["00"]}],
             "/v1/cluster/changes": [{"changes": []}],
+            "/v1/cluster/tokens": [{"request": ""}],
+            "/v1/cluster/erasures": [{"orders": []}],
+            "/v1/cluster/erasures/preview": [{"scope": "topic", "targets": [topic.id.hex()]}],
             "/v1/retries": [{"topic": topic.name, "contentIds": []}],
             "/v1/events": [{"namespaces": [each.hex()]} for each in topic.ids["namespace"]],
         }[path]

@@ -840,7 +840,7 @@ def _shows(page: str, metric: str) -> bool:
 
 @pytest.mark.long
 def test_how_to_erase(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """The relay's commands, on the folder of `luxrelay dev`."""
+    """The commands, through the context of `luxrelay dev`."""
     order, whole, look, retire, _ = typed("docs/how-to/erase.md")
     terminal.begin("luxrelay dev --port 0 --dir .")
     eventually(lambda: "ready" in (terminal.folder / "log").read_text())

@@ -32,6 +32,7 @@ ELSEWHERE = {
     "node token bans": ("tests/unit/cli/node/test_node.py", 'token("bans"'),
     "consortium": ("tests/unit/cli/cluster/test_consortium.py", "consortium share"),
     "node erase": ("tests/integration/cluster/test_erasure_spreads.py", '"node", "erase"'),
+    "erase": ("docs/how-to/erase.md", "luxrelay erase"),  # that page is typed
     "node repair": ("docs/how-to/backup.md", "luxrelay node repair"),  # that page is typed
     "demo": ("tests/integration/cli/test_demo.py", '"demo"'),
     "archive": ("tests/integration/archive/test_archive_upkeep.py", '"archive"'),

@@ -344,8 +344,8 @@ ERASURES: Final = Table(
     "erasures",
     "An erasure order: its messages and their dead letters are deleted and never archived again.",
     (
-        Column("scope", ColumnKind.STRING, "message, lane, topic or sender", required=True),
-        Column("target", ColumnKind.BINARY, "its id or address", required=True),
+        Column("scope", ColumnKind.STRING, "message, lane, topic, sender or key", required=True),
+        Column("target", ColumnKind.BINARY, "its id, address or hash", required=True),
         Column("until_ms", ColumnKind.LONG, "latest timestamp that it covers, ms", required=True),
         Column("slot", ColumnKind.BINARY, "message id of a target that is a content id; or null"),
         Column("signed", ColumnKind.STRING, "the signed order, for exports; null without one"),

@@ -15,6 +15,13 @@ from luxrelay.bus.seals.seal import DAY_MS, EMPTY_DIGEST, SealedRun, chained
 from luxrelay.bus.seq_ranges import SeqRanges
 
 
+def _with_listed(order: Order) -> Iterable[Order]:
+    """Return an order, or in place of one for a record key those for the messages that it lists."""
+    if order.scope is not OrderScope.KEY:
+        return [order]
+    return (Order.of_listed(each) for each in order.listed if not each.records)
+
+
 class OrderedErasures:
     """Calls its functions only for the few runs that the orders alone leave open.
 
@@ -35,7 +42,8 @@ class OrderedErasures:
     ) -> None:
         self._restarted_ms = restarted_ms
         self._sealed, self._archived_after = sealed, archived_after
-        self._until_ms = Erasures(orders := [*orders]).until_ms
+        orders = [x for each in orders for x in _with_listed(each)]
+        self._until_ms = Erasures(orders).until_ms
         self._alone = {chained(EMPTY_DIGEST, x) for x in self._until_ms[OrderScope.MESSAGE]}
         """The digests of the runs that consist of one message which an order names."""
         self._by_slot = defaultdict[bytes, list[Order]](list)

@@ -231,7 +231,9 @@ def erased_senders(folder: ArchiveFolder) -> frozenset[bytes]:
 def erasure_orders(folder: ArchiveFolder) -> list[Order]:
     """Return the erasure orders that the archive has taken."""
     return [
-        Order(OrderScope(x["scope"]), x["target"], x["until_ms"], slot=x["slot"] or b"")
+        Order.decode(x["signed"].encode())
+        if x["scope"] == OrderScope.KEY  # only its line has its topic and its list
+        else Order(OrderScope(x["scope"]), x["target"], x["until_ms"], slot=x["slot"] or b"")
         for x in all_rows(folder, ERASURES)
     ]
 

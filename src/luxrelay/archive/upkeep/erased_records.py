@@ -50,6 +50,7 @@ class RecordErasure:
         rows_of: Returns the rows of a table, or None if it has none.
         erasures: All orders, also those that the archive has taken earlier.
         orders: Those whose packs are looked for.
+        keyed: The content ids of the packs that have records of erased keys.
 
     """
 
@@ -58,9 +59,11 @@ class RecordErasure:
         rows_of: Callable[[Table], DataFrame | None],
         erasures: Erasures,
         orders: Collection[Order],
+        keyed: set[bytes],
     ) -> None:
         self._rows_of, self._erasures = rows_of, erasures
         self._targets = {x.target for x in orders if x.scope is OrderScope.MESSAGE}
+        self._keyed = keyed
         self.matched: set[bytes] = set()
         """Of the ids in orders, those of a row or of one of its records."""
         self.packs = [*self._named()]
@@ -69,30 +72,31 @@ class RecordErasure:
 
     def _contents(
         self, ids: Collection[bytes]
-    ) -> Iterator[tuple[MsgHeader, bytes | None, bytes | None]]:
+    ) -> Iterator[tuple[MsgHeader, bytes, bytes | None, bytes | None]]:
         if ids and (messages := self._rows_of(MESSAGES)) is not None:
             rows = messages.where(among(_SHARED, {each[INDEX_BYTES:] for each in ids}))
-            for header, *cells in rows.select("header", "blob", "excerpt").toLocalIterator():
-                blob, excerpt = (None if each is None else bytes(each) for each in cells)
-                yield MsgHeader.decode(bytes(header)), blob, excerpt
+            for row in rows.select("header", "parent_id", "blob", "excerpt").toLocalIterator():
+                _, topic, blob, excerpt = (None if each is None else bytes(each) for each in row)
+                yield MsgHeader.decode(bytes(row[0])), topic or b"", blob, excerpt
 
     def _named(self) -> Iterator[NamedPack]:
-        for header, blob, excerpt in self._contents(self._targets):
-            as_served = cut_pack(Erasures(), header, blob, excerpt)
+        for header, topic, blob, excerpt in self._contents(self._targets | self._keyed):
+            as_served = cut_pack(Erasures(), header, topic, blob, excerpt)
+            indexes = self._erasures.named_in(header, topic, blob, excerpt or b"")
             count = as_served.records if as_served else record_count(blob or b"")
             if header.content_id in self._targets:
                 self.matched.add(header.content_id)
                 if count > 1:
                     yield NamedPack(header, 0, goes_whole=True, takes_others=True, as_ordered=True)
-            elif self._erasures.cannot_cut(header, blob):
-                named = [x for x in self._erasures.records_of(header.content_id) if x < count]
+            elif self._erasures.cannot_cut(header, topic, blob):
+                named = [x for x in indexes if x < count]
                 self.matched.update(record_id(header.content_id, x) for x in named)
                 yield NamedPack(
                     header, len(named), goes_whole=False, takes_others=True, as_ordered=False
                 )
-            elif (cut := cut_pack(self._erasures, header, blob, excerpt)) is not None:
+            elif (cut := cut_pack(self._erasures, header, topic, blob, excerpt)) is not None:
                 size = cut.records + len(cut.omitted) if cut.omitted else count
-                named = [x for x in self._erasures.records_of(header.content_id) if x < size]
+                named = [x for x in indexes if x < size]
                 self.matched.update(record_id(header.content_id, x) for x in named)
                 yield NamedPack(
                     header,
@@ -103,12 +107,13 @@ class RecordErasure:
                 )
 
     def _rejects(self) -> Iterator[bytes]:
-        if not self._targets or (table := self._rows_of(REJECTS)) is None:
+        if not (self._targets or self._keyed) or (table := self._rows_of(REJECTS)) is None:
             return
         rows = table.where("blob IS NOT NULL").select("digest", "header")
         for digest, header in rows.toLocalIterator():
             with suppress(HeaderError):
-                if self._erasures.records_of(MsgHeader.decode(bytes(header)).content_id):
+                pack_id = MsgHeader.decode(bytes(header)).content_id
+                if pack_id in self._keyed or self._erasures.records_of(pack_id):
                     yield bytes(digest)
 
     def cut(self, run: Run) -> None:
@@ -117,8 +122,8 @@ class RecordErasure:
         while some := [*islice(ids, _PACKS_AT_ONCE)]:
             cuts = {
                 bytes(header.content_id): cut
-                for header, *cells in self._contents(some)
-                if (cut := cut_pack(self._erasures, header, *cells)) is not None
+                for header, topic, *cells in self._contents(some)
+                if (cut := cut_pack(self._erasures, header, topic, *cells)) is not None
             }
             _rewrite(run, cuts)
         if self.rejected:

@@ -15,8 +15,9 @@ from luxrelay.archive.tables.delta import among
 from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.bus import NamespaceId, lane
 from luxrelay.bus import constants as c
+from luxrelay.bus.erasure.copies import COPY_MARKERS, LETTER_BYTES_READ
 from luxrelay.bus.erasure.erase_keys import orders_in_force
-from luxrelay.bus.erasure.orders import COPY_MARKERS, LETTER_BYTES_READ, Erasures, Order, OrderScope
+from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.errors import ArchiveArgumentError, BusArgumentError
 from luxrelay.spark.rows.decode import is_erased
 from luxrelay.spark.rows.schema import Table
@@ -30,6 +31,7 @@ _COLUMNS: Final = {
     OrderScope.LANE: ("namespace_id",),
     OrderScope.TOPIC: ("namespace_id", "parent_id"),
     OrderScope.SENDER: ("sender_address",),
+    OrderScope.KEY: (),
 }
 _IS_LETTER: Final = " OR ".join(
     f"substring(blob, 1, {len(x)}) = X'{x.hex()}'" for x in COPY_MARKERS
@@ -63,6 +65,7 @@ class ErasedRows:
         rows_of: Returns the rows of a table, or None if it has none.
         orders: Their messages and dead letters are found.
         others: Only their dead letters are found.
+        keyed: The content ids of the messages that orders for record keys cover.
 
     """
 
@@ -71,9 +74,10 @@ class ErasedRows:
         rows_of: Callable[[Table], DataFrame | None],
         orders: Sequence[Order],
         others: Sequence[Order],
+        keyed: set[bytes],
     ) -> None:
         self._rows_of, self._all = rows_of, Erasures([*orders, *others])
-        parts = [*_conditions(Erasures(orders)), among("content_id", self._letters())]
+        parts = [*_conditions(Erasures(orders)), among("content_id", self._letters() | keyed)]
         self.messages = " OR ".join(x for x in parts if x != _NOTHING) or _NOTHING
         """The condition on ``messages``."""
         self.rejected = among("digest", self._rejects())
@@ -99,14 +103,18 @@ class ErasedRows:
     def _rejects(self) -> set[bytes]:
         if (table := self._rows_of(REJECTS)) is None:
             return set()
-        topics = self._all.until_ms[OrderScope.TOPIC]
+        topics = *self._all.until_ms[OrderScope.TOPIC], *self._all.keyed_topics
 
         @cache
         def topic_of(name: bytes, key: bytes) -> bytes:
             return next((x for x in topics if lane(NamespaceId(x), key) == name), name)
 
         found = set()
-        for digest, row, blob in table.selectExpr("digest", "header", _LETTER).toLocalIterator():
+        start_of_blob = f"substring(blob, 1, {LETTER_BYTES_READ})"
+        rows = table.selectExpr(
+            "digest", "header", start_of_blob if self._all.keyed_topics else _LETTER
+        )
+        for digest, row, blob in rows.toLocalIterator():
             header, start = bytes(row), c.OFFSET_KEY_LEN + 2
             key = header[start : start + int.from_bytes(header[c.OFFSET_KEY_LEN : start])]
             with suppress(BusArgumentError):  # a broken header may have no key

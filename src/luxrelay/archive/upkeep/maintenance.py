@@ -86,6 +86,7 @@ from luxrelay.archive.tables.finality import reconcile_states
 from luxrelay.archive.tables.missing_reasons import PassedRow, merged, passed_rows
 from luxrelay.archive.tables.root import Location, Root
 from luxrelay.archive.upkeep.closing import erase_names
+from luxrelay.archive.upkeep.erased_keys import keyed_rows
 from luxrelay.archive.upkeep.erased_records import RecordErasure
 from luxrelay.archive.upkeep.erased_rows import ErasedRows, signed_orders
 from luxrelay.archive.upkeep.old_files import COMMIT_HOURS, drop_marked, old_rows, purge, vacuum
@@ -452,12 +453,14 @@ class _Erasure:
         lasting += [Order(OrderScope.LANE, each, MAX_U64) for each in self._gone]
         self._earlier = erasure_orders(run.folder)
         given = orders + [Order(OrderScope.MESSAGE, x, run.now_ms) for x in content_ids]
-        self._records = RecordErasure(self._rows, Erasures([*self._earlier, *given]), given)
+        keyed = keyed_rows(self._rows(MESSAGES), orders)
+        all_orders = Erasures([*self._earlier, *given])
+        self._records = RecordErasure(self._rows, all_orders, given, keyed.packs)
         emptied = (x.header for x in self._records.packs if x.goes_whole and x.records)
         self._orders = given + [
             Order(OrderScope.MESSAGE, x.content_id, max(1, x.timestamp)) for x in emptied
         ]
-        self._single = ErasedRows(self._rows, self._orders, lasting)
+        self._single = ErasedRows(self._rows, self._orders, lasting, keyed.whole)
         self._served = " OR ".join([*served, self._single.rejected])
         self._messages = f"{self._inside} OR {self._theirs} OR {self._single.messages}"
 

@@ -56,7 +56,9 @@ def ordered(
         covered = covered or _may_cover_letters(erasures, topics.get(name, ""))
         (found if covered else others).append(span)
     slots = ((x, seq) for x, first, last in others for seq in range(first, last + 1))
-    for name, seq in islice(slots, _SLOTS_MAX if orders[OrderScope.MESSAGE] else 0):
+    for name, seq in islice(
+        slots, _SLOTS_MAX if orders[OrderScope.MESSAGE] or erasures.keyed_topics else 0
+    ):
         if erasures.names_slot(message_id(NamespaceId(name), seq)):
             found.append(Span(name, seq, seq))
     # Whether orders explain an excerpt was decided by its records, when it was written.
@@ -68,8 +70,9 @@ def _may_cover_letters(erasures: Erasures, topic: str) -> bool:
     if not (jobs := topic.removesuffix(DEAD_LETTERS)) or jobs == topic:
         return False
     orders = erasures.until_ms
-    others = (orders[scope] for scope in OrderScope if scope is not OrderScope.TOPIC)
-    return any(others) or topic_namespace(jobs) in orders[OrderScope.TOPIC]
+    others = (orders[x] for x in (OrderScope.MESSAGE, OrderScope.LANE, OrderScope.SENDER))
+    topics = {*orders[OrderScope.TOPIC], *erasures.keyed_topics}
+    return any(others) or topic_namespace(jobs) in topics
 
 
 def excerpted(folder: ArchiveFolder, spans: Sequence[Span]) -> list[Span]:

@@ -91,6 +91,10 @@ class ChangeSubject(NamedTuple):
         return cls(SubjectKind.PATTERN if looks_like_pattern(text) else SubjectKind.TOPIC, text)
 
 
+REQUEST_SUBJECT: Final = ChangeSubject(SubjectKind.TOKEN, "request")
+"""That of a request to list or revoke tokens, which is signed like a change and is not kept."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Change:
     """One line of a cluster's log."""

@@ -163,8 +163,10 @@ class _DayWriter:
     def orders(self) -> Iterator[bytes]:
         return map(lines.order_line, self._needed)
 
-    def _find_orders_of_pack(self, pack_id: bytes, omitted: Iterable[int]) -> None:
-        self._known.add(self._records.orders_of_pack(pack_id))
+    def _find_orders_of_pack(self, pack_id: bytes, omitted: list[int]) -> None:
+        # One order for a record key may explain thousands of packs, and is large.
+        if not all(map(self._known.of_records(pack_id).__contains__, omitted)):
+            self._known.add(self._records.orders_of_pack(pack_id))
         named = self._known.of_records(pack_id)
         self._needed |= dict.fromkeys(named[each] for each in omitted if each in named)
 

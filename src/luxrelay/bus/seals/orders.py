@@ -5,6 +5,7 @@ messages are still compared with the seal.
 *A sender, lane or topic*: the order covers a run that ends by its time. If the run ends later,
 nothing shows which of the absent messages were signed before the order, so none is explained.
 *A record*: its order has its id. The other records rest on their sender's second signature.
+*A record key*: its order lists such ids, and explains nothing that it does not list.
 
 Source: docs/reference/seals.md.
 """
@@ -15,6 +16,7 @@ from typing import NamedTuple
 
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.header import NamespaceId, message_id
+from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES, record_index
 from luxrelay.bus.seals.seal import EMPTY_DIGEST, SealedRun, chained
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -32,7 +34,7 @@ class OrderQuery(NamedTuple):
 
 
 def name_of(order: Order) -> bytes:
-    """Return the name under which an order is found."""
+    """Return the name under which an order is found, unless it is for a record key."""
     if order.scope is not OrderScope.MESSAGE:
         return order.target
     return pack_name(order.target) if order.may_name_record else order.slot
@@ -55,13 +57,28 @@ class OrderIndex:
 
     def __init__(self, topic: bytes, orders: Iterable[Order] = ()) -> None:
         self._topic = topic
-        self._by_name = defaultdict[bytes, dict[Order, None]](dict)
+        self._by_name = defaultdict[bytes, dict[Order, Order]](dict)
+        """Orders, also one for each message that a list names whole, each with the signed one."""
+        self._listed_packs = defaultdict[bytes, list[tuple[int, Order]]](list)
+        self._with_lists: set[Order] = set()
         self.add(orders)
 
     def add(self, orders: Iterable[Order]) -> None:
         """Take more orders."""
         for order in orders:
-            self._by_name[name_of(order)][order] = None
+            if order.scope is not OrderScope.KEY:
+                self._by_name[name_of(order)][order] = order
+            elif order not in self._with_lists:
+                self._with_lists.add(order)
+                self._add_listed(order)
+
+    def _add_listed(self, order: Order) -> None:
+        for each in order.listed:
+            if each.records:
+                self._listed_packs[each.content_id].append((each.records, order))
+            else:
+                alone = Order.of_listed(each)
+                self._by_name[alone.slot][alone] = order
 
     def of_whole(self, run: SealedRun) -> Order | None:
         """Return an order that covers all messages of a run."""
@@ -89,10 +106,15 @@ class OrderIndex:
 
     def of_run(self, run: SealedRun, seqs: SeqRanges) -> list[Order]:
         """Return the orders that explain the absence of some messages of a run."""
-        whole = self.of_whole(run)
-        return [whole] if whole else list(self.of_messages(run, seqs).values())
+        if whole := self.of_whole(run):
+            return [whole]
+        named = self.of_messages(run, seqs).values()
+        return list(dict.fromkeys(self._by_name[each.slot][each] for each in named))
 
     def of_records(self, pack_id: bytes) -> dict[int, Order]:
         """Return by index the orders that name records of a pack."""
         orders = self._by_name.get(pack_name(pack_id), ())
-        return {at: x for x in orders if (at := record_index(pack_id, x.target)) is not None}
+        named = {at: x for x in orders if (at := record_index(pack_id, x.target)) is not None}
+        for records, order in self._listed_packs.get(pack_id, ()):
+            named |= dict.fromkeys(indexes_of(records), order)
+        return named

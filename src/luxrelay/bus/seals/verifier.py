@@ -18,8 +18,7 @@ Memory grows with the runs and the erasures of one day, and not with the message
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import compress, groupby, islice
-from operator import itemgetter
+from itertools import compress, islice
 from typing import Final, NamedTuple
 
 from luxrelay.base.parsing.text import clean
@@ -30,6 +29,7 @@ from luxrelay.bus.erasure.orders import ORDERS_MAX
 from luxrelay.bus.header import MsgHeader, NamespaceId, check_blob
 from luxrelay.bus.namespace import lane, topic_namespace
 from luxrelay.bus.records.excerpt import Excerpt
+from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.pack import record_count
 from luxrelay.bus.records.retry import is_marked_retry
 from luxrelay.bus.seals.day_seals import DaySeals, WholeSeal, meeting
@@ -170,7 +170,7 @@ class _Day:
         self._takes_orders = question.erase_keys is None or bool(question.erase_keys)
         self._orders = OrderIndex(self._topic)
         self._omitted: list[tuple[bytes, int]] = []
-        """The erased records that an order may name, as the pack's id and an index."""
+        """The erased records that an order may name, as the pack's id and a bit for each."""
 
     def check_messages(self, export: ExportReader, read: MessageReader | None) -> None:
         """Rules 3 and 4."""
@@ -226,7 +226,7 @@ class _Day:
         self._verdict.excerpted += shown
         self._verdict.erased_records += excerpt.count - shown
         if self._takes_orders and len(self._omitted) < ORDERS_MAX:
-            self._omitted += ((header.content_id, index) for index in excerpt.omitted)
+            self._omitted.append((header.content_id, bits_of(excerpt.omitted)))
         else:
             self._verdict.unordered += excerpt.count - shown
         if shown == excerpt.count:
@@ -294,9 +294,9 @@ class _Day:
                 verdict.other_erase_keys.add(order.key)
 
     def _check_omitted(self) -> None:
-        for pack_id, records in groupby(self._omitted, itemgetter(0)):
-            named = self._orders.of_records(pack_id)
-            self._verdict.unordered += sum(index not in named for _, index in records)
+        for pack_id, records in self._omitted:
+            named = bits_of(self._orders.of_records(pack_id))
+            self._verdict.unordered += (records & ~named).bit_count()
 
     def _is_ordered(self, mismatch: Mismatch) -> bool:
         """Return whether orders explain all that a run lacks, and leave nothing uncompared."""

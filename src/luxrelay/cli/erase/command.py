@@ -1,29 +1,24 @@
-"""node erase: sign an erasure order, give it to a relay, and say which relays have obeyed it."""
+"""erase: sign an erasure order, give it to a relay, and say which have obeyed it."""
 
 import argparse
-import os
 import shlex
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from luxrelay.base.os import fs
-from luxrelay.bus import NamespaceId, SigningKey, VerifyKey, sender_address, topic_namespace
+from luxrelay.base.os.files import write_whole
+from luxrelay.bus import SigningKey, VerifyKey, sender_address, topic_namespace
 from luxrelay.bus.constants import ADDRESS_BYTES, HASH_BYTES, LIVE_TOLERANCE_MS
-from luxrelay.bus.erasure.erase_keys import (
-    NOT_KEPT,
-    UNLISTED,
-    RetiredKey,
-    Statement,
-    retirements,
-    statement_of,
-)
-from luxrelay.bus.erasure.orders import ORDERS_MAX, Order, OrderScope
+from luxrelay.bus.erasure.erase_keys import NOT_KEPT, UNLISTED, Statement, retirements
+from luxrelay.bus.erasure.orders import Order, OrderScope
+from luxrelay.bus.records.envelope import MessageEnvelope
+from luxrelay.bus.tables.keyed import key_hash
 from luxrelay.cli.erase.confirmations import wait_for_confirmations
-from luxrelay.cli.erase.preview import ErasePreview, preview_of
-from luxrelay.cli.erase.record_keys import preview_of_keys
+from luxrelay.cli.erase.description import json_of, refusal_of, text_of
+from luxrelay.cli.erase.relays import ErasingRelay, RelayTerms, remote_relay
 from luxrelay.cli.erase.retire import keys_in, review_of
-from luxrelay.cli.node.repair import require_owner
 from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
@@ -31,33 +26,20 @@ from luxrelay.cli.options.arguments import (
     local_path,
     whole_number,
 )
+from luxrelay.cli.options.gateway import add_gateway
 from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
-from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.process.deadline import Deadline
 from luxrelay.cli.process.input import confirmed
 from luxrelay.cli.process.output import print_json, printable
-from luxrelay.errors import BusArgumentError, KeyFormatError, UsageError
+from luxrelay.errors import BusArgumentError, ClientRemoteError, KeyFormatError, UsageError
 from luxrelay.keyfile import decode_pem
-from luxrelay.node.cluster.erasure.book import OrderAuthority
-from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
-from luxrelay.node.config.loading import NodeConfig, load_config
-from luxrelay.node.core.clock import wall_ms
-from luxrelay.node.folder import DataFolder
+from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE
+from luxrelay.node.erasure.findings import UPGRADE_FIRST, EraseRequest
 
 _KEY_BYTES_MAX: Final = 65_536
-
-
-class _Relay(NamedTuple):
-    """The relay as it runs now, or else as its file says."""
-
-    authority: OrderAuthority
-    offset_ms: int = 0
-    """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
-    behind_ms: int = 0
-    """How far its time is behind that of peers that are too few to correct it."""
-
-    def now_ms(self) -> int:
-        """Return its time."""
-        return wall_ms() + self.offset_ms
+_PEERS_WAIT_S: Final = 5
+"""A relay that has just started needs a moment to learn its peers' releases."""
+_LOOK_S: Final = 0.2
 
 
 class _Request(NamedTuple):
@@ -73,19 +55,28 @@ class _Request(NamedTuple):
     """Why the orders do not reach all that was asked for."""
 
 
-def register(actions: SubParsers) -> None:
-    """Add the action."""
+def register(commands: SubParsers) -> None:
+    """Add ``luxrelay erase``."""
     parser = add_command(
-        actions,
+        commands,
         "erase",
-        "permanently delete a message, or the messages of a sender, a topic or a key, at a relay "
-        "and its peers; without one of these, show which relays have erased all that was ordered",
-        "luxrelay node erase --config relay.toml --key erase.key --message ID",
-        _run,
+        "permanently delete a message, or the messages of a sender, a topic or a record key, at "
+        "all relays; without one of these, show which relays have erased all that was ordered",
+        "luxrelay erase --key erase.key --topic /shop/1/customers --record-key alice",
+        _run_remote,
     )
+    add_options(parser, "here or in ./cluster")
     parser.add_argument(
-        "--config", type=local_path, required=True, metavar="FILE", help="the TOML file"
+        "--out",
+        type=local_path,
+        metavar="FILE",
+        help="afterwards write all of the relay's orders to this file, for `archive erase`",
     )
+    add_gateway(parser)
+
+
+def add_options(parser: argparse.ArgumentParser, key_place: str) -> None:
+    """Add the options that both commands have; ``key_place`` says where the key is looked for."""
     what = parser.add_mutually_exclusive_group()
     for option, name, text in (
         ("--message", "ID", "the id of a message or of a record, in hex"),
@@ -104,7 +95,7 @@ def register(actions: SubParsers) -> None:
         action="append",
         default=[],
         metavar="KEY",
-        help="with one --topic: only the records with this key, also in its table; repeatable",
+        help="with one --topic: only the records with this record key; repeatable",
     )
     parser.add_argument(
         "--drop",
@@ -118,7 +109,7 @@ def register(actions: SubParsers) -> None:
         type=local_path,
         metavar="FILE",
         help=f"a key that node.erase_keys lists; - reads it from standard input (default: "
-        f"{ERASE_KEY_FILE} beside the TOML file)",
+        f"{ERASE_KEY_FILE} {key_place})",
     )
     add_passphrase_file(parser)
     parser.add_argument(
@@ -149,15 +140,31 @@ def register(actions: SubParsers) -> None:
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 
-def _run(arguments: argparse.Namespace) -> int:
-    config = load_config(arguments.config, os.environ)
-    file, relay = OrderFile(config.data_dir / ORDERS_FILE), _relay_of(config)
+def _run_remote(arguments: argparse.Namespace) -> int:
+    with remote_relay(arguments) as relay:
+        exit_code = run_at(arguments, relay, str(arguments.out or ORDERS_FILE))
+        if arguments.out is not None and not arguments.dry_run:
+            _save(relay.lines(), arguments.out)
+        return exit_code
+
+
+def _save(lines: Sequence[bytes], out: Path) -> None:
+    try:
+        write_whole(out, (line + b"\n" for line in lines))
+    except OSError as error:
+        what = f"cannot write the orders: {error.strerror}"
+        raise UsageError(what, where=str(out), hint="the relays keep them") from error
+
+
+def run_at(arguments: argparse.Namespace, relay: ErasingRelay, archive_orders: str) -> int:
+    """Run either command; ``archive_orders`` is the file that it proposes for an archive."""
+    terms = relay.terms()
     if arguments.retire is not None:
-        request = _retiring(arguments, file, relay)
+        request = _retiring(arguments, relay, terms)
     elif arguments.drop:
         raise UsageError("--drop belongs to --retire", where="--drop")
     else:
-        request = _erasing(arguments, config, file, relay)
+        request = _erasing(arguments, relay, terms)
     result = request.result
     if request.statements:
         result = result | {"dryRun": arguments.dry_run}
@@ -171,21 +178,21 @@ def _run(arguments: argparse.Namespace) -> int:
                 print_json(result)
             _warn([request.stays] if request.stays else [])
             return 0
-        require_owner(config)
-        signed = _signed(request.statements, _key(arguments), file, relay)
+        relay.require_access()
+        signed = _signed(request.statements, _key(arguments, relay), relay, terms)
         _confirm(arguments)
-        _give(config, file, signed)
-        command = f"luxrelay archive erase --orders {shlex.quote(str(file.path))}"
-        signers = " ".join(f"--signer {each.hex()}" for each in relay.authority.keys)
+        relay.give(signed)
+        command = f"luxrelay archive erase --orders {shlex.quote(archive_orders)}"
+        signers = " ".join(f"--signer {each.hex()}" for each in terms.authority.keys)
         print(printable(f"for an archive: {command} {signers} --out FOLDER --yes"), file=sys.stderr)
-    found = wait_for_confirmations(config, file, arguments.wait_s, also_new=not request.statements)
+    found = wait_for_confirmations(relay, arguments.wait_s, also_new=not request.statements)
     if request.stays:
         found.relays[0] |= {"confirmed": False, "checked": False, "obstacle": request.stays}
     if arguments.json:
         relays = {"relays": found.relays, "notAsked": found.not_asked}
         print_json({**result, "confirmed": found.are_complete, **relays})
     else:
-        print(found.text(config, shlex.quote(str(arguments.config))), flush=True)
+        print(found.text(relay), flush=True)
     _warn(found.refused)
     return 0 if found.are_complete else 1
 
@@ -195,63 +202,65 @@ def _warn(warnings: Sequence[str]) -> None:
         print(printable(f"luxrelay: warning: {each}"), file=sys.stderr)
 
 
-def _relay_of(config: NodeConfig) -> _Relay:
-    asked_ms, status = wall_ms(), status_of(config.data_dir)
-    if status is None:
-        return _Relay(OrderAuthority.of(config))
-    view = status["erasure"]
-    authority = OrderAuthority([*map(bytes.fromhex, view["keys"])], view["network"])
-    # The time that the answer took is no difference between the clocks.
-    offset_ms = status["time_ms"] - min(max(asked_ms, status["time_ms"]), wall_ms())
-    clock = status["network_health"]["clock"]
-    behind_ms = -clock["offset_ms"] if clock["state"] == "off" else 0
-    return _Relay(authority, offset_ms, behind_ms)
-
-
-def _erasing(
-    arguments: argparse.Namespace, config: NodeConfig, file: OrderFile, relay: _Relay
-) -> _Request:
+def _erasing(arguments: argparse.Namespace, relay: ErasingRelay, terms: RelayTerms) -> _Request:
     scope, targets = _targets(arguments)
     if arguments.whole_pack:
         _require_one_pack(arguments, scope, targets)
-    if arguments.record_key:
-        if scope is not OrderScope.TOPIC or len(targets) != 1:
-            raise UsageError("--record-key needs exactly one --topic", where="--record-key")
-        scope, topic = OrderScope.MESSAGE, NamespaceId(next(iter(targets)))
-        preview, targets = preview_of_keys(config, topic, set(arguments.record_key), relay.now_ms)
-    elif targets:
-        preview = preview_of(config, scope, targets, relay.now_ms)
-    else:
+    request = EraseRequest(scope, list(targets), whole_pack=arguments.whole_pack)
+    if keys := _record_keys(arguments, request):
+        request = request._replace(scope=OrderScope.KEY, record_keys=keys)
+        targets = {key_hash(request.targets[0], each): each for each in keys}
+        if not arguments.dry_run:
+            _require_key_orders(relay)
+    if not targets:
         return _Request()
-    if arguments.whole_pack and preview.packs:
-        targets = {preview.packs.get(each, each): text for each, text in targets.items()}
-        preview = preview_of(config, scope, targets, relay.now_ms)
-    unmatched = [targets[each] for each in preview.unmatched]
-    lookalikes = [each.hex() for each in preview.lookalikes]
-    originals = [each.hex() for each in preview.originals]
-    result = {
-        "messages": preview.messages,
-        "records": len(preview.single),
-        "deadLetters": preview.dead_letters,
-        "retries": preview.retries,
-        "packedRecords": preview.records,
-        "unmatched": unmatched,
-        "samePayload": lookalikes,
-        "originals": originals,
-        "untilMs": preview.orders[0].until_ms,
-    }
-    unknown = _never_ordered(file, scope, preview.unmatched, targets)
-    refusal = _refusal(arguments, preview, unknown)
-    if not arguments.whole_pack:
-        refusal = _pack_refusal(preview) or refusal
-    elif unknown:
-        what = f"nothing was erased: this relay has no message for {unknown[0]}"
-        refusal = UsageError(what, hint="check the spelling, or give the order where the pack is")
+    found = relay.find(request, terms)
+    orders = _orders_in(found.orders, request.scope, targets)
+    names, until_ms = {x.hex(): text for x, text in targets.items()}, orders[0].until_ms
     stays = ""
-    if relay.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
-        stays = f"its clock is {relay.behind_ms // 1000:,} s behind that of its peers, whose later "
+    if terms.behind_ms > LIVE_TOLERANCE_MS and scope is not OrderScope.MESSAGE:
+        stays = f"its clock is {terms.behind_ms // 1000:,} s behind that of its peers, whose later "
         stays += "messages stay; correct the clock, and give the order again"
-    return _Request(preview.orders, str(preview), result, refusal, stays)
+    shown = text_of(found, until_ms), json_of(found, names, until_ms)
+    return _Request(orders, *shown, refusal_of(arguments, found, names), stays)
+
+
+def _record_keys(arguments: argparse.Namespace, request: EraseRequest) -> list[str]:
+    if arguments.record_key and (request.scope is not OrderScope.TOPIC or len(request.targets) > 1):
+        raise UsageError("--record-key needs exactly one --topic", where="--record-key")
+    try:
+        for each in arguments.record_key:
+            MessageEnvelope(key=each).encode()
+    except BusArgumentError as error:
+        raise UsageError(error.what, where="--record-key") from error
+    return list(dict.fromkeys(arguments.record_key))
+
+
+def _require_key_orders(relay: ErasingRelay) -> None:
+    """Refuse an order that a relay of an earlier release would not obey."""
+    deadline = Deadline(_PEERS_WAIT_S)
+    while obstacle := relay.key_order_obstacle():
+        if not deadline.pause(_LOOK_S):
+            raise UsageError(f"nothing was erased: {obstacle}", hint=UPGRADE_FIRST)
+
+
+def _orders_in(
+    lines: Sequence[str], scope: OrderScope, targets: Mapping[bytes, str]
+) -> list[Order]:
+    """Return the orders that a relay proposes, unless they reach beyond the request.
+
+    Only the relay knows which single messages and lanes belong to it.
+    """
+    narrow = {OrderScope.MESSAGE, OrderScope.LANE if scope is OrderScope.TOPIC else None}
+    try:
+        orders = [Order.decode(each.encode()) for each in lines]
+    except ValueError:
+        orders = []
+    if not orders or not all(
+        x.scope in narrow or (x.scope is scope and x.target in targets) for x in orders
+    ):
+        raise ClientRemoteError("nothing was erased: the relay proposes other orders than asked")
+    return orders
 
 
 def _require_one_pack(
@@ -267,71 +276,14 @@ def _require_one_pack(
         )
 
 
-def _never_ordered(
-    file: OrderFile, scope: OrderScope, unmatched: Sequence[bytes], names: Mapping[bytes, str]
-) -> list[str]:
-    """Return the targets for which no earlier order explains that nothing is left of them."""
-    lines = file.read().lines if unmatched else ()
-    orders = (each for each in map(statement_of, lines) if isinstance(each, Order))
-    ordered = {name for x in orders if x.scope is scope for name in (x.target, x.slot)}
-    return [names[each] for each in unmatched if each not in ordered]
-
-
-def _refusal(
-    arguments: argparse.Namespace, preview: ErasePreview, unmatched: Sequence[str]
-) -> UsageError | None:
-    """Refuse before an order is given: relays would confirm it, and it cannot be taken back."""
-    if unmatched and not arguments.allow_unmatched:
-        return UsageError(
-            f"nothing was erased: this relay has no message for {', '.join(unmatched)}",
-            hint="check the spelling; if only a peer or an archive has them, add --allow-unmatched",
-        )
-    if arguments.keep_copies:
-        return None
-    if preview.originals:
-        jobs = _message_options(preview.originals)
-        return UsageError(
-            "nothing was erased: a dead letter or a retry was named, and its job would stay",
-            hint=f"{'give' if arguments.whole_pack else 'add'} {jobs}, or --keep-copies",
-        )
-    if preview.lookalikes:
-        return UsageError(
-            "nothing was erased: messages with the payload of a dead letter would stay, and may be "
-            "retries that name no original",
-            hint=f"first erase them with {_message_options(preview.lookalikes)}, or add "
-            "--keep-copies",
-        )
-    return None
-
-
-def _pack_refusal(preview: ErasePreview) -> UsageError | None:
-    """Refuse an order that would take other records along, or would leave a named one."""
-    if preview.named_packs:
-        name = preview.named_packs[0].hex()
-        why = f"{name} is the id of a pack"
-        instead = "give the id of a record, as `luxrelay sub --json` prints it"
-    elif preview.inseparable:
-        name = next(iter(preview.inseparable)).hex()
-        why = f"the pack of {name} has no valid second signature, so it can only be erased whole"
-        instead = "leave this id out"
-    else:
-        return None
-    hint = f"{instead}. If all records of that pack may go, erase it in a command of its own: "
-    return UsageError(f"nothing was erased: {why}", hint=f"{hint}--message {name} --whole-pack")
-
-
-def _message_options(ids: Iterable[bytes]) -> str:
-    return " ".join(f"--message {each.hex()}" for each in ids)
-
-
-def _retiring(arguments: argparse.Namespace, file: OrderFile, relay: _Relay) -> _Request:
+def _retiring(arguments: argparse.Namespace, relay: ErasingRelay, terms: RelayTerms) -> _Request:
     try:
         key = VerifyKey(hex_bytes(arguments.retire, None, "--retire")).field
     except KeyFormatError as error:
         hint = "give the former entry of node.erase_keys"
         raise UsageError(error.what, where="--retire", hint=hint) from error
     drop = {hex_bytes(each, HASH_BYTES, "--drop") for each in arguments.drop}
-    review = review_of(file.read().lines, key, drop, relay.authority, relay.now_ms())
+    review = review_of(relay.lines(), key, drop, terms.authority, terms.now_ms())
     kept, dropped = ([each.digest for each in part] for part in review)
     result: dict[str, object] = {"kept": [*map(bytes.hex, kept)]}
     result["dropped"] = [*map(bytes.hex, dropped)]
@@ -362,24 +314,24 @@ def _address(text: str) -> bytes:
     return given if len(given) == ADDRESS_BYTES else sender_address(VerifyKey(given).field)
 
 
-def _key(arguments: argparse.Namespace) -> SigningKey:
+def _key(arguments: argparse.Namespace, relay: ErasingRelay) -> SigningKey:
     if str(arguments.key) == "-":
         return decode_pem(sys.stdin.buffer.read(_KEY_BYTES_MAX), "standard input")
-    beside = arguments.config.with_name(ERASE_KEY_FILE)
-    if arguments.key is None and not fs.exists(beside):
+    if (path := arguments.key or next(filter(fs.exists, relay.key_files), None)) is None:
         hint = f"`luxrelay cluster init` wrote {ERASE_KEY_FILE} into the cluster's folder"
         raise UsageError("an order needs --key", hint=hint)
-    return open_key(arguments.key or beside, arguments.passphrase_file)
+    return open_key(path, arguments.passphrase_file)
 
 
 def _signed(
-    statements: Sequence[Statement], key: SigningKey, file: OrderFile, relay: _Relay
+    statements: Sequence[Statement], key: SigningKey, relay: ErasingRelay, terms: RelayTerms
 ) -> list[Statement]:
     """Return lines that the relay obeys."""
-    authority = relay.authority
+    authority = terms.authority
     signed = [each._replace(network=authority.network).signed(key) for each in statements]
-    keys = keys_in(file.read().lines, authority)
-    if objection := max(authority.objection(each, keys, relay.now_ms()) for each in signed):
+    # Only for a key that is not listed does it matter whether it was retired.
+    keys = keys_in([] if key.public_field in authority.keys else relay.lines(), authority)
+    if objection := max(authority.objection(each, keys, terms.now_ms()) for each in signed):
         hint = {
             UNLISTED: f'add "{key.public_field.hex()}" to node.erase_keys and restart each relay',
             NOT_KEPT: "sign with a key that node.erase_keys lists",
@@ -394,23 +346,3 @@ def _confirm(arguments: argparse.Namespace) -> None:
         return
     what = "nothing was erased" if arguments.retire is None else "the key was not retired"
     raise UsageError(what, hint="confirm with --yes")
-
-
-def _give(config: NodeConfig, file: OrderFile, statements: Sequence[Statement]) -> None:
-    DataFolder(config.data_dir, config.keys_dir).identity()
-    with file.locked():
-        present = file.read()
-        if not isinstance(statements[0], RetiredKey) and _is_full(present.lines, len(statements)):
-            raise UsageError(f"the relay has {ORDERS_MAX:,} orders, the most", where=str(file.path))
-        file.append(present, [each.encode() for each in statements])
-    if present.is_torn:
-        _warn([f"the last line of {file.path} was cut off, and is dropped; give its order again"])
-
-
-def _is_full(lines: Sequence[bytes], more: int) -> bool:
-    if (excess := len(lines) + more - ORDERS_MAX) <= 0:
-        return False
-    # A stolen key may have filled the file.
-    return excess > sum(
-        len(x.dropped) for x in map(statement_of, lines) if isinstance(x, RetiredKey)
-    )

@@ -5,11 +5,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from luxrelay.cli.options.running_relay import status_of
+from luxrelay.cli.erase.relays import ErasingRelay
 from luxrelay.cli.process.deadline import Deadline
 from luxrelay.cli.process.output import printable
-from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile
-from luxrelay.node.config.loading import NodeConfig
 
 _LOOK_S: Final = 0.2
 _STOPPED: Final = "it does not run; it erases, and tells its peers, when it starts"
@@ -26,18 +24,20 @@ class Confirmations(NamedTuple):
     """Of the orders of peers."""
     members: Mapping[str, str] = MappingProxyType({})
     """The roster's members by peer id."""
+    addresses: Mapping[str, str] = MappingProxyType({})
+    """The entries of ``gossip.peers`` by peer id."""
 
     @property
     def are_complete(self) -> bool:
         """Whether all that were asked have confirmed."""
         return all(each["confirmed"] for each in self.relays)
 
-    def text(self, config: NodeConfig, path: str) -> str:
+    def text(self, relay: ErasingRelay) -> str:
         """Return a line for each relay, and the conclusion."""
-        lines, addresses = [], {each.rpartition("/")[2]: each for each in config.gossip_peers}
+        lines = []
         for each in self.relays:
             peer = each["peerId"]
-            name = "this relay" if each is self.relays[0] else addresses.get(peer, peer)
+            name = "this relay" if each is self.relays[0] else self.addresses.get(peer, peer)
             if not each["confirmed"]:
                 lines.append(f"{name}: not confirmed: {each['obstacle'] or 'it is still erasing'}")
             else:
@@ -50,38 +50,38 @@ class Confirmations(NamedTuple):
                 why = "it is connected, but not in gossip.peers, and may keep the messages"
                 lines.append(f"{peer}: not asked: {why}")
         if len(self.relays) == 1 and not self.members.keys().isdisjoint(self.not_asked):
-            orders = config.data_dir / ORDERS_FILE
+            orders = relay.orders_file
             lines.append(
                 f"keep a copy of {orders}: a lost disk lets partners bring the messages back"
             )
         if not self.are_complete:
             lines.append("the erasure does not hold until all have confirmed; the order is kept")
-            lines.append(f"to look again: luxrelay node erase --config {path}")
+            lines.append(f"to look again: {relay.command}")
         else:
             who = "the relays that were asked" if self.not_asked else "all relays"
             lines.append(f"{who} have confirmed")
         return "\n".join(map(printable, lines))
 
 
-def wait_for_confirmations(
-    config: NodeConfig, file: OrderFile, wait_s: int, *, also_new: bool
-) -> Confirmations:
-    """Wait for the orders that the file has now; with ``also_new`` for later ones too."""
-    deadline, length = Deadline(wait_s), None
+def wait_for_confirmations(relay: ErasingRelay, wait_s: int, *, also_new: bool) -> Confirmations:
+    """Wait for the orders that a relay has now; with ``also_new`` for later ones too."""
+    deadline = Deadline(wait_s)
+    lengths: dict[str, int] = {}
+    """Positions differ between relays, and a context may lead to another one meanwhile."""
     if wait_s and sys.stderr.isatty():
         print(f"waiting up to {wait_s} s for the relays", file=sys.stderr)
-    while (view := (status := status_of(config.data_dir) or {}).get("erasure")) is not None:
-        if length is None or also_new:
-            # The relay's count includes our orders once it has read the file as it is.
-            length = view["orders"] if tuple(view["file"]) == file.stamp() else None
-        relays = [_row(peer, each, length) for peer, each in view["relays"].items()]
-        refused = view["refused"]
+    while (standing := relay.standing()) is not None:
+        own = next(iter(standing["relays"]))
+        if also_new:
+            lengths.clear()
+        if relay.has_read_all(standing):
+            lengths.setdefault(own, standing["orders"])
+        relays = [_row(peer, each, lengths.get(own)) for peer, each in standing["relays"].items()]
+        refused = standing["refused"]
         if also_new and refused and relays[0]["confirmed"]:
             relays[0] |= {"confirmed": False, "checked": False, "obstacle": refused[0]}
-        roster = (status.get("consortium") or {}).get("relays", ())
-        members = {each["peer_id"]: each["member"] for each in roster}
-        others = sorted({*status.get("peers", {}), *members} - view["relays"].keys())
-        found = Confirmations(relays, others, [] if also_new else refused, members)
+        names = standing["members"], standing["addresses"]
+        found = Confirmations(relays, standing["notAsked"], [] if also_new else refused, *names)
         if found.are_complete or not deadline.pause(_LOOK_S):
             return found
     return Confirmations([_row("", {"confirmed": -1, "obstacle": _STOPPED}, None)], [], [])

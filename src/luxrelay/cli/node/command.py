@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from luxrelay.cli.erase import command as _node_erase
+from luxrelay.cli.erase import local as _node_erase
 from luxrelay.cli.node import repair as _node_repair
 from luxrelay.cli.node import token
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path

@@ -9,25 +9,27 @@ import argparse
 import os
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
-from luxrelay.base.parsing.text import is_text
 from luxrelay.base.times import iso_text, time_text
 from luxrelay.cli.node.revocation_confirmations import unconfirmed
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.process.output import print_json, printable, table
-from luxrelay.errors import GatewayError, TokenFileError, UsageError
+from luxrelay.errors import UsageError
 from luxrelay.node.changes.book import cluster_tokens
 from luxrelay.node.changes.file import read_changes
+from luxrelay.node.changes.revoking import BAN_DAYS_MAX, Revoker, bans_of, user_ids
 from luxrelay.node.config.loading import NodeConfig, load_config
-from luxrelay.node.core.access.revocations import USER_ID, Revocations, RevokedUsers, user_id
+from luxrelay.node.core.access.revocations import Revocations
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
 from luxrelay.node.core.access.tokens import Token, TokenFile
 from luxrelay.node.folder import DataFolder
+
+_AGAIN: Final = "the revocation is kept and passed on; repeat this command until it succeeds"
 
 
 def register(actions: SubParsers) -> None:
@@ -52,9 +54,7 @@ def register(actions: SubParsers) -> None:
         "luxrelay node token revoke --config relay.toml 5f3a90c1",
         _revoke,
     )
-    revoke.add_argument(
-        "id", metavar="ID", help="the token's id, 8 hex digits, or its name if no other has it"
-    )
+    add_revoked_token(revoke)
     revoke_user = add_command(
         commands,
         "revoke-user",
@@ -62,27 +62,7 @@ def register(actions: SubParsers) -> None:
         "luxrelay node token revoke-user --config relay.toml alice",
         _revoke_user,
     )
-    revoke_user.add_argument(
-        "user",
-        metavar="USER",
-        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
-    )
-    revoke_user.add_argument(
-        "--days",
-        type=whole_number(1, 3650),
-        default=0,
-        metavar="N",
-        help="also refuse the tokens that are issued in the next N days; the command without "
-        "this option lifts that",
-    )
-    for command in (revoke, revoke_user):
-        command.add_argument(
-            "--wait-s",
-            type=whole_number(0, 86_400),
-            default=15,
-            metavar="N",
-            help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
-        )
+    add_revoked_user(revoke_user)
     bans = add_command(
         commands,
         "bans",
@@ -100,6 +80,42 @@ def register(actions: SubParsers) -> None:
             help="the relay's configuration file",
         )
         command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def add_revoked_token(revoke: argparse.ArgumentParser) -> None:
+    """Add what names a token to revoke."""
+    revoke.add_argument(
+        "id", metavar="ID", help="the token's id, 8 hex digits, or its name if no other has it"
+    )
+    _add_wait(revoke)
+
+
+def add_revoked_user(revoke_user: argparse.ArgumentParser) -> None:
+    """Add what names a user to revoke."""
+    revoke_user.add_argument(
+        "user",
+        metavar="USER",
+        help="the subject of JWTs, the name of limited tokens, or a group's owner as user:ID",
+    )
+    revoke_user.add_argument(
+        "--days",
+        type=whole_number(1, BAN_DAYS_MAX),
+        default=0,
+        metavar="N",
+        help="also refuse the tokens that are issued in the next N days; the command without "
+        "this option lifts that",
+    )
+    _add_wait(revoke_user)
+
+
+def _add_wait(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "--wait-s",
+        type=whole_number(0, 86_400),
+        default=15,
+        metavar="N",
+        help="seconds to wait for the peers to confirm, before it exits with 1 (default: 15)",
+    )
 
 
 def add_token_options(new: argparse.ArgumentParser) -> None:
@@ -182,10 +198,12 @@ def token_options(arguments: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def _with_revocations(config: NodeConfig, tokens: TokenFile) -> RevokedTokens:
+def _revoker(config: NodeConfig, file: TokenFile) -> Revoker:
     signed = cluster_tokens(config, read_changes(config.data_dir).changes)
     has_peers = bool(config.gossip_peers)
-    return RevokedTokens(config.data_dir, tokens, has_peers=has_peers, signed=lambda: signed)
+    tokens = RevokedTokens(config.data_dir, file, has_peers=has_peers, signed=lambda: signed)
+    users = Revocations(config.data_dir, lock_wait_s=config.gateway.token_lock_ms / 1000)
+    return Revoker(users, tokens, file, config.gateway)
 
 
 def _file(arguments: argparse.Namespace) -> TokenFile:
@@ -255,51 +273,39 @@ def _exists(out: Path) -> UsageError:
 
 def _list(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.config, os.environ)
-    tokens = _with_revocations(config, _file(arguments)).valid()
-    users = Revocations(config.data_dir)
-    users.check()
-    tokens = [each for each in tokens if not _is_of_a_revoked_user(each, users.current())]
-    if arguments.json:
-        print_json([token.view() for token in tokens])
-        return 0
-    headings = ("id", "name", "scopes", "made", "expires", "topics")
-    print(table(headings, [_row(token) for token in tokens]))
+    print_tokens(arguments, _revoker(config, _file(arguments)).valid())
     return 0
 
 
-def _is_of_a_revoked_user(token: Token, users: RevokedUsers) -> bool:
-    """Return whether `revoke-user` has ended a token; it can remove none from a signed change."""
-    revocation = users.get(user_id(token.name))
-    return bool(token.limit) and revocation is not None and token.created_ms <= revocation.until_ms
+def print_tokens(arguments: argparse.Namespace, tokens: Sequence[Mapping[str, Any]]) -> None:
+    """Print the views of some tokens."""
+    if arguments.json:
+        print_json(tokens)
+    else:
+        headings = ("id", "name", "scopes", "made", "expires", "topics")
+        print(table(headings, [_row(token) for token in tokens]))
 
 
 def _revoke(arguments: argparse.Namespace) -> int:
     tokens, config = _file(arguments), load_config(arguments.config, os.environ)
     if config.gossip_peers:
         DataFolder(config.data_dir, config.keys_dir).identity()
-    revoked = _with_revocations(config, tokens)
-    arguments.id = _id_of(arguments.id, revoked)
-    # A repeated command only waits again.
-    token = None if revoked.has(arguments.id) else revoked.revoke_token(arguments.id, _now_ms())
-    failures = unconfirmed(config, revoked, arguments.wait_s)
+    revoker = _revoker(config, tokens)
+    revoked = revoker.end_token(arguments.id, _now_ms())
+    failures = unconfirmed(config, revoker.tokens, arguments.wait_s)
+    return print_revoked_token(arguments, revoked, failures)
+
+
+def print_revoked_token(
+    arguments: argparse.Namespace, token: Mapping[str, Any], unconfirming: list[str]
+) -> int:
+    """Say that a token is revoked, and where it may not be yet; return the exit code."""
     if arguments.json:
-        print_json({"id": arguments.id} if token is None else token.view())
+        print_json(token)
     else:
-        named = arguments.id if token is None else f"{token.id} ({token.name})"
-        print(f"{named} is revoked" + (" at this relay" if failures else ""))
-    return _report(failures)
-
-
-def _id_of(given: str, revoked: RevokedTokens) -> str:
-    """Return the id of the token with a name; an id, or an unknown text, is returned as it is."""
-    tokens = revoked.valid()
-    if revoked.has(given) or any(each.id == given for each in tokens):
-        return given
-    named = [each.id for each in tokens if each.name == given]
-    if len(named) > 1:
-        hint = f"give one of their ids: {', '.join(named)}"
-        raise UsageError(f"{len(named)} tokens have this name", where=given, hint=hint)
-    return named[0] if named else given
+        named = f"{token['id']} ({token['name']})" if "name" in token else token["id"]
+        print(printable(f"{named} is revoked") + (" at this relay" if unconfirming else ""))
+    return _report(unconfirming + [_AGAIN] * bool(unconfirming))
 
 
 def _report(failures: list[str]) -> int:
@@ -312,61 +318,52 @@ def _now_ms() -> int:
 
 
 def _revoke_user(arguments: argparse.Namespace) -> int:
-    name, config = arguments.user, load_config(arguments.config, os.environ)
-    users = _ids_of(name)
+    config = load_config(arguments.config, os.environ)
+    user_ids(arguments.user)  # a bad name must create no folder
     DataFolder(config.data_dir, config.keys_dir).identity()
-    gateway, wait_s = config.gateway, config.gateway.token_lock_ms / 1000
-    revocations, now_ms = Revocations(config.data_dir, lock_wait_s=wait_s), time.time_ns() // 10**6
-    banned_ms = max(_bans_of(revocations, users, now_ms).values(), default=0)
-    for user in users:
-        made = revocations.revoke(
-            user, now_ms, arguments.days * 86_400_000, gateway.jwt_lifetime_max_ms
-        )
-    # Also from the token file, which may outlast the data folder.
-    tokens, removed = TokenFile(config.tokens_dir, gateway.tokens_max, lock_wait_s=wait_s), []
-    named = [
-        token for token in _with_revocations(config, tokens).valid() if user_id(token.name) in users
-    ]
-    limited, spared = [x.id for x in named if x.limit], [x.id for x in named if not x.limit]
-    for token_id in limited:
-        # In a container the file is read-only, and a token of the cluster is in none.
-        with suppress(TokenFileError, GatewayError):
-            removed.append(tokens.revoke(token_id).id)
-    lifted_ms = banned_ms if banned_ms > made.until_ms else None
-    kinds = ["JWTs"] * bool(gateway.jwt_issuer) + ["limited tokens"] * bool(
-        limited or arguments.days
-    )
-    lines = []
+    wait_s = config.gateway.token_lock_ms / 1000
+    file = TokenFile(config.tokens_dir, config.gateway.tokens_max, lock_wait_s=wait_s)
+    revoker = _revoker(config, file)
+    revoked, kinds = revoker.end_user(arguments.user, arguments.days, _now_ms())
+    failures = unconfirmed(config, revoker.users, arguments.wait_s)
+    return print_revoked_user(arguments, revoked, kinds, failures)
+
+
+def print_revoked_user(
+    arguments: argparse.Namespace,
+    revoked: Mapping[str, Any],
+    kinds: Sequence[str],
+    unconfirming: list[str],
+) -> int:
+    """Say which of a user's tokens are revoked, and which may still work; return the exit code."""
+    name, lines = arguments.user, []
     if kinds:
-        lines.append(
-            f"the {' and '.join(kinds)} of {name} issued up to {iso_text(made.until_ms)} are "
-            "revoked"
-        )
-    if lifted_ms:
+        until = iso_text(revoked["untilMs"])
+        lines.append(f"the {' and '.join(kinds)} of {name} issued up to {until} are revoked")
+    if lifted_ms := revoked["liftedBanUntilMs"]:
         lines.append(f"the ban of {name} until {iso_text(lifted_ms)} is lifted")
-    failures = [
-        f"the token {each} has that name and still works, because it is not limited to topics; "
-        f"end it with `luxrelay node token revoke {each}`"
-        for each in spared
-    ]
-    failures += unconfirmed(config, revocations, arguments.wait_s)
     if not lines:  # no failure, because a peer may have such a token
         lines.append(
             f"nothing is revoked here: this relay takes no JWTs and has no limited token named "
             f"{name}; its peers revoke any that they have"
         )
     if arguments.json:
-        said = {"user": name, "untilMs": made.until_ms, "removedTokens": removed}
-        print_json(said | {"unlimitedTokens": spared, "liftedBanUntilMs": lifted_ms})
+        print_json(revoked)
     else:
         sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
-    return _report(failures)
+    command = "luxrelay node token" if "config" in arguments else "luxrelay token"
+    spared = [
+        f"the token {each} has that name and still works, because it is not limited to topics; "
+        f"end it with `{command} revoke {each}`"
+        for each in revoked["unlimitedTokens"]
+    ]
+    return _report(spared + unconfirming + [_AGAIN] * bool(unconfirming))
 
 
 def _bans(arguments: argparse.Namespace) -> int:
     revocations = Revocations(load_config(arguments.config, os.environ).data_dir)
-    users = None if arguments.user is None else _ids_of(arguments.user)
-    bans = _bans_of(revocations, users, time.time_ns() // 10**6).items()
+    users = None if arguments.user is None else user_ids(arguments.user)
+    bans = bans_of(revocations, users, time.time_ns() // 10**6).items()
     if arguments.json:
         print_json([{"user": f"user:{user}", "untilMs": until_ms} for user, until_ms in bans])
     else:
@@ -374,28 +371,10 @@ def _bans(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _ids_of(name: str) -> list[str]:
-    """Return the ids that a name may mean: a subject can look like a group's owner."""
-    if not name or not is_text(name):
-        raise UsageError("expected a subject or a token's name", where="USER")
-    kind, _, owner = name.partition(":")
-    return [user_id(name), *([owner] if kind == "user" and USER_ID.fullmatch(owner) else [])]
-
-
-def _bans_of(revocations: Revocations, users: list[str] | None, now_ms: int) -> dict[str, int]:
-    """Return the ends of the bans in force, of some users or of all."""
-    revocations.check()
-    return {
-        user: each.until_ms
-        for user, each in revocations.current().items()
-        if each.until_ms > max(now_ms, each.made_ms) and (users is None or user in users)
-    }
-
-
-def _row(token: Token) -> tuple[str, ...]:
-    expires = time_text(token.expires_ms, "%F") if token.expires_ms else "never"
-    read_only = [*token.read_topics, *(f"{each}..." for each in token.read_topic_prefixes)]
-    writable = [*token.topics, *(f"{each}..." for each in token.topic_prefixes)]
+def _row(token: Mapping[str, Any]) -> tuple[str, ...]:
+    expires = time_text(token["expiresMs"], "%F") if token["expiresMs"] else "never"
+    read_only = [*token["readTopics"], *(f"{each}..." for each in token["readTopicPrefixes"])]
+    writable = [*token["topics"], *(f"{each}..." for each in token["topicPrefixes"])]
     topics = " ".join([*writable, *(f"{each} (read)" for each in read_only)])
-    scopes, made = " ".join(token.scopes), time_text(token.created_ms, "%F")
-    return (token.id, token.name, scopes, made, expires, printable(topics) or "all")
+    scopes, made = " ".join(token["scopes"]), time_text(token["createdMs"], "%F")
+    return (token["id"], token["name"], scopes, made, expires, printable(topics) or "all")

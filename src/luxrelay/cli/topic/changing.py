@@ -2,11 +2,10 @@
 
 import argparse
 import getpass
-import json
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import batched, zip_longest
@@ -24,6 +23,7 @@ from luxrelay.bus.changes.change import (
     OPERATOR_KEY_FILE,
     ORIGIN,
     REQUEST_CHANGES_MAX,
+    REQUEST_SUBJECT,
     SHORTENED,
     TOPIC_SETTINGS,
     Change,
@@ -34,27 +34,24 @@ from luxrelay.bus.changes.change import (
 from luxrelay.bus.changes.cut_offs import names_of
 from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.cli.options.arguments import local_path, whole_number
-from luxrelay.cli.options.gateway import chosen_relays
+from luxrelay.cli.options.cluster_calls import KEY_FOLDERS, call_cluster
+from luxrelay.cli.options.gateway import chosen_relays, context_key
 from luxrelay.cli.options.passphrase import add_passphrase_file, open_key
 from luxrelay.cli.process.deadline import Deadline
 from luxrelay.cli.process.output import printable
-from luxrelay.client.calls import Call
 from luxrelay.client.http import RelayClient
-from luxrelay.errors import ClientRefusedError, ClientRemoteError, LuxRelayError, UsageError
+from luxrelay.errors import ClientRemoteError, LuxRelayError, UsageError
 from luxrelay.keyfile import decode_pem
 
-_FOLDERS: Final = (Path(), Path("cluster"))
-"""Where a key is looked for; the second is the default of `luxrelay cluster init`."""
 _KEY_BYTES_MAX: Final = 65_536
 _ASK_AGAIN_S: Final = 0.2
 _SHOWN_MAX: Final = 10
-_NOT_FOUND: Final = 404
 _AWAY_S: Final = 3.0
 """How long a confirmed change waits for a relay that is not connected."""
 
 
-def add_signing(parser: argparse.ArgumentParser, *, may_delete: bool = True) -> None:
-    """Add the options of a command that makes changes."""
+def add_signing_key(parser: argparse.ArgumentParser) -> None:
+    """Add the options that name the operator's signing key."""
     parser.add_argument(
         "--key",
         type=local_path,
@@ -63,6 +60,11 @@ def add_signing(parser: argparse.ArgumentParser, *, may_delete: bool = True) -> 
         f"{OPERATOR_KEY_FILE}, here or in ./cluster)",
     )
     add_passphrase_file(parser)
+
+
+def add_signing(parser: argparse.ArgumentParser, *, may_delete: bool = True) -> None:
+    """Add the options of a command that makes changes."""
+    add_signing_key(parser)
     parser.add_argument(
         "--wait-s",
         type=whole_number(0, 86_400),
@@ -133,28 +135,10 @@ class ClusterSession:
         self._cluster: Mapping[str, Any] = {}
         self._key: SigningKey | None = None
 
-    def _call[Result](
-        self, target: str, read: Callable[[Any], Result], body: object = None
-    ) -> Result:
-        call = Call(
-            method="POST" if body else "GET",
-            target=target,
-            headers={"content-type": "application/json"} if body else {},
-            body=json.dumps(body).encode() if body else b"",
-            read=lambda answer: read(json.loads(answer.body)),
-        )
-        try:
-            return self._client.call(call)
-        except ClientRefusedError as error:
-            if error.status != _NOT_FOUND:
-                raise
-            hint = "name the relay's gateway with --gateway, and not its admin listener"
-            raise UsageError("the relay takes no changes of a cluster", hint=hint) from error
-
     def describe(self, name: str | None) -> list[dict[str, Any]]:
         """Return one topic or pattern, with an empty name none, and with None all."""
         query = "" if name is None else f"?{urlencode({'name': name})}"
-        self._cluster = self._call(f"/v1/cluster/topics{query}", dict)
+        self._cluster = call_cluster(self._client, f"/v1/cluster/topics{query}", dict)
         return list(self._cluster["topics"])
 
     def change(
@@ -211,6 +195,14 @@ class ClusterSession:
             )
         return self._key
 
+    def ask_about_tokens(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Sign a request to list or revoke tokens, and return the relay's answer."""
+        key = self.key()
+        self.describe("")  # a request is dated by the relay's clock
+        request = replace(self.change(REQUEST_SUBJECT, values), time_ms=self._cluster["timeMs"])
+        body = {"request": request.signed(key).line}
+        return call_cluster(self._client, "/v1/cluster/tokens", dict, body)
+
     def make(self, changes: Sequence[Change]) -> Outcome:
         """Show what changes would delete, ask, sign them, and wait for the relays."""
         key = self.key()
@@ -246,14 +238,14 @@ class ClusterSession:
 
     def _preview(self, changes: Sequence[Change]) -> dict[str, Any]:
         body = {"changes": [each.line for each in changes], "preview": True}
-        return self._call("/v1/cluster/changes", dict, body)
+        return call_cluster(self._client, "/v1/cluster/changes", dict, body)
 
     def _submit(self, body: object) -> Outcome:
         def read(answer: Any) -> Outcome:
             rows = ([str(x[name]) for name in Standing._fields] for x in answer["relays"])
             return Outcome([Standing(*row) for row in rows])
 
-        return self._call("/v1/cluster/changes", read, body)
+        return call_cluster(self._client, "/v1/cluster/changes", read, body)
 
     def _confirm(self, reductions: Sequence[Mapping[str, Any]], key: SigningKey) -> None:
         for each in reductions[:_SHOWN_MAX]:
@@ -351,8 +343,10 @@ def has_key(arguments: argparse.Namespace) -> bool:
 
 
 def _key_file(arguments: argparse.Namespace) -> Path | None:
-    found = (each / OPERATOR_KEY_FILE for each in _FOLDERS if fs.exists(each / OPERATOR_KEY_FILE))
-    return arguments.key or next(found, None)
+    found = (
+        each / OPERATOR_KEY_FILE for each in KEY_FOLDERS if fs.exists(each / OPERATOR_KEY_FILE)
+    )
+    return arguments.key or context_key(arguments) or next(found, None)
 
 
 def _chosen_key(arguments: argparse.Namespace) -> SigningKey:

@@ -21,6 +21,7 @@ from luxrelay.node.api.http.change_routes import change_routes
 from luxrelay.node.api.http.connection import ServerCounters
 from luxrelay.node.api.http.dashboard.live import Dashboard
 from luxrelay.node.api.http.directory_routes import directory_routes
+from luxrelay.node.api.http.erasure_routes import erasure_routes
 from luxrelay.node.api.http.group_routes import GroupRoutes
 from luxrelay.node.api.http.handlers import Handlers
 from luxrelay.node.api.http.openapi import document_route
@@ -126,7 +127,7 @@ class GatewayService:
         groups = GroupRoutes(relay)
         public = [*public_routes(Handlers(relay), self._streams), *groups.public()]
         public += [*directory_routes(relay), *period_routes(relay), *table_routes(relay)]
-        public += change_routes(relay)
+        public += [*change_routes(relay), *erasure_routes(relay)]
         blocks = BlockRoutes(relay, self._streams)
         public += [blocks.public(), *dashboard.routes()]
         public.append(document_route(public, "LuxRelay gateway", version))

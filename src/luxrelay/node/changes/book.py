@@ -82,13 +82,17 @@ class ChangeBook:
 
     def objection(self, change: Change) -> str:
         """Return why a change is refused; empty if it is not."""
+        return self.objection_to_signer(change) or self.objection_to_values(change)
+
+    def objection_to_signer(self, change: Change) -> str:
+        """Return why a change is not the operator's; empty if it is."""
         if change.key not in self.keys:
             return "neither node.operator_keys nor node.erase_keys lists the change's key"
         if change.network != self.network:
             return "the change is for another node.network or node.network_id"
         if not change.is_genuine():
             return "the change's signature is invalid"
-        return self.objection_to_values(change)
+        return ""
 
     def objection_to_values(self, change: Change) -> str:
         """Return why a change would be refused whoever signs it."""

@@ -38,7 +38,9 @@ from luxrelay.node.store import RelayStore
 
 if TYPE_CHECKING:
     from luxrelay.node.changes.calls import ChangeCalls
+    from luxrelay.node.changes.revoking import RevocationCalls
     from luxrelay.node.cluster.replicas.replicas import ReplicaCollector
+    from luxrelay.node.erasure.calls import ErasureCalls
 
 
 class BannedPeer(NamedTuple):
@@ -122,6 +124,8 @@ class RelayParts:
     """The topics that are queues, each with the names of the groups that count."""
     queues_changed: Observers[()] = field(default_factory=Observers[()])
     changes: ChangeCalls | None = None
+    revoking: RevocationCalls | None = None
+    erasures: ErasureCalls | None = None
     load: PublishLoad = field(default_factory=PublishLoad)
     is_shared: Callable[[str], bool] = lambda _: False
     """Whether a topic crosses to the partners of a consortium."""

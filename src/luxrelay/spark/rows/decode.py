@@ -40,7 +40,8 @@ from luxrelay.bus import Code, MsgHeader, check_sidecar, sender_address, verify_
 from luxrelay.bus import constants as c
 from luxrelay.bus.crypto.schemes import SCHEMES
 from luxrelay.bus.crypto.signatures import verify_signatures
-from luxrelay.bus.erasure.orders import COPY_MARKERS, Erasures, OrderScope
+from luxrelay.bus.erasure.copies import COPY_MARKERS
+from luxrelay.bus.erasure.orders import Erasures, OrderScope
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.rules.structure import structure_verdict
 from luxrelay.bus.rules.structure_batch import HASHES, decode_columns
@@ -112,10 +113,10 @@ def check_batch(batch: pa.RecordBatch, rules: ArchiveRules | None = None) -> pa.
     outcomes, columns["blob"] = _check_rows(batch, heads, bad, columns)
     code, reason = np.zeros(len(batch), np.int32), [""] * len(batch)
     columns["sidecar"] = _check_sidecars(batch, outcomes)
+    columns["parent_id"] = _parents(batch.column("parent"), columns)
     columns |= _check_packs(batch, heads, columns, outcomes, rules._erasures)  # noqa: SLF001
     for row, outcome in outcomes.items():
         code[row], reason[row] = outcome
-    columns["parent_id"] = _parents(batch.column("parent"), columns)
     columns |= {name: batch.column(name) for name in _KEPT_AS_READ}
     columns["served_seq"] = seqs = batch.column("seq")
     if rules.erased or rules._erasures.count:  # noqa: SLF001
@@ -145,18 +146,18 @@ def _erased(
     marked = (pc.starts_with(blobs, each).fill_null(fill_value=False) for each in COPY_MARKERS)
     letters = np.logical_or.reduce([_bools(each) for each in marked])
     # Decoding each header would be slow, so only possible matches are looked at.
-    times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
-    edge = pa.scalar(erasures.dated_until_ms.to_bytes(8), times.type)
-    early = _bools(pc.less_equal(times, edge).fill_null(fill_value=False))
-    if ids := erasures.until_ms[OrderScope.MESSAGE]:  # a content id holds whatever the time
-        named = [each in ids for each in _values(heads.decoded.column("content_id"))]
+    early = _dated_until(batch, erasures.dated_until_ms)
+    if erasures.until_ms[OrderScope.MESSAGE] or erasures.keyed_topics:
+        ids = _values(heads.decoded.column("content_id"))
+        named = [bool(each and erasures.names_id(each)) for each in ids]
         early = early | np.array([*named, False])[heads.places]
     for row in np.flatnonzero((letters | early) & ~erased & (heads.places >= 0)).tolist():
         parent = (batch.column("parent") if code[row] else parents)[row].as_py()
-        blob = blobs[row].as_py() if letters[row] else None
+        blob = blobs[row].as_py() if letters[row] or parent in erasures.keyed_topics else None
         erased[row] = is_erased(erasures, batch.column("header")[row].as_py(), parent, blob)
-    # Only its payload shows what a dead letter is a copy of, and other relays' rows may lack that.
-    erased |= np.isin(heads.places, heads.places[erased & letters & (code == 0)])
+    # Only its payload shows a key or a dead letter's job, and other relays' rows may lack that.
+    by_payload = letters | (early if erasures.keyed_topics else False)
+    erased |= np.isin(heads.places, heads.places[erased & by_payload & (code == 0)])
     return erased
 
 
@@ -368,17 +369,19 @@ def _check_packs(
     blobs, count = columns["blob"], len(batch)
     excerpts = batch[EXCERPT] if EXCERPT in batch.schema.names else pa.nulls(count, pa.binary())
     named = np.zeros(count, np.bool_)
-    if erasures.until_ms[OrderScope.MESSAGE]:
+    if erasures.until_ms[OrderScope.MESSAGE] or erasures.keyed_topics:
         ids = _values(heads.decoded.column("content_id"))
         named = np.array([*(bool(x and erasures.records_of(x)) for x in ids), False])[heads.places]
     cuts: dict[int, CutPack] = {}
     emptied = named & _mask(outcomes, count)  # a rejected copy may have the erased record
+    named = named | _may_have_keys(batch, columns["parent_id"], erasures)
     for row in np.flatnonzero((named | _bools(excerpts.is_valid())) & ~emptied).tolist():
         if row in outcomes:
             continue
         header = MsgHeader.decode(batch.column("header")[row].as_py())
         try:
-            cut = cut_pack(erasures, header, blobs[row].as_py(), excerpts[row].as_py())
+            topic = columns["parent_id"][row].as_py() or b""
+            cut = cut_pack(erasures, header, topic, blobs[row].as_py(), excerpts[row].as_py())
         except ProofError as error:
             outcomes[row] = RuleOutcome(int(Code.BLOB_MISMATCH), f"invalid excerpt: {error.what}")
             continue
@@ -395,6 +398,20 @@ def _check_packs(
         made[name] = pa.array(values, _CHECKED_SCHEMA.field(name).type).take(places)
     counts = pa.array(record_counts(blobs, columns["blob_len"]))
     return made | {"records": pc.coalesce(made["records"], counts)}
+
+
+def _may_have_keys(batch: pa.RecordBatch, parents: pa.Array, erasures: Erasures) -> np.ndarray:
+    """Return which rows are of a topic with erased record keys, and old enough for an order."""
+    if not (topics := erasures.keyed_topics):
+        return np.zeros(len(batch), np.bool_)
+    is_keyed = pc.is_in(parents.cast(pa.binary()), pa.array(list(topics), pa.binary()))
+    return _bools(is_keyed) & _dated_until(batch, max(topics.values()))
+
+
+def _dated_until(batch: pa.RecordBatch, until_ms: int) -> np.ndarray:
+    times = pc.binary_slice(batch.column("header"), c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
+    edge = pa.scalar(until_ms.to_bytes(8), times.type)
+    return _bools(pc.less_equal(times, edge).fill_null(fill_value=False))
 
 
 def _check_sidecars(batch: pa.RecordBatch, outcomes: Outcomes) -> pa.Array:

@@ -34,7 +34,7 @@ class CutPack(NamedTuple):
 
 
 def cut_pack(
-    erasures: Erasures, header: MsgHeader, blob: bytes | None, excerpt: bytes | None
+    erasures: Erasures, header: MsgHeader, parent: bytes, blob: bytes | None, excerpt: bytes | None
 ) -> CutPack | None:
     """Return what orders leave of a verified blob, or else of an excerpt; None for the whole blob.
 
@@ -42,7 +42,7 @@ def cut_pack(
         ProofError: the header's sender has not signed the excerpt.
 
     """
-    rest = erasures.rest_of(header, blob, excerpt or b"")
+    rest = erasures.rest_of(header, parent, blob, excerpt or b"")
     if rest == b"":
         is_ordered = bool(blob) or not erasures.unordered(header, excerpt or b"")
         return CutPack(0, None, None, None, is_ordered)
@@ -51,7 +51,7 @@ def cut_pack(
     kept = Excerpt.decode(header, rest or excerpt or b"")
     rows, omitted = kept.rows, kept.omitted
     remainder = remainder_of(rows, kept.count, kept.delay_ms)
-    is_ordered = erasures.records_of(header.content_id).issuperset(omitted)
+    is_ordered = erasures.named_in(header, parent, blob, excerpt or b"").issuperset(omitted)
     return CutPack(len(rows), kept.encode(), remainder, omitted, is_ordered)
 
 

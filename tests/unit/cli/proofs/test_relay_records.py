@@ -11,8 +11,10 @@ from tests.unit.node.core.seals import world
 from tests.unit.node.core.seals.world import MIDNIGHT_MS, PRIVATE, SHARED, Holdings, key_of, sent
 
 from luxrelay.bus import topic_namespace
+from luxrelay.bus.erasure.listing import ListedMessage, encode_lists
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.model.resolution import Resolution
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.seals.orders import OrderQuery
 from luxrelay.bus.seals.seal import DAY_MS, SealPeriod
 from luxrelay.cli.main import main
@@ -138,6 +140,23 @@ def test_an_export_has_the_orders_that_explain_it_and_no_other(new_relay, clock,
     assert (found.code, found.export.count('{"order":')) == (0, 2), found.said
     assert found.said.endswith(f"--erased-by {ERASER.public_field.hex()}\n")
     assert "erased     4 messages\n" in found.said
+
+
+@pytest.mark.parametrize(("listed", "code"), [(2, 0), (1, 6)])
+def test_an_order_for_a_key_explains_only_what_it_lists(
+    new_relay, clock, book, prove, *, listed, code
+):
+    relay, keys = new_relay(), ["bob", "ann", "bob", "ann", "bob"]
+    blobs = (wrap(b"x", MessageEnvelope(key=each)) for each in keys)
+    messages = [sent(1, seq, clock.now_ms, blob) for seq, blob in enumerate(blobs, 1)]
+    relay.offer(messages)
+    (listing,) = encode_lists(ListedMessage.of(x.header) for x in messages[1::2][:listed])
+    order = Order.of_record_key(topic_namespace(SHARED), "ann", clock.now_ms)
+    obey(relay, book, order._replace(listing=listing))
+
+    found = prove(messages[::2], relay)
+
+    assert (found.code, found.export.count('{"order":')) == (code, 1), found.said
 
 
 def test_a_reader_gets_no_order_of_another_topic(new_relay, clock, book):

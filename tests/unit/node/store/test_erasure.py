@@ -23,6 +23,7 @@ from luxrelay.node.store.rocks import Database, RocksTable
 TOPIC = "/store/1/tests/proto"
 LETTERS = topic_namespace("/elsewhere")
 SECRET = Random(1).randbytes(60)
+BY_HEADER = [each for each in OrderScope if each is not OrderScope.KEY]
 ROOMY = {"max_storage_bytes": 2**30, "namespace_quota_bytes": 2**30, "namespaces_max": 10_000}
 
 
@@ -215,7 +216,7 @@ def test_bare_letters_go_however_many_other_payloads_are_missing(
     assert store._header_lacking(others[-1].header.blob_commitment, now) == others[-1].header
 
 
-@pytest.mark.parametrize("scope", list(OrderScope))
+@pytest.mark.parametrize("scope", BY_HEADER)
 @pytest.mark.parametrize("indexed", [True, False])
 def test_retries_and_their_dead_letters_go_with_the_original(
     open_store, message, letter_of, retry_of, *, parent, now, tmp_path, scope, indexed
@@ -230,7 +231,7 @@ def test_retries_and_their_dead_letters_go_with_the_original(
     store, header = open_store(), job.header
     targets = header.content_id, header.namespace_id, parent, header.sender_address
 
-    assert erase(store, Order(scope, dict(zip(OrderScope, targets, strict=True))[scope], now)) == 4
+    assert erase(store, Order(scope, dict(zip(BY_HEADER, targets, strict=True))[scope], now)) == 4
 
     assert seqs(store, first.header.namespace_id, now) == [1, 5]
     assert store.put_many([retry_of(job, 6)], now) == [PutOutcome.ERASED]
@@ -362,7 +363,7 @@ def test_a_peer_closes_only_holes_and_a_message_still_fills_them(store, forge, m
     assert store.verify() == []
 
 
-@pytest.mark.parametrize("scope", list(OrderScope))
+@pytest.mark.parametrize("scope", BY_HEADER)
 def test_a_peers_word_closes_no_hole_without_an_order_for_it(
     store, forge, message, parent, now, *, scope
 ):
@@ -370,7 +371,7 @@ def test_a_peers_word_closes_no_hole_without_an_order_for_it(
         header = message(1, sender=sender).header
         topic = parent if sender == 1 else LETTERS
         targets = header.message_id, header.namespace_id, topic, header.sender_address
-        return Order(scope, dict(zip(OrderScope, targets, strict=True))[scope], now - 1)
+        return Order(scope, dict(zip(BY_HEADER, targets, strict=True))[scope], now - 1)
 
     name = forge.lane(1)
     store.put_many([message(2), message(4)], now)
@@ -456,7 +457,7 @@ def test_a_put_makes_the_same_calls_beside_one_order_of_each_kind_and_100_000(
     rng, calls = Random(2), []
     for count in (4, 100_000):
         store = open_store(f"{count}")
-        scopes = islice(cycle(OrderScope), count)
+        scopes = islice(cycle(BY_HEADER), count)
         store.eraser.enforce([Order(x, rng.randbytes(20), now) for x in scopes])
         store.put_many([message(1)], now)
         batch, made = [message(2)], []

@@ -14,7 +14,7 @@ from luxrelay.bus.topics.patterns import NAME_BYTES_MAX
 from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.exchange import JSON_TYPE, HttpRequest, Response, Route, as_json
 from luxrelay.node.api.http.parameters import Param, text_of
-from luxrelay.node.api.http.request_bodies import NewChanges
+from luxrelay.node.api.http.request_bodies import NewChanges, TokenRequest
 from luxrelay.node.api.http.routes import ok, problem_answers, read
 from luxrelay.node.api.http.schemas import ref
 from luxrelay.node.core.access.auth import Scope
@@ -52,6 +52,15 @@ def change_routes(relay: Relay) -> list[Route]:
             | problem_answers(404, 409, 415),
             handler=partial(_submit, relay),
         ),
+        Route(
+            method="POST",
+            path="/v1/cluster/tokens",
+            scope=Scope.READ,
+            summary="List or revoke tokens, by a signed request",
+            bodies={JSON_TYPE: ref("TokenRequest")},
+            answers=ok("It is done at this relay.", "TokenOutcome") | problem_answers(404, 415),
+            handler=partial(_revoke, relay),
+        ),
     ]
 
 
@@ -66,13 +75,26 @@ async def _submit(relay: Relay, request: HttpRequest) -> Response:
     return await _answer(relay, request, lambda calls: calls.submit(body.changes, body.ids))
 
 
-async def _answer(
-    relay: Relay, request: HttpRequest, call: Callable[[ChangeCalls], dict[str, Any]]
-) -> Response:
+async def _revoke(relay: Relay, request: HttpRequest) -> Response:
+    body = TokenRequest.parse(request.body)
+    require_operator(request)
+    if (calls := relay.parts.revoking) is None:
+        raise GatewayError("this relay takes no signed requests", code="gateway.absent")
+    return as_json(await relay.work.run(partial(calls.answer, body.request)))
+
+
+def require_operator(request: HttpRequest) -> None:
+    """Raise `GatewayError` unless the caller has a token that is not an end user's."""
     if not request.caller.trusted:  # a gateway may let anybody read
         raise GatewayError("the call needs a token", where=request.path, code="gateway.token")
     if request.caller.token_digest:
         raise GatewayError("the call is not for end users", code="gateway.scope")
+
+
+async def _answer(
+    relay: Relay, request: HttpRequest, call: Callable[[ChangeCalls], dict[str, Any]]
+) -> Response:
+    require_operator(request)
     if (calls := relay.parts.changes) is None:
         raise GatewayError("this relay takes no changes", code="gateway.absent")
     return as_json(await relay.work.run(partial(call, calls)))

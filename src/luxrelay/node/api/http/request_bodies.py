@@ -7,13 +7,15 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final, Self
 
-from luxrelay.base.parsing.text import clean
+from luxrelay.base.parsing.text import clean, is_text
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.changes.change import LINE_BYTES_MAX, REQUEST_CHANGES_MAX
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
+from luxrelay.bus.erasure.orders import LISTING_LINE_BYTES_MAX, OrderScope
 from luxrelay.bus.model.blocks import STATES
 from luxrelay.bus.model.groups import REPORTED_MAX
+from luxrelay.bus.records.envelope import KEY_BYTES_MAX
 from luxrelay.errors import GatewayError, HeaderError
 from luxrelay.node.api.http.exchange import parsed_json
 from luxrelay.node.api.http.json_objects import JsonObject, json_field
@@ -27,6 +29,7 @@ from luxrelay.node.api.http.json_types import (
     JsonType,
     array,
     checked,
+    enum,
     hex_string,
     matching,
     string,
@@ -34,12 +37,15 @@ from luxrelay.node.api.http.json_types import (
 )
 from luxrelay.node.api.http.messages import too_many_items
 from luxrelay.node.api.http.schemas import bytes_in_hex, ref
+from luxrelay.node.cluster.erasure.book import PART_LINES_MAX
 from luxrelay.node.core import admin
 from luxrelay.node.core.access.topic_limit import TOPICS_MAX
 from luxrelay.node.core.commit.batch import Batch
 from luxrelay.node.core.topics.hosted import DOCUMENTS_MAX
+from luxrelay.node.erasure.findings import EraseRequest
 
 _ABSENT: Final = object()
+_TARGETS_MAX: Final = 4096
 
 
 class RequestBody(JsonObject):
@@ -236,7 +242,44 @@ class NewChanges(RequestBody):
     ids: Sequence[bytes] = json_field(array(hex_string(HASH_BYTES), REQUEST_CHANGES_MAX), ())
 
 
+class TokenRequest(RequestBody):
+    """``POST /v1/cluster/tokens``."""
+
+    request: str = json_field(string(LINE_BYTES_MAX))
+
+
+class ErasureSearch(RequestBody):
+    """``POST /v1/cluster/erasures/preview``."""
+
+    scope: str = json_field(enum("message", "sender", "topic", "key"))
+    targets: Sequence[bytes] = json_field(array(HEX, _TARGETS_MAX))
+    record_keys: Sequence[str] = json_field(array(string(KEY_BYTES_MAX), _TARGETS_MAX), ())
+    whole_pack: bool = json_field(BOOLEAN, False)
+
+    def request(self) -> EraseRequest:
+        """Return it for the relay; raises `GatewayError` if its members do not fit its scope."""
+        scope = OrderScope(self.scope)
+        size = HASH_BYTES if scope is OrderScope.MESSAGE else NAMESPACE_BYTES
+        if {len(each) for each in self.targets} != {size}:
+            raise GatewayError(f"expected ids of {size} bytes", where="targets")
+        are_texts = all(each and is_text(each) for each in self.record_keys)
+        is_keyed = bool(self.record_keys) and are_texts and len(self.targets) == 1
+        if not is_keyed if scope is OrderScope.KEY else self.record_keys:
+            what = "record keys need the scope key, and that needs them and one topic"
+            raise GatewayError(what, where="recordKeys")
+        return EraseRequest(scope, self.targets, list(self.record_keys), self.whole_pack)
+
+
+class NewOrders(RequestBody):
+    """``POST /v1/cluster/erasures``."""
+
+    orders: Sequence[str] = json_field(array(string(LISTING_LINE_BYTES_MAX), PART_LINES_MAX))
+
+
 BODY_SCHEMAS: Final = {
+    "ErasureSearch": ErasureSearch.schema(),
+    "TokenRequest": TokenRequest.schema(),
+    "NewOrders": NewOrders.schema(),
     "NewChanges": NewChanges.schema(),
     "Publish": NewMessages.schema(),
     "NewRetries": NewRetries.schema(),

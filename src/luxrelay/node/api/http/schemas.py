@@ -18,6 +18,7 @@ _U64: Final = {"type": "integer", "minimum": 0, "maximum": 2**64 - 1}
 _COUNT: Final = {"type": "integer", "minimum": 0}
 _TEXT: Final = {"type": "string"}
 _FLAG: Final = {"type": "boolean"}
+_ANY_OBJECT: Final = {"type": "object"}
 
 
 def bytes_in_hex(length: int | None = None) -> Schema:
@@ -310,6 +311,32 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                 _object({"name": _TEXT, "topics": list_of(_TEXT), "excluded": list_of(_TEXT)})
             ),
         }
+    ),
+    "TokenOutcome": _object(
+        {
+            "relay": _TEXT,
+            "tokens": list_of(_ANY_OBJECT),
+            "revoked": _ANY_OBJECT,
+            "kinds": list_of(_TEXT),
+            "unconfirmed": list_of(_TEXT),
+        },
+        "tokens",
+        "revoked",
+        "kinds",
+        "unconfirmed",
+    ),
+    "ErasureStanding": _object(
+        dict.fromkeys(("keys", "refused", "unsureOfKeys", "notAsked"), list_of(_TEXT))
+        | dict.fromkeys(("relays", "addresses", "members"), _ANY_OBJECT)
+        | dict.fromkeys(("orders", "timeMs"), _COUNT)
+        | {"network": _TEXT, "file": list_of(_COUNT), "behindMs": {"type": "integer"}}
+    ),
+    "ErasureFindings": _object(
+        dict.fromkeys(("messages", "deadLetters", "retries", "packedRecords", "records"), _COUNT)
+        | dict.fromkeys(("staying", "ahead", "unlisted"), _COUNT)
+        | dict.fromkeys(("orders", "samples", "namedPacks", "inseparable"), list_of(_TEXT))
+        | dict.fromkeys(("unmatched", "unknown", "lookalikes", "originals"), list_of(_TEXT))
+        | {"rows": list_of({"type": "array"})}
     ),
     "ErasureOrders": _object({"orders": list_of(_TEXT)}),
     "SealPart": _object(

@@ -11,7 +11,7 @@ orders again, while a new or restored store gets all that it lacks.
 
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import reduce
 from hashlib import sha3_256
 from operator import xor
@@ -39,6 +39,8 @@ EARLY: Final = "the order is dated in the future"
 TORN: Final = "it is cut off"
 LOGGED_MAX: Final = 100
 """Lines that are logged one by one when many come at once, as they do after a lost disk."""
+PART_LINES_MAX: Final = 4096
+_PART_BYTES_MAX: Final = 3 * 1024 * 1024
 _BEGINNING_BYTES: Final = 8 + HASH_BYTES
 """The part of a checkpoint that names a beginning of the file."""
 CHECKPOINT_BYTES: Final = _BEGINNING_BYTES + HASH_BYTES
@@ -72,6 +74,19 @@ def due_ms(statement: Statement) -> int:
     if isinstance(statement, RetiredKey) or statement.scope is OrderScope.MESSAGE:
         return 0
     return statement.until_ms - LIVE_TOLERANCE_MS
+
+
+def fitting_lines(lines: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield some lines in parts that each fit into one frame or one request."""
+    part, size = list[bytes](), 0
+    for line in lines:
+        if part and (size + len(line) > _PART_BYTES_MAX or len(part) == PART_LINES_MAX):
+            yield part
+            part, size = [], 0
+        part.append(line)
+        size += len(line)
+    if part:
+        yield part
 
 
 class IgnoredLines(NamedTuple):

@@ -38,7 +38,7 @@ from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.errors import FrameError, NodeError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.node.cluster.erasure.bare_packs import PACKS_MAX, BarePacks
-from luxrelay.node.cluster.erasure.book import OrderBook, log
+from luxrelay.node.cluster.erasure.book import OrderBook, fitting_lines, log
 from luxrelay.node.cluster.erasure.eraser import Eraser
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.net.addresses import peer_text
@@ -95,6 +95,8 @@ class _Answer(NamedTuple):
     erased: Mapping[NamespaceId, SeqRanges]
     excerpts: Mapping[ContentId, bytes]
     changes: object = None
+    erases_keys: bool = False
+    """Whether its release knows the orders for record keys."""
 
 
 class _Request(NamedTuple):
@@ -148,6 +150,8 @@ class ErasureStreams:
         self._peers = {each: Confirmation(obstacle=obstacle) for each in others}
         self._unheard = set(self._peers) if self._book.authority.keys else set()
         """The peers that may have orders which this relay has missed before its start."""
+        self._erasing_keys: set[PeerId] = set()
+        """The peers whose last answer has said that they know the orders for record keys."""
         self._inbound = InboundStreams()
         self._refusals: dict[PeerId, tuple[str, float]] = {}
         """Why a peer's order was last refused, and when; a peer offers it again and again."""
@@ -198,8 +202,15 @@ class ErasureStreams:
             "orders": state.length,
             "file": state.stamp,
             "refused": [each.text for each in self.problems()],
+            "unsureOfKeys": [peer_text(each) for each in self._unsure_of_keys()],
             "relays": {peer_text(peer): asdict(each) for peer, each in relays.items()},
         }
+
+    def _unsure_of_keys(self) -> list[PeerId]:
+        """Return the peers that might not obey an order for a record key."""
+        if self._store.erasures.keyed_topics:  # all have known them once
+            return []
+        return [each for each in self._peers if each not in self._erasing_keys]
 
     def problems(self) -> Iterator[Problem]:
         """Warn of the peers' orders that this relay refuses; any thread."""
@@ -221,6 +232,9 @@ class ErasureStreams:
         sending = _Sending(stream, standing, book)
         if not await sending.begin():
             return Obstacle.REFUSED
+        self._erasing_keys.discard(stream.peer)
+        if sending.answer.erases_keys:
+            self._erasing_keys.add(stream.peer)
         read_changes = partial(self._changes.read, stream.peer, sending.ask_changes)
         await read_changes()
         if sending.answer.digest in {0, book.state.digest}:
@@ -303,6 +317,7 @@ class ErasureStreams:
             "digest": f"{state.digest:064x}",
             "orders": state.length,
             "done": self._eraser.done,
+            "erasesKeys": True,
             "refused": refused,
             "fault": self._eraser.fault,
             "erased": erased,
@@ -371,7 +386,11 @@ class _Sending:
             lines = book.lines(positions[0], positions[-1] + 1)
         else:
             lines = [*filter(None, map(book.retirements.get, positions))]
-        if refusal := (await self.ask(**{field: [line.decode() for line in lines]})).refused:
+        refusal = ""
+        for part in fitting_lines(lines):
+            answer = await self.ask(**{field: [line.decode() for line in part]})
+            refusal = answer.refused or refusal
+        if refusal:
             self._refused.append(offer)
             self._refusal = self._standing.obstacle = refusal
             self._retry_at = trio.current_time() + _RETRY_S
@@ -388,7 +407,8 @@ class _Sending:
             numbers = int(value["digest"], 16), int(value["orders"]), int(value["done"])
             excerpts = {_pack(x): b64decode(y) for x, y in value.get("excerpts", {}).items()}
             refused = clean(value["refused"], _TEXT_CHARS)
-            self.answer = _Answer(*numbers, refused, erased, excerpts, value.get("changes"))
+            added = value.get("changes"), value.get("erasesKeys") is True
+            self.answer = _Answer(*numbers, refused, erased, excerpts, *added)
             obstacle = self._refusal if self._refused else clean(value["fault"], _TEXT_CHARS)
             if self.answer.done < 0:
                 self._standing.confirmed = -1

@@ -43,8 +43,8 @@ class UncutPacks:
         """Note those that arrive after their orders."""
         orders = self._store.erasures
         for batch in (commit.stored, commit.completed, commit.displaced) if orders.count else ():
-            for header, blob in zip(batch.headers, batch.blobs, strict=True):
-                if orders.cannot_cut(header, blob):
+            for header, topic, blob in zip(batch.headers, batch.parents, batch.blobs, strict=True):
+                if orders.cannot_cut(header, topic, blob):
                     self.add(header.content_id)
 
     def forget_deleted(self) -> None:

@@ -108,6 +108,7 @@ def _provenance(batch: Batch, is_shared: Callable[[NamespaceId], bool]) -> Prove
 
 def _leave_out_erased(
     batch: Batch,
+    origin: Origin,
     verdicts: Sequence[Verdict],
     erasures: Erasures,
     is_shared: Callable[[NamespaceId], bool] | None,
@@ -126,7 +127,10 @@ def _leave_out_erased(
             excerpt = excerpt if is_rest_of_pack(header, excerpt) else b""
         elif excerpt and not erasures.justifies(header, excerpt):
             excerpt = b""
-        if rest := erasures.rest_of(header, batch.blobs[row], excerpt) or excerpt:
+        subject = header, batch.parents[row], batch.blobs[row]
+        if origin is Origin.CLIENT and erasures.has_unlisted(*subject):
+            continue  # the store refuses it
+        if rest := erasures.rest_of(*subject, excerpt) or excerpt:
             batch.blobs[row], batch.excerpts[header.content_id] = None, rest
 
 
@@ -258,7 +262,7 @@ class Ingest:
         batch, origin, now_ms = checked.batch, checked.origin, self._clock_ms()
         verdicts, displaced = list(checked.verdicts), NO_MESSAGES
         if (erasures := self._store.erasures).count or batch.excerpts:
-            _leave_out_erased(batch, verdicts, erasures, self._is_shared)
+            _leave_out_erased(batch, origin, verdicts, erasures, self._is_shared)
         if origin is Origin.CLIENT or not self.fitness.current.troubles.get(DISK_FULL):
             displaced = self._put(checked, verdicts, now_ms)
         else:

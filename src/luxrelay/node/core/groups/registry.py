@@ -72,6 +72,7 @@ _JOIN_WAIT_S: Final = 3.0
 _LEAVING_S: Final = 0.01
 _ALONE_S: Final = 5.0
 """How long after its start a relay waits for a peer to connect before it serves members."""
+_ERASURE_RETRY_S: Final = 1.0
 
 
 class Groups:
@@ -136,6 +137,7 @@ class Groups:
             parts.store.queues.is_other = self._is_other
             self._nursery.start_soon(self._replication.run, self._faults)
             self._nursery.start_soon(self._faults.keep, "group", self._drop_abandoned)
+            self._nursery.start_soon(self._faults.keep, "group", self._follow_erasures)
             if self._coordination is not None:
                 self._nursery.start_soon(self._coordination.run, self._faults)
             task_status.started(None)
@@ -148,6 +150,20 @@ class Groups:
                 async with self._changing:
                     await self._take_queues()
                 await changed.wait(math.inf)
+
+    async def _follow_erasures(self) -> None:
+        """Clear the groups after each erasure; the relay does not confirm it before."""
+        eraser, swept = self._parts.store.eraser, LoopWakeup()
+        with eraser.followed(swept.tell) as report:
+            while True:
+                changes, wait_s = eraser.changes, math.inf
+                try:
+                    for runner in list(self.runners.values()) if eraser.orders.count else ():
+                        await runner.forget_erased()
+                    report(changes)
+                except GatewayError, OSError:  # the erasure then warns that it has not finished
+                    wait_s = _ERASURE_RETRY_S
+                await swept.wait(wait_s)
 
     async def _take_queues(self) -> None:
         queues = dict(self._parts.queues)

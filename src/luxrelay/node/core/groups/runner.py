@@ -16,6 +16,7 @@ from luxrelay.bus.model.groups import JoinRequest, MemberReport, knows_envelopes
 from luxrelay.errors import GatewayError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.node.core.feed import PENDING_MAX, CommitNotice, Overtaking
+from luxrelay.node.core.groups.erasure import ErrorEraser, erased_parks, has_error_texts
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.payloads import PayloadFetcher
 from luxrelay.node.core.groups.jobs.records import GroupJob
@@ -390,6 +391,20 @@ class GroupRunner:
         self._peers.changed(self.record, (), ())  # also a peer's news, which may not reach all
         self.step()
 
+    async def forget_erased(self) -> None:
+        """Free erased keys and remove error texts, durably; raises `GatewayError`, `OSError`."""
+        store, lanes = self._parts.store, self._state.lanes
+        parks = erased_parks(self.keys.parks, store.erasures, self._topic)
+        for letters in {each.letters for each in parks}:
+            self.keys.release(letters, [each.letter_id for each in parks], is_skipped=True)
+        self.step()
+        texts = ErrorEraser(store)
+        lanes.changed.update(name for name, lane in lanes.items() if texts.clear_lane(name, lane))
+        await in_thread(partial(self._waiting.table.clear_errors, texts.cleared_row))
+        # Only a snapshot drops the file's earlier lines.
+        if parks or await in_thread(partial(has_error_texts, self.saver.path)):
+            await self.saver.save(whole=True)
+
     def _close_erased(self, now: float) -> None:
         """End the erased jobs in memory; those on disk are never read again."""
         eraser, jobs = self._parts.store.eraser, self._state.jobs
@@ -400,7 +415,9 @@ class GroupRunner:
                 jobs.close_erased(job, now)
             elif job.pack is not None:
                 message = job.message
-                rest = eraser.orders.rest_of(message.header, message.blob, message.excerpt)
+                rest = eraser.orders.rest_of(
+                    message.header, self._topic, message.blob, message.excerpt
+                )
                 if rest:
                     jobs.packs.shrink(job.pack, replace(message, blob=None, excerpt=rest), now)
                 elif rest is not None:

@@ -31,18 +31,14 @@ class ErasedFilter:
         """Return the messages that no order covers, without their erased records."""
         if not (count := self._erasures.count):
             return messages
-        # Asking for a lane's topic costs a call, and only an order for a topic needs it.
-        topic = self._topic if self._erasures.until_ms[OrderScope.TOPIC] else lambda _: b""
-        kept = [x for x in messages if not self._erasures.covers(x.header, topic(x), x.blob)]
-        kept = [*filter(None, map(self._without_records, kept))]
+        # Asking for a lane's topic costs a call, and only an order for a topic or a key needs it.
+        needs_topic = self._erasures.until_ms[OrderScope.TOPIC] or self._erasures.keyed_topics
+        rests = (self._rest_of(x, self._topic(x) if needs_topic else b"") for x in messages)
+        kept = [*filter(None, rests)]
         with self._lock:
             if self._served_at != count:
                 self._served, self._served_at = OrderedDict(), count
-            for header in (
-                each.header
-                for each in kept
-                if not self._erasures.records_of(each.header.content_id)
-            ):
+            for header in (each.header for each in kept if not self._may_be_cut(each)):
                 self._served[header.blob_commitment] = None
                 if header.tfhe_sidecar is not None:
                     self._served[header.tfhe_sidecar.commitment] = None
@@ -50,10 +46,20 @@ class ErasedFilter:
                 self._served.popitem(last=False)
         return kept
 
-    def _without_records(self, message: StoredMessage) -> StoredMessage | None:
-        rest = self._erasures.rest_of(message.header, message.blob, message.excerpt)
-        if rest is None:
-            return None if self._erasures.cannot_cut(message.header, message.blob) else message
+    def _may_be_cut(self, message: StoredMessage) -> bool:
+        """Return whether the archive's blob of a served message may have an erased record."""
+        header, erasures = message.header, self._erasures
+        if erasures.records_of(header.content_id):
+            return True
+        is_unseen = not message.blob and bool(erasures.keyed_topics)
+        return is_unseen and erasures.may_have_key(header, self._topic(message))
+
+    def _rest_of(self, message: StoredMessage, topic: bytes) -> StoredMessage | None:
+        subject = message.header, topic, message.blob
+        if self._erasures.covers(*subject):
+            return None
+        if (rest := self._erasures.rest_of(*subject, message.excerpt)) is None:
+            return None if self._erasures.cannot_cut(*subject) else message
         return replace(message, blob=None, excerpt=rest) if rest else None
 
     def lane_until_ms(self, message: StoredMessage) -> int:

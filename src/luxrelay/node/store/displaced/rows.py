@@ -127,7 +127,7 @@ class DisplacedRow(NamedTuple):
         message = self.message
         if erasures.covers(message.header, self.parent, message.blob):
             return None
-        rest = erasures.rest_of(message.header, message.blob, message.excerpt)
+        rest = erasures.rest_of(message.header, self.parent, message.blob, message.excerpt)
         return self._replace(message=replace(message, blob=None, excerpt=rest)) if rest else None
 
     def encode(self) -> bytes:

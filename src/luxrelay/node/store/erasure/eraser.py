@@ -7,8 +7,11 @@ enforces all of them each time that it opens the store.
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import chain
+from typing import Final
 
+from luxrelay.base.observers import Observers
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.erasure.orders import Erasures, Order, OrderScope
 from luxrelay.bus.seq_ranges import SeqRanges
@@ -21,6 +24,8 @@ from luxrelay.node.store.locks import CallBarrier
 from luxrelay.node.store.slices import Slice
 from luxrelay.node.store.tables.tables import TopicTables
 from luxrelay.node.store.writing.writer import StoreWriter
+
+_FOLLOWER_S: Final = 30.0
 
 
 class StoreEraser:
@@ -47,6 +52,38 @@ class StoreEraser:
         """What is enforced; reading it takes no lock."""
         self.changes = 0
         """Grows with each `enforce` and `sweep`: copies in memory must then be checked."""
+        self._swept: Observers[()] = Observers()
+        self._cleared: int | None = None
+        """The `changes` up to which the follower has cleared its files; None without one."""
+        self._follower = threading.Condition()
+
+    @contextmanager
+    def followed(self, on_swept: Callable[[], object]) -> Iterator[Callable[[int], None]]:
+        """Tell the owner of files beside the store of each sweep, and make `purge` wait for it.
+
+        The owner calls the yielded function with the `changes` whose erasures have left its files.
+        """
+        self._set_cleared(-1)
+        try:
+            with self._swept.subscribed(on_swept):
+                yield self._set_cleared
+        finally:
+            self._set_cleared(None)
+
+    def _set_cleared(self, changes: int | None) -> None:
+        with self._follower:
+            self._cleared = changes
+            self._follower.notify_all()
+
+    def _wait_for_follower(self, changes: int) -> None:
+        def is_done() -> bool:
+            return self._cleared is None or self._cleared >= changes
+
+        self._swept.notify()
+        with self._follower:
+            if not self._follower.wait_for(is_done, _FOLLOWER_S):
+                what = "the files of consumer groups may still have error texts of erased jobs"
+                raise StoreError(what, where="erasure", code="store.io")
 
     def checkpoint(self) -> bytes:
         """Return the last checkpoint of `purge`; empty without one, or if a repair came since."""
@@ -101,6 +138,7 @@ class StoreEraser:
                 ledger.horizons.forgotten.erase_names(ledger.slices.database, topics)
             ledger.slices.database.sync()
         self.changes += 1
+        self._swept.notify()
         for each in chain(chain.from_iterable(search.in_slots()), search.displaced()):
             if not each.is_uncut:
                 what = "erased messages are still stored"
@@ -111,7 +149,7 @@ class StoreEraser:
     def purge(self, checkpoint: bytes = b"") -> None:
         """Take the payloads that were deleted so far out of all files, then keep a checkpoint."""
         ledger, writer = self._parts()
-        database = ledger.slices.database
+        database, changes = ledger.slices.database, self.changes
         with self._gate.passage(), self._require(writer).lock:
             logs = files.written_files(database, ".log")
             database.flush()
@@ -128,6 +166,7 @@ class StoreEraser:
                 if each in ledger.slices.live:
                     files.rewrite(database, each.table, overwritten=_has_excerpts(ledger, each))
         files.wait_until_deleted(files.written_files(database, ".sst"), self._live_files)
+        self._wait_for_follower(changes)
         self.keep_checkpoint(checkpoint, writer)
 
     def keep_checkpoint(self, checkpoint: bytes, writer: StoreWriter | None = None) -> None:

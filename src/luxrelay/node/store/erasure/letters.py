@@ -17,13 +17,8 @@ from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES
-from luxrelay.bus.erasure.orders import (
-    COPY_MARKERS,
-    LETTER_BYTES_READ,
-    LETTER_MARKER,
-    original_targets,
-    originals,
-)
+from luxrelay.bus.erasure.copies import COPY_MARKERS, LETTER_BYTES_READ, LETTER_MARKER, originals
+from luxrelay.bus.erasure.orders import original_targets
 from luxrelay.node.store import blobs, layout
 from luxrelay.node.store.displaced.index import read_row
 from luxrelay.node.store.layout import BlobLocation, MessageRow

@@ -1,7 +1,8 @@
 """`ErasedSearch`: finds the stored messages that some orders cover, by the store's indexes.
 
 It takes no lock and reads a page at a time, so it delays no write. An order for a record
-names its pack. One that was given where the pack is unknown does not, and costs a search.
+names its pack. One that was given where the pack is unknown does not, and costs a search. No index
+has record keys, so an order for one reads its topic and all dead letters of that.
 """
 
 from collections.abc import Collection, Container, Iterator
@@ -11,7 +12,8 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId, lane, message_id, sender_address
 from luxrelay.bus.constants import NAMESPACE_BYTES
-from luxrelay.bus.erasure.orders import Erasures, OrderScope, Subject
+from luxrelay.bus.erasure.copies import Subject
+from luxrelay.bus.erasure.orders import Erasures, OrderScope
 from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, record_id
 from luxrelay.bus.seq_ranges import SeqRanges, minus, of_seqs, union, within
 from luxrelay.node.store import layout
@@ -53,9 +55,9 @@ def reached(
     """Yield a message if orders cover it, or name records of it."""
     if named := erasures.covered(header, parent, blob):
         yield ErasedMessage(header, parent, *named, excerpt=excerpt)
-    elif (rest := erasures.rest_of(header, blob, excerpt)) is not None:
+    elif (rest := erasures.rest_of(header, parent, blob, excerpt)) is not None:
         yield ErasedMessage(header, parent, header, parent, rest, excerpt)
-    elif erasures.cannot_cut(header, blob):
+    elif erasures.cannot_cut(header, parent, blob):
         yield ErasedMessage(header, parent, header, parent, is_uncut=True)
 
 
@@ -183,7 +185,8 @@ class ErasedSearch:
         return union(found, of_seqs(named))
 
     def _letter_keys(self) -> Iterator[bytes]:
-        for target in self._ids.union(*self._erasures.until_ms.values()):
+        erasures = self._erasures
+        for target in self._ids.union(*erasures.until_ms.values(), erasures.keyed_topics):
             with self._gate.passage():
                 keys = self._letters.letters_of(target)
             yield from keys
@@ -191,7 +194,8 @@ class ErasedSearch:
     def _lanes(self) -> Iterator[bytes]:
         targets, slices = self._erasures.until_ms, self._slices
         yield from targets[OrderScope.LANE]
-        for target in (*targets[OrderScope.TOPIC], *targets[OrderScope.SENDER]):
+        topics = *targets[OrderScope.TOPIC], *self._erasures.keyed_topics
+        for target in (*topics, *targets[OrderScope.SENDER]):
             with self._gate.passage():
                 keys = [
                     *slices.database.keys(layout.LANES, target, layout.after(target)),
@@ -215,7 +219,7 @@ class ErasedSearch:
             for key, value in rows:
                 header = MsgHeader.decode((row := layout.decode_row(value)).header)
                 is_letter = key[: layout.SLOT_BYTES] in letters
-                is_read = is_letter or self._erasures.records_of(header.content_id)
+                is_read = is_letter or self._erasures.may_cut(header, parent)
                 payload = self._letters.payload(row) if is_read else None
                 found += reached(self._erasures, header, parent, payload, row.excerpt)
         return found, rows[-1][0] + b"\x00" if len(rows) == PAGE_ROWS else b""

@@ -13,7 +13,8 @@ from hashlib import sha256
 from typing import Final
 from zlib import crc32
 
-from luxrelay.bus.tables.keyed import ORDER_BYTES, KeyedRecord, order_ms
+from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.tables.keyed import ORDER_BYTES, KeyedRecord, key_hash, order_ms
 from luxrelay.node.store import layout
 from luxrelay.node.store.rocks import RowBatch
 from luxrelay.node.store.tables import rows
@@ -36,10 +37,14 @@ class RepeatFinder:
         table: Has the rows.
         window_ms: For how long an id counts.
         oldest_ms: The ids of older records are forgotten.
+        erasures: The ids of an erased key are free again.
     """
 
-    def __init__(self, table: TopicTable, window_ms: int, oldest_ms: int) -> None:
+    def __init__(
+        self, table: TopicTable, window_ms: int, oldest_ms: int, erasures: Erasures
+    ) -> None:
         self._table = table
+        self._erased_keys = erasures.keys.get(table.topic, {})
         self._window_ms = window_ms
         self._oldest_ms = oldest_ms
         self._new: dict[int, dict[tuple[str, str], list[bytes]]] = defaultdict(dict)
@@ -84,9 +89,11 @@ class RepeatFinder:
                 if len(uses) == 1 and not (before or held or after or name in unsaved):
                     own[name] = uses[0]
                     continue
-                inside = sorted({*uses, *_uses_in(held)})
+                erased_ms = self._erased_keys.get(key_hash(self._table.topic, key), -1)
+                inside = sorted({*uses, *_uses_in(held, erased_ms)})
                 own[name] = b"".join([inside[0], *inside[1:][-_LAST_USES:]])
-                around = [*_uses_in(unsaved.get(name) or before), *inside, *_uses_in(after)]
+                earlier = _uses_in(unsaved.get(name) or before, erased_ms)
+                around = [*earlier, *inside, *_uses_in(after, erased_ms)]
                 found += ((key, *each) for each in self._repeats(around))
             prefix = self._table.key(rows.IDS, start_ms.to_bytes(8))
             table = self._table.database.table(layout.TABLES)
@@ -137,8 +144,9 @@ def _uses_of(
             yield (key, record_id), entry.order_of(index) + sender + payload
 
 
-def _uses_in(row: bytes | None) -> list[bytes]:
-    return [row[at : at + _USE_BYTES] for at in range(0, len(row), _USE_BYTES)] if row else []
+def _uses_in(row: bytes | None, after_ms: int) -> list[bytes]:
+    uses = (row[at : at + _USE_BYTES] for at in range(0, len(row), _USE_BYTES)) if row else ()
+    return [each for each in uses if order_ms(each) > after_ms]
 
 
 def _label(start_ms: int) -> str:

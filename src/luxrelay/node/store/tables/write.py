@@ -80,7 +80,7 @@ class TableWrite:
         Only that one can count, so a busy key is hashed and looked up once."""
         self._run_ends: dict[bytes, bytes] = {}
         oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
-        self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms)
+        self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms, terms.erasures)
         self._old_ids: set[OpenEntry] = set()
         """The entries with ids that the rows of ids may not cover."""
         self.originals: set[bytes] = set()

@@ -72,7 +72,8 @@ class EraseWrite(ReleaseWrite):
             return True
         held = layout.decode_row(rows[content])
         header = MsgHeader.decode(held.header)
-        rest = self._erasures.rest_of(header, blobs.blob_of(self._slices, held), held.excerpt)
+        state, blob = self._known(header.namespace_id), blobs.blob_of(self._slices, held)
+        rest = self._erasures.rest_of(header, state.parent, blob, held.excerpt)
         if not rest:
             return rest is None
         row, where = with_excerpt(held, rest), self._slices.of(held.expires_at)
@@ -81,7 +82,6 @@ class EraseWrite(ReleaseWrite):
         rows[content] = layout.encode_row(row)
         self._rows.replace(where, key, row, rows[content], before=held)
         self._rows.drop_blob(where, key, held)
-        state = self._known(header.namespace_id)
         state.mark_partly_erased(header.seq)
         state.date_erasures([(header.seq, header.seq, now_ms)])
         self._change(state)

@@ -239,9 +239,11 @@ class StoreWriter:
         """Return the messages without their erased records, and whether each is erased whole."""
         kept, erased = [], []
         for each in messages:
-            rest = self.erasures.rest_of(each.header, each.blob, each.excerpt)
+            subject = each.header, each.parent, each.blob
+            is_refused = not each.replicated and self.erasures.has_unlisted(*subject)
+            rest = b"" if is_refused else self.erasures.rest_of(*subject, each.excerpt)
             kept.append(replace(each, blob=None, excerpt=rest) if rest else each)
-            erased.append(rest == b"" or self.is_erased(each.header, each.parent, each.blob))
+            erased.append(rest == b"" or self.is_erased(*subject))
         return kept, erased
 
     def _put_unless_erased(

@@ -17,13 +17,13 @@ from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import record_id
 from luxrelay.bus.records.record import records_of
 from luxrelay.bus.tables.keyed import key_hash
-from luxrelay.cli.erase.table_keys import key_orders
 from luxrelay.client import LaneSigner
 from luxrelay.node.cluster.tables import wire
 from luxrelay.node.cluster.tables.copies import TableCopies
 from luxrelay.node.core.membership import PeerMembership
 from luxrelay.node.core.tables import TableSettings
 from luxrelay.node.core.topics.directory import TopicDirectory
+from luxrelay.node.erasure.table_keys import key_orders
 from luxrelay.node.store import RelayStore, RelayStoreConfig
 from luxrelay.node.store.config import Durability
 from luxrelay.node.store.messages import PeerMessage

@@ -39,6 +39,7 @@ class Saver:
         on_saved: Callable[[], None],
     ) -> None:
         self._file, self._waiting = file, waiting
+        self.path = file.path
         self._state = state
         self._on_saved = on_saved
         self._lock = trio.Lock()

@@ -60,6 +60,8 @@ class IdKeeper:
     def hash_ids(self, records: Collection[IdAndKey], header: MsgHeader) -> list[bytes]:
         """Return `JobId.key` for some records of a message."""
         per_sender = self._state.dispatcher.settings.ids_per_sender
+        if self._topic_of(header) in self._parts.store.erasures.keyed_topics:
+            records = self._after_erasures(records, header)
         keys = id_keys(records, header, per_sender=per_sender)
         # Files of 0.9.0 have hashes of the id alone, which still have to stop their repeats. The
         # second window is for those that peers finish during a rolling upgrade.
@@ -68,6 +70,17 @@ class IdKeeper:
             finished, _ = self._find(alone, header.timestamp)
             return [old if old in finished else new for old, new in zip(alone, keys, strict=True)]
         return keys
+
+    def _topic_of(self, header: MsgHeader) -> bytes:
+        store = self._parts.store
+        return store.head(header.namespace_id).parent if store.erasures.keyed_topics else b""
+
+    def _after_erasures(self, records: Collection[IdAndKey], header: MsgHeader) -> list[IdAndKey]:
+        """Give the ids of an erased key new names, so that no erased job suppresses a later one."""
+        erasures, topic = self._parts.store.erasures, self._topic_of(header)
+        dated = ((*each, erasures.key_until_ms(topic, each[1])) for each in records)
+        # No sender's id has a zero character.
+        return [(name if ms < 0 else f"{name}\0{ms}", key) for name, key, ms in dated]
 
     def _stored_without_keys_ms(self) -> int:
         with suppress(OSError):

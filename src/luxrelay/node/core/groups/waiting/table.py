@@ -15,7 +15,7 @@ import json
 import os
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -75,6 +75,10 @@ _ROWS: Final = (
     "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack FROM jobs"
     " WHERE taken = 0 AND "
 )
+_WITH_ERRORS: Final = (
+    "SELECT rowid, slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack"
+    " FROM jobs WHERE error != '' OR instr(pack, '\"dead\"')"
+)
 _SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? ORDER BY slot "
 _SURPLUS: Final = (
     " FROM finished WHERE rowid"
@@ -117,6 +121,19 @@ class WaitingTable:
                 if row.keys:
                     index.add(database, cursor.lastrowid, row.keys)
             database.execute("UPDATE version SET newest = ?", [number])
+
+    def clear_errors(self, cleared: Callable[[WaitingRow], WaitingRow]) -> None:
+        """Rewrite the error texts of all rows, and empty the log that has their old values."""
+        if not self.exists or self.lost:
+            return
+        with self._changing(durable=True) as database:
+            for rowid, *values in database.execute(_WITH_ERRORS).fetchall():
+                if (row := cleared(before := _row(values))) != before:
+                    pack = row.pack and json.dumps(pack_json(row.pack))
+                    change = "UPDATE jobs SET error = ?, pack = ? WHERE rowid = ?"
+                    database.execute(change, (row.error, pack, rowid))
+        with self._using() as database:
+            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def due(self, now_ms: int, limit: int) -> list[Slot]:
         """Return the slots of the rows that are due first."""
@@ -332,6 +349,7 @@ class WaitingTable:
                 f"journal_size_limit = {_LOG_BYTES_MAX}",
                 f"cache_size = -{CACHE_KIB}",
                 "fullfsync = ON",
+                "secure_delete = FAST",  # a deleted row may have the error text of an erased job
             ):
                 database.execute("PRAGMA " + pragma)
             with database:

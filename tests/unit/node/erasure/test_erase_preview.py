@@ -8,7 +8,7 @@ from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.pack import record_id
 from luxrelay.bus.records.retry import originals_of
-from luxrelay.cli.erase.preview import _Search
+from luxrelay.node.erasure.preview import _Search
 from luxrelay.node.store.erasure.search import ErasedMessage
 
 TOPIC = topic_namespace(SHARED)
