@@ -1,8 +1,10 @@
 """Readers that stall on any route stay within one budget, and the others lose nothing."""
 
+import gc
 import json
 import random
 import socket
+import tracemalloc
 from contextlib import ExitStack
 
 import grpc
@@ -82,6 +84,21 @@ def test_stalled_readers_make_room_for_one_that_reads(stand, eventually, route):
             ]
         assert stand.on_loop(lambda: memory.held_bytes) <= BUDGET
     eventually(lambda: memory.held_bytes == 0)
+
+
+@pytest.mark.parametrize("route", ["events", "multiplexed"])
+def test_the_buffers_of_evicted_readers_are_freed(stand, eventually, route):
+    """Without waiting for the collector's own schedule, which ignores the size of objects."""
+    token, memory = stand.token("read"), stand.relay.memory
+    with ExitStack() as kept:
+        gc.disable()
+        kept.callback(gc.enable)
+        tracemalloc.start()
+        kept.callback(tracemalloc.stop)
+        for number in range(2 * READERS):
+            kept.enter_context(stalled(stand, token, *ROUTES[route](number)))
+        eventually(lambda: memory.evicted >= READERS)
+        eventually(lambda: tracemalloc.get_traced_memory()[0] < 1.5 * BUDGET)
 
 
 def test_frames_that_a_grpc_client_does_not_take_are_counted(stand, eventually):

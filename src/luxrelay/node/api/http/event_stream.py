@@ -99,8 +99,8 @@ class EventStream:
                 data += self._with_id(event, move, ids)
                 self._account.settle(price_of_bytes(len(ids.text)))
                 if len(data) >= RECEIVE_BYTES:
-                    await self._write(self._body.framed(bytes(data)))
-                    data.clear()
+                    framed, data = self._body.framed(bytes(data)), bytearray()
+                    await self._write(framed)
             self._ids = self._shared(ids) if live else ids
             await self._write(self._body.framed(bytes(data)))
 

@@ -88,7 +88,7 @@ class PaidReads(trio.abc.Stream):
         """Send data; the code that produced it has charged for it."""
         await self._raw.send_all(data)
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         """Return how much of it the socket has taken at once; a failure is left to `send_all`."""
         try:
             return os.write(self._raw.socket.fileno(), data)

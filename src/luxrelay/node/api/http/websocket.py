@@ -140,7 +140,9 @@ class WebSocket:
         self._held = 0
         """Bytes counted there."""
         self._stream = stream
-        self._send_now: Callable[[bytes], int] | None = getattr(stream, "send_now", None)
+        self._send_now: Callable[[bytes | memoryview], int] | None = getattr(
+            stream, "send_now", None
+        )
         """The non-blocking send of a plain socket; None with TLS."""
         self._config = config
         self.renew(caller)
@@ -292,7 +294,8 @@ class WebSocket:
         """
         if not self._open:
             raise SocketOverError(NORMAL)
-        data = b"".join(frames)
+        pieces = list(frames)
+        data = pieces[0] if len(pieces) == 1 else b"".join(pieces)  # which copies a lone view
         if last and self.idle:
             self.offer(data)
             await self.flush()
@@ -305,7 +308,7 @@ class WebSocket:
         busy = self._unsent or self._sending.locked()
         return not busy and self._open
 
-    def offer(self, frames: bytes) -> bool:
+    def offer(self, frames: bytes | memoryview) -> bool:
         """Write whole frames without waiting; False when a rest is left for `flush`."""
         self._sent_bytes += len(frames)
         sent = 0 if self._send_now is None else self._send_now(frames)
@@ -318,7 +321,7 @@ class WebSocket:
         if self._unsent:
             await self._send(b"")
 
-    async def _send(self, data: bytes) -> None:
+    async def _send(self, data: bytes | memoryview) -> None:
         self._sent_bytes += len(data)
         stall_s = write_timeout_s(self._config, known=bool(self._caller.name))
         try:

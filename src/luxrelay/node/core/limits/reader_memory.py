@@ -15,6 +15,7 @@ at its position. Callers without an operator's token have a quarter of the budge
 Sizes are estimates in bytes. Everything runs on the loop.
 """
 
+import gc
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -38,6 +39,8 @@ PATIENCE_S: Final = 2.0
 WAIT_S: Final = 60.0
 """The longest wait for room."""
 _LOOK_S: Final = 0.1
+_UNWIND_S: Final = 0.2
+_ABANDONED_PART: Final = 4
 _UNTRUSTED_PART: Final = 4
 _PAGE_PARTS: Final = 8
 _SPARE_READERS: Final = 4
@@ -78,6 +81,8 @@ class ReaderMemory:
         self._all = _Pool(bytes_max)
         self._untrusted = _Pool(bytes_max // _UNTRUSTED_PART)
         self._is_watching = False
+        self._abandoned_bytes = 0
+        self._is_collecting = False
         self.evicted = 0
         """How many readers have lost their memory to others."""
 
@@ -106,6 +111,7 @@ class ReaderMemory:
             share = self.share(lambda _: scope.cancel())
             try:
                 yield share
+                share.release()  # all was sent, so nothing is abandoned
             finally:
                 share.close()
         if scope.cancelled_caught:
@@ -116,6 +122,23 @@ class ReaderMemory:
         self.evicted += 1
         share.close()
         share.end(_too_slow())
+
+    def abandon(self, size_bytes: int) -> None:
+        """Free the buffers of a reader that has ended in the middle of a write.
+
+        The exception that ended it keeps them in a reference cycle. Python collects cycles by the
+        number of new objects and not by their size, so a few large pages would stay for long.
+        """
+        self._abandoned_bytes += size_bytes
+        is_due = self._abandoned_bytes * _ABANDONED_PART >= self._all.bytes_max
+        if is_due and not self._is_collecting:
+            self._is_collecting = True
+            trio.lowlevel.spawn_system_task(self._collect, name="buffers of ended readers")
+
+    async def _collect(self) -> None:
+        await trio.sleep(_UNWIND_S)
+        self._abandoned_bytes, self._is_collecting = 0, False
+        gc.collect()
 
     def admit_waiting(self) -> None:
         """Let the reads that wait begin, as far as there is room; the operator's come first."""
@@ -167,6 +190,8 @@ class MemoryShare:
         """The pools in which it counts; it waits in the first."""
         self._reserved_bytes = 0
         self._is_closed = False
+        self._is_small = False
+        """The last thing that it has sent was too small to count."""
         self.caller = caller
         self.end = end
         self.held_bytes = 0
@@ -201,7 +226,10 @@ class MemoryShare:
             self.count(0, size_bytes)
             return
         admitted = trio.Event()
-        self._pools[0].waiting.setdefault(self.caller, OrderedDict())[self] = size_bytes, admitted
+        queue = self._pools[0].waiting.setdefault(self.caller, OrderedDict())
+        queue[self] = size_bytes, admitted
+        if self._is_small:  # it will be done at once, so it need not wait behind backlogs
+            queue.move_to_end(self, last=False)
         self._memory.watch()
         try:
             with trio.move_on_after(WAIT_S):
@@ -221,6 +249,8 @@ class MemoryShare:
 
     def hold(self, size_bytes: int) -> None:
         """Count what waits for its client, in place of all that it has had; this may evict."""
+        if size_bytes:
+            self._is_small = size_bytes <= FREE_BYTES
         if size_bytes <= FREE_BYTES or self._is_closed:
             self.release()
             return
@@ -241,6 +271,7 @@ class MemoryShare:
     def close(self) -> None:
         """Release it for good, whatever the tasks of its reader still report while they end."""
         self._is_closed = True
+        self._memory.abandon(self.held_bytes)
         self.release()
 
     def count(self, held_bytes: int, reserved_bytes: int) -> None:

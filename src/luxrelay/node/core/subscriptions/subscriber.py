@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice, takewhile
+from traceback import clear_frames
 from typing import Final
 
 import trio
@@ -293,8 +294,11 @@ class SubscriptionDriver:
             self._note_losses()
             try:
                 await self._run()
+            except BaseException as error:
+                clear_frames(error.__traceback__)  # or the exception would keep the page
+                raise
             finally:
-                self._memory.release()
+                self._memory.close()
 
     def _note_losses(self) -> None:
         if self._shared.losses and (self._sink.takes_missed or self._request.missed_since_ms):

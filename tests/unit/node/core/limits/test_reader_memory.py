@@ -93,22 +93,22 @@ async def test_strangers_have_a_quarter(readers):
 
 
 @in_virtual_time
-async def test_callers_take_turns(readers):
+async def test_callers_take_turns_and_a_reader_of_small_pages_goes_first(readers):
     order = []
 
     async def read(name):
-        share = readers.new(name)
+        share = readers.new(name, 100 if name == "a5" else 0)
         await share.reserve(64 * MIB)
         order.append(name)
         await trio.sleep(1)
         share.release()
 
     async with trio.open_nursery() as nursery:
-        for name in "a1", "a2", "a3", "a4", "b1":
+        for name in "a1", "a2", "a3", "a4", "a5", "b1":
             nursery.start_soon(read, name)
             await trio.sleep(0.01)
 
-    assert order == ["a1", "a2", "b1", "a3", "a4"]
+    assert order == ["a1", "a5", "b1", "a2", "a3", "a4"]
 
 
 @in_virtual_time
