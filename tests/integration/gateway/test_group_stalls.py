@@ -1,7 +1,6 @@
 """No input lets one group keep the relay's loop, or one kind of work keep a group."""
 
 import threading
-from contextlib import closing
 
 import pytest
 
@@ -14,8 +13,8 @@ from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
 from luxrelay.node.core.groups.letters import dead_letters
 
 from .conftest import TOPIC, now_ms
-from .end_users import BrowserSocket
 from .test_consumer_groups import WAIT_S, delivered, one, relays  # noqa: F401
+from .test_finished_ids import member
 from .test_group_keys import finish, publish, shop, worker  # noqa: F401
 
 # ruff: noqa: F811  the fixtures are imported
@@ -55,15 +54,12 @@ def test_other_keys_are_read_between_two_batches_of_dead_letters(shop, monkeypat
 
 
 def test_a_pack_with_ids_and_keys_is_expanded_once(shop, monkeypatch):
+    shop.relay.socket(ordered="key")
     cells = [encode_fields(id=str(number), key=str(number)) for number in range(3)]
-    shop.relay.publish(new_pack(([b"x"] * 3, cells)))
     expansions, columns = [], PackHead.columns
     monkeypatch.setattr(PackHead, "columns", lambda *x: expansions.append(1) or columns(*x))
-    with closing(BrowserSocket(shop.relay.stand.address, shop.token)) as member:
-        member.send(type="join", topic=TOPIC, group="billing", ordered="key")
-        member.until("joined")
-        member.send(type="report", window=3, records=True)
-        delivered(member, 3)
+    shop.relay.publish(new_pack(([b"x"] * 3, cells)))
+    assert [each["index"] for each in delivered(member(shop.relay), 3)] == [0, 1, 2]
     assert len(expansions) == 1
 
 
