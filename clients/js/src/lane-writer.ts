@@ -522,7 +522,9 @@ export class LaneWriter {
     this.#warning = warning;
     const refusals = verdicts.filter((verdict) => !verdict.stored);
     // A refused message costs the relay its checks, so send no more than it has just taken.
-    const window = refusals.length ? batch.length - refusals.length : 2 * this.#window;
+    // But a full table settles each message for good, and a smaller window would only delay the rest.
+    const shrinks = refusals.length && !refusals.some(({ code }) => code === Code.tableFull);
+    const window = shrinks ? batch.length - refusals.length : 2 * this.#window;
     this.#window = Math.min(Math.max(1, window), BATCH_MAX);
     const { twins } = this.outbox;
     const unclear = this.outbox.answered(batch, verdicts, relay);

@@ -18,6 +18,7 @@ from luxrelay.bus import Code
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.record import records_of
 from luxrelay.client import Change
+from luxrelay.client.core.lanes.submitter import Submitter
 from luxrelay.client.values import decode_records
 from luxrelay.client.wire import tables
 from luxrelay.errors import ClientRefusedError, KeyErasedError, KeyOverwrittenError, PublishError
@@ -157,7 +158,7 @@ def test_no_route_serves_a_replaced_record_after_the_retention(two, topic):
         assert served == {"", "changed", *(f"v{n}" for n in range(100) if n not in {7, 8})}
 
 
-def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two):
+def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two, monkeypatch):
     both = connect([two.at(each).gateway for each in (1, 2)], two.token)
     with Client(both, pack=True) as client:
         # Each key takes more room in the table than in the log.
@@ -170,11 +171,15 @@ def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two):
         assert raised.value.verdict_code == Code.TABLE_FULL
         client.delete(FULL, "never written")
 
-        for key in ("new 1", "S1", "new 2", "S2"):
+        requests, submit = [], Submitter.submit
+        monkeypatch.setattr(Submitter, "submit", lambda *x: requests.append(x) or submit(*x))
+        new = [f"new {number}" for number in range(100)]
+        for key in (new[0], "S1", *new[1:], "S2"):
             client.send(FULL, "packed", key=key)
         with pytest.raises(PublishError, match="table is full") as raised:
             client.flush()
-        assert [each["key"] for each in raised.value.options] == ["new 1", "new 2"]
+        assert [each["key"] for each in raised.value.options] == new
+        assert len(requests) < 50
         client.delete(FULL, "S3")
         found = [client.get(FULL, each) for each in ("new 1", "S1", "S2", "S3")]
         assert [each and each.text for each in found] == [None, "packed", "packed", None]

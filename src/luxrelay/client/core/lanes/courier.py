@@ -468,7 +468,9 @@ class Courier:
             self.state.refuted()
         records = sum([each.count for each in batch if each.receipt and each.receipt.stored])
         self._pace.spent(records, self._runtime.now())
-        self.submitter.answered(taken, len(refused))
+        # A full table settles each message for good, so a smaller window would only delay the rest.
+        is_settled = any(each.code == Code.TABLE_FULL for each in refused)
+        self.submitter.answered(taken, 0 if is_settled else len(refused))
         # A header that grew old while it waited is signed again; the cause is what it waited for.
         aged = refused and refused[0].code == Code.TIMESTAMP_INVALID and batch[0].sendings > 1
         if taken or not (aged and self.trouble):
