@@ -189,10 +189,11 @@ class EffectiveTopics:
         return found
 
     def _excluded(self, name: str, now_ms: int, other: EffectiveTopics) -> CutOff:
-        """Return a topic's cut-off, with what its deletion or shortened retention excludes now.
+        """Return a topic's cut-off, with what its deletion or signed retention excludes now.
 
-        Any retention that a change has set counts so if the topic has a table, here or in the
-        ``other`` topics. An expired value would else return to it, and its deletion would not.
+        A partner may keep a shared topic longer, and a longer retention then fetches those
+        messages. That is left open unless the retention has deleted some, or the topic has a table
+        here or in the ``other`` topics: an expired value would return to it, and its deletion not.
         """
         if self.is_gone(name):
             return CutOff(now_ms, now_ms)
@@ -203,9 +204,12 @@ class EffectiveTopics:
             return CutOff(log_ms, table_ms)
         is_signed = "ttl_ms" in self._values.get(ChangeSubject.of_topics(giver.rule.text), {})
         has_table = settings.keep_latest or other.settings(name).keep_latest
-        if giver.rule.shortened_ms or (is_signed and has_table):
+        if giver.rule.shortened_ms or (is_signed and (has_table or not self._is_shared(name))):
             log_ms = max(log_ms, now_ms - settings.ttl_ms)
         return CutOff(log_ms, table_ms)
+
+    def _is_shared(self, name: str) -> bool:
+        return any(names_of(each).matches(name) for each in self.config.consortium.share)
 
     def _pinned(
         self,
@@ -234,7 +238,7 @@ class EffectiveTopics:
         """Return every topic and pattern that a table, a change or a cut-off names."""
         spared = (name for each in self._of_patterns for name in each.spared)
         named = (each.name for each in (*self._written, *self._values))
-        return list(dict.fromkeys((*named, *spared)))
+        return list(dict.fromkeys((*named, *spared, *self.config.consortium.share)))
 
 
 def _with_letters(topics: TopicPattern) -> list[TopicPattern]:

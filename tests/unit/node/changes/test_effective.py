@@ -46,9 +46,10 @@ class Operator:
 
     def __init__(self):
         self.changes, self.now_ms, self.followed = [], NOW, set()
+        self.file = FILE
 
     def topics(self, *more):
-        return EffectiveTopics(FILE, [*self.changes, *more], self.followed.__contains__)
+        return EffectiveTopics(self.file, [*self.changes, *more], self.followed.__contains__)
 
     def change(self, name, **values):
         self.now_ms += 60_000
@@ -233,7 +234,7 @@ def test_a_longer_retention_keeps_the_cut_off_of_a_shortened_one_for_the_log_onl
     operator.set("/logs/**", ttl_ms=1000, shortened=True)
     longer_ms = operator.set("/logs/**", ttl_ms=30 * DAY, shortened=False)
     operator.set("/logs/audit", ttl_ms=None)
-    operator.set("/logs/**", ttl_ms=60 * DAY, shortened=False)
+    operator.set("/logs/**", quota_bytes=2 * MIB)
     cut_off = operator.topics().cut_off
     assert cut_off("/logs/web") == cut_off("/logs/other") == (longer_ms - 1000, 0)
     assert cut_off("/logs/audit") == cut_off("/logs/signed") == (0, 0)
@@ -253,10 +254,19 @@ def test_a_topic_that_leaves_a_shortened_pattern_takes_the_cut_off_along(operato
     assert operator.topics().cut_off("/logs/web") == (longer_ms - 1000, 0)
 
 
-def test_a_retention_that_has_deleted_nothing_sets_no_cut_off(operator):
+def test_only_a_signed_retention_leaves_a_cut_off_when_it_is_lengthened(operator):
     operator.set("/logs/**", ttl_ms=DAY)  # the file has an hour
-    operator.set("/logs/**", ttl_ms=30 * DAY)
     assert operator.topics().cut_off("/logs/web") == (0, 0)
+    longer_ms = operator.set("/logs/**", ttl_ms=30 * DAY)
+    assert operator.topics().cut_off("/logs/web") == (longer_ms - DAY, 0)
+
+
+def test_a_longer_retention_may_still_fetch_what_a_partner_has_kept(operator):
+    operator.file = replace(FILE, consortium=replace(FILE.consortium, share=("/logs/eu/*",)))
+    operator.set("/logs/**", ttl_ms=DAY)
+    operator.set("/logs/**", ttl_ms=30 * DAY)
+    assert operator.topics().cut_off("/logs/eu/web") == (0, 0)
+    assert operator.topics().cut_off("/logs/us/web").log_ms
 
 
 @pytest.mark.parametrize("had_table", [False, True])
