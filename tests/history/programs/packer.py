@@ -42,7 +42,7 @@ def write():
 def read():
     group = SETTINGS.get("group")
     options = {"position": Path(SETTINGS["files"], "position")}
-    options = {"group": Group(group, ordered=True)} if group else options
+    options = {"group": Group(group, ordered=SETTINGS.get("ordered", True))} if group else options
     with Client(relays()) as client, client.subscribe(TOPIC, **options) as reader:
         tell("opened")
         for message in reader:

@@ -60,7 +60,7 @@ class FirmPacks(Workload):
         self.packer = add("packer", program("packer"), 0, topic=TOPIC, pack=None)
         self.readers = [
             add("carrier-reader", program("packer"), 2, topic=TOPIC),
-            add("newcomer-worker", program("packer"), 3, topic=TOPIC, group="scans"),
+            add("newcomer-worker", program("packer"), 3, topic=TOPIC, group="scans", ordered=False),
         ]
         self._next_pack()
 

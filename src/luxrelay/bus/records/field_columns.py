@@ -20,18 +20,18 @@ _EMPTY_CELL: Final = RECORD_KIND.encode() + b"\0"
 
 
 class FieldColumns(NamedTuple):
-    """What the cells of some records say, by index."""
+    """The parts of some well-formed cells, by index."""
 
-    ids: Sequence[str | None]
-    keys: Sequence[str | None]
-    deleted: Sequence[bool]
+    firsts: Sequence[str]
+    """Each is a kind, followed by the id if there is one."""
+    keys: Sequence[str]
     attributes: Sequence[tuple[Sequence[str], Sequence[str]]]
     """The names and the values of their first attributes, of their second ones, and so on. A
     record that has fewer has empty names there."""
 
 
 def decode_columns(cells: Sequence[bytes]) -> FieldColumns | None:
-    """Return what `decode_fields` does for each cell; None if one is old, large or malformed."""
+    """Return the parts of the cells; None if one is old, large or malformed."""
     cells = cells if all(cells) else [each or _EMPTY_CELL for each in cells]
     zeros = list(map(bytes.count, cells, repeat(0)))
     kinds_of_zeros, size_max = set(zeros), max(map(len, cells))
@@ -47,33 +47,36 @@ def decode_columns(cells: Sequence[bytes]) -> FieldColumns | None:
         parts = b"\0".join(cells).decode().split("\0")
     except UnicodeDecodeError:
         return None
-    firsts, keys = parts[::width], [each or None for each in parts[1::width]]
+    firsts, keys = parts[::width], parts[1::width]
     if size_max > ID_BYTES_MAX and max(len(each.encode()) for each in firsts) > ID_BYTES_MAX:
         return None
-    deleted = _deletions(firsts, keys)
     names = [parts[at::width] for at in range(2, width, 2)]
-    if deleted is None or not _are_valid(names, count=(sum(zeros) - len(cells)) // 2):
+    count = (sum(zeros) - len(cells)) // 2
+    if not (_has_valid_kinds(firsts, keys) and _has_valid_names(names, count)):
         return None
     attributes = [(each, parts[3 + 2 * at :: width]) for at, each in enumerate(names)]
-    return FieldColumns([each[1:] or None for each in firsts], keys, deleted, attributes)
+    return FieldColumns(firsts, keys, attributes)
 
 
-def _deletions(firsts: Sequence[str], keys: Sequence[str | None]) -> list[bool] | None:
-    """Return which cells are deletions; None if a kind is unknown, or a deletion lacks its key."""
+def _has_valid_kinds(firsts: Sequence[str], keys: Sequence[str]) -> bool:
+    """Return whether each cell is a record's, or that of a deletion with a key."""
+    if firsts.count(RECORD_KIND) == len(firsts):
+        return True
     if min(firsts)[:1] == max(firsts)[:1] == RECORD_KIND:
-        return [False] * len(firsts)
+        return True
     pairs = zip(firsts, keys, strict=True)
-    if not all(x[:1] == RECORD_KIND or (x[:1] == DELETION_KIND and key) for x, key in pairs):
-        return None
-    return [each[0] == DELETION_KIND for each in firsts]
+    return all(x[:1] == RECORD_KIND or (x[:1] == DELETION_KIND and key) for x, key in pairs)
 
 
-def _are_valid(names: Sequence[Sequence[str]], *, count: int) -> bool:
+def _has_valid_names(names: Sequence[Sequence[str]], count: int) -> bool:
     """Return whether columns have ``count`` valid names beside the padding, none twice in a row."""
-    distinct = [set(column) - {""} for column in names]
+    # Comparing costs less than hashing, and most columns have one name.
+    distinct = [{x[0]} if x.count(x[0]) == len(x) else set(x) for x in names]
+    padding = sum(x.count("") for x, own in zip(names, distinct, strict=True) if "" in own)
+    distinct = [each - {""} for each in distinct]
     every = set[str]().union(*distinct)
     if len(every) == sum(map(len, distinct)):  # no name is in two columns
-        found = sum(len(column) - column.count("") for column in names)
+        found = sum(map(len, names)) - padding
     else:
         found = sum(len({"", *row}) - 1 for row in zip(*names, strict=True))
     return found == count and all(are_own_names((each,)) for each in every)

@@ -6,7 +6,7 @@ shrank, aims a little below the limit, and tries again with fewer records if it 
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, groupby, islice, repeat
 from operator import add
 from typing import Final, cast
@@ -24,10 +24,34 @@ _UNTRIED_PACKS: Final = 7
 """After a pack that did not shrink, so many are not compressed."""
 _SAVED_BYTES_MIN: Final = 1024
 """A lone record is worth a second signature if its compression saves this much."""
+_MEASURED_AT_ONCE: Final = 256
+
+
+class _TableSizes:
+    """Measures records only as far as they are cut, because many more may be waiting."""
+
+    def __init__(self, payloads: Sequence[bytes], cells: Sequence[bytes] | None) -> None:
+        sizes = map(len, payloads)
+        self._later = accumulate(map(add, sizes, map(len, cells), strict=True) if cells else sizes)
+        self._ends = [0]
+        self._count = len(payloads)
+        self._row_bytes = LENGTH_BYTES * (2 if cells else 1)
+
+    def size(self, first: int, end: int) -> int:
+        """Return the bytes of a table of some records that are measured."""
+        return self._ends[end] - self._ends[first] + self._row_bytes * (end - first)
+
+    def end_within(self, first: int, bytes_max: float, count_max: int) -> int:
+        """Return the end of the longest table within both limits; it has one record at least."""
+        ends, last = self._ends, min(self._count, first + count_max)
+        while len(ends) <= last and self.size(first, len(ends) - 1) <= max(0, bytes_max):
+            ends += islice(self._later, _MEASURED_AT_ONCE)
+        candidates = range(first + 1, min(last + 1, len(ends)))
+        return first + max(1, bisect_right(candidates, bytes_max, key=partial(self.size, first)))
 
 
 class Packer:
-    """Of one lane."""
+    """Cuts the records of one lane."""
 
     def __init__(self) -> None:
         self._ratio = _FIRST_RATIO
@@ -90,21 +114,17 @@ class Packer:
         compress: bool,
         delay_ms: int,
     ) -> Iterator[tuple[bytes, int]]:
-        sizes = map(add, map(len, payloads), repeat(LENGTH_BYTES * (2 if cells else 1)))
-        later_ends = accumulate(map(add, sizes, map(len, cells), strict=True) if cells else sizes)
-        ends = [0]
+        table = _TableSizes(payloads, cells)
         room = bytes_max - FIXED_BYTES
         first = 0
         count_max = records_max
         while first < len(payloads):
             tries = compress and not self._untried
             aim = min(EXPANDED_BYTES_MAX, _AIM * self._ratio * room) if tries else 0
-            ends += islice(later_ends, first + records_max + 1 - len(ends))
-            end = bisect_right(ends, ends[first] + max(room, aim), first) - 1
-            end = max(first + 1, min(end, first + count_max))
+            end = table.end_within(first, max(room, aim), count_max)
             columns = payloads[first:end], cells[first:end] if cells else None
             blob = new_pack(columns, compress=tries, delay_ms=delay_ms)
-            size = ends[end] - ends[first]
+            size = table.size(first, end)
             if not tries:
                 self._untried = max(0, self._untried - 1)
             elif 2 * size >= room:  # the padding of a small pack would mislead

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, Final, overload
 from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.model.history import cursor_of
+from luxrelay.bus.records.body import columns_of
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.field_columns import FieldColumns, decode_columns
-from luxrelay.bus.records.fields import Fields, Row, decode_fields, id_and_key
-from luxrelay.bus.records.pack import record_id, rows_of
+from luxrelay.bus.records.fields import RECORD_KIND, Fields, decode_fields, id_and_key
+from luxrelay.bus.records.pack import pack_head, record_id
 from luxrelay.client.core.proof_file import ProofParts
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
 from luxrelay.client.values import Message
@@ -193,7 +194,9 @@ class MessageSource:
     """
 
     __slots__ = (
+        "_cells",
         "_columns",
+        "_payloads",
         "_plain",
         "_single_cells",
         "_without_rows",
@@ -203,7 +206,6 @@ class MessageSource:
         "indexes",
         "is_pack",
         "pack",
-        "rows",
         "topic",
     )
 
@@ -219,20 +221,23 @@ class MessageSource:
         """The envelope of a message that is no pack."""
         self._columns: FieldColumns | None = None
         self._single_cells = 0
-        self.rows: Sequence[Row] | Mapping[int, Row]
-        """By index. A plain message has one, without its attributes."""
+        self._payloads: Sequence[bytes]
+        """By index; an excerpt has empty ones for the records that it omits."""
+        self._cells: Sequence[bytes] | None = None
         self.indexes: Sequence[int]
         """Of the messages, ascending; an excerpt lacks some."""
         if isinstance(content, Excerpt):
-            self.rows = shown = content.rows
-            self.indexes = list(shown)
+            rows = [content.rows.get(index, (b"", b"")) for index in range(content.count)]
+            self._payloads, self._cells = columns_of(rows)
+            self.indexes = list(content.rows)
             self.is_pack = True
         else:
-            if (packed := rows_of(content)) is None:
+            head = pack_head(content)
+            if (packed := head and head.columns(content)) is None:
                 self._plain, payload = unwrap(content)
                 self.envelope = content[: len(content) - len(payload)]
-            self.rows = packed or [(payload, b"")]
-            self.indexes = range(len(self.rows))
+            self._payloads, self._cells = packed or ([payload], None)
+            self.indexes = range(len(self._payloads))
             self.is_pack = packed is not None
         self.pack = content if self.is_pack else None
         """The whole blob of a pack, or its excerpt."""
@@ -240,7 +245,7 @@ class MessageSource:
         """What a record refers to; rows take several times the memory of their blob."""
         if self.is_pack:
             self._without_rows = copy(self)
-            self._without_rows.rows = ()
+            self._without_rows._payloads = self._without_rows._cells = ()  # noqa: SLF001
 
     def id_of(self, index: int) -> ContentId:
         """Return the ``header.content_id`` of a message."""
@@ -264,23 +269,27 @@ class MessageSource:
     ) -> TopicMessage:
         """Return the message with one of `indexes`."""
         made = _draft_of(kind)()  # type: ignore[arg-type]
-        made.payload, cell = self.rows[index]
+        made.payload = self._payloads[index]
         made.late = late
         made.attempt = attempt
         made.topic = self.topic
         made.packed = self.is_pack
         made.index = index
         made._source = self._without_rows or self  # noqa: SLF001
-        if columns := self._columns or (cell and self._count_single_cell()):
-            ids, keys, deleted, attributes = columns
+        if columns := self._columns or (self._cells and self._count_single_cell()):
+            firsts, keys, attributes = columns
             made.attributes = own_attributes = {}
             for names, values in attributes:
                 if name := names[index]:
                     own_attributes[name] = values[index]
-            made.id = ids[index]
-            made.key = keys[index]
-            made.deleted = deleted[index]
-        elif not cell:
+            made.key = keys[index] or None
+            if (first := firsts[index]) == RECORD_KIND:
+                made.id = None
+                made.deleted = False
+            else:
+                made.id = first[1:] or None
+                made.deleted = first[0] != RECORD_KIND
+        elif not (self._cells and (cell := self._cells[index])):
             own = self._plain or _NO_ENVELOPE
             made.attributes = own.attributes or {}
             made.id = own.id
@@ -302,8 +311,8 @@ class MessageSource:
     def _count_single_cell(self) -> FieldColumns | None:
         """Return the fields of all records, if it is time to parse them."""
         self._single_cells += 1
-        if self._single_cells == _SINGLE_CELLS_MAX and isinstance(self.rows, list):
-            self._columns = decode_columns([cell for _, cell in self.rows])
+        if self._single_cells == _SINGLE_CELLS_MAX and self._cells:
+            self._columns = decode_columns(self._cells)
         return self._columns
 
     def messages(self) -> list[TopicMessage]:
