@@ -96,11 +96,13 @@ def test_a_peer_that_was_away_takes_the_rest_of_the_packs(two, eventually):
 
 
 @pytest.mark.long
-def test_a_key_is_not_erased_beside_the_last_release(two):
-    two.start(1)
+def test_a_key_is_not_erased_beside_the_last_release(two, eventually):
+    def all_have_answered():
+        return not any(each["obstacle"] for each in two.status(1)["erasure"]["relays"].values())
+
+    Cluster.start(two, 1)
     Cluster.start(two, 2, variables={"PYTHONPATH": str(source_of())})
-    with Client(two.relay(1)) as client:
-        client.publish(TOPIC, SECRET, key="ann")
+    eventually(all_have_answered, 60)
 
     assert "upgrade all relays" in erase_ann(two).stderr
     assert not (data(two, 1) / "erasures.jsonl").exists()
