@@ -253,6 +253,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "latest": list_of(_TEXT),
             "set": {"type": "object"},
             "hasUnlistedKey": _FLAG,
+            "origin": {"type": "string", "enum": ["", "own", "pattern"]},
+            "isShortened": _FLAG,
+            "cutOffs": list_of({"type": "object"}),
+            "newestMs": _U64,
             "deletedMs": _U64,
             "followedPolicy": list_of(_TEXT),
             "conflicts": list_of(ref("TopicChange")),
@@ -286,9 +290,13 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                     }
                 )
             ),
+            "cutOffs": list_of({"type": ["array", "null"], "items": {"type": "object"}}),
+            "twins": list_of(_TEXT),
         },
         "relays",
         "reductions",
+        "cutOffs",
+        "twins",
     ),
     "Directory": _object({"topics": list_of(ref("Topic")), "nextCursor": _TEXT, "unnamed": _COUNT}),
     "Resolution": _object(
