@@ -72,8 +72,10 @@ class Fates:
 
     def __init__(self, topics: Collection[str], defaults: Mapping[str, object]) -> None:
         self.topics, self._defaults = topics, defaults
-        self.own: dict[str, dict[str, object]] = {}
-        """The values that commands have given to each topic or pattern that exists."""
+        self.created: set[str] = set()
+        """The topics and patterns that exist by their own name."""
+        self._own: dict[str, dict[str, object]] = {}
+        """The values that commands have given to each topic or pattern."""
         self.records: list[Record] = []
         self.is_full = False
         """A small quota has been filled, so that writes may be refused and records evicted."""
@@ -81,14 +83,14 @@ class Fates:
         """The settings of each topic that stay in force while a change waits for a relay."""
 
     def is_carried(self, name: str) -> bool:
-        return any(covers(each, name) for each in self.own)
+        return any(covers(each, name) for each in self.created)
 
     def settings(self, name: str) -> dict[str, object]:
         """Return each value from the narrowest topic or pattern that has one."""
         found = dict(self._defaults)
-        for subject in sorted(self.own, key=lambda each: (not each.endswith("**"), len(each))):
+        for subject in sorted(self._own, key=lambda each: (not each.endswith("**"), len(each))):
             if covers(subject, name):
-                found |= self.own[subject]
+                found |= self._own[subject]
         return found
 
     def _possible(self, topic: str, setting: str) -> set[object]:
@@ -114,19 +116,22 @@ class Fates:
         same = (x for x in self.records[::-1] if (x.topic, x.key) == (record.topic, record.key))
         return record.key is not None and next(same) is record
 
+    def create(self, subject: str, values: Mapping[str, object]) -> None:
+        self.created.add(subject)
+        self.set(subject, values)
+
     def set(self, subject: str, values: Mapping[str, object]) -> None:
-        self.own[subject] = self.own.get(subject, {}) | dict(values)
+        self._own[subject] = self._own.get(subject, {}) | dict(values)
 
     def delete(self, subject: str) -> None:
-        """Delete a topic or a pattern. What has settings of its own may outlast its pattern."""
-        self.own.pop(subject, None)
-        narrower = [each for each in self.own if covers(subject, each)]
+        """Delete a topic, or a pattern with the topics that nothing else carries."""
+        self.created.discard(subject)
+        deleted = {subject, *(each for each in self.topics if not self.is_carried(each))}
+        self._own = {name: own for name, own in self._own.items() if name not in deleted}
         for record in self.records:
-            if covers(subject, record.topic):
-                may_stay = any(covers(each, record.topic) for each in narrower)
-                fate = Fate.OPEN if may_stay else Fate.ORDERED
-                record.leave_log(fate, "topic delete")
-                record.leave_table(fate, "topic delete")
+            if record.topic in deleted:
+                record.leave_log(Fate.ORDERED, "topic delete")
+                record.leave_table(Fate.ORDERED, "topic delete")
 
     def erase(self, topic: str, key: str, *, is_certain: bool) -> None:
         fate = Fate.ORDERED if is_certain else Fate.OPEN

@@ -59,7 +59,9 @@ _SHORT_TABLE = {"ttl_ms": SHORT_MS, "keep_latest": True}
 PLOTS = {
     "deleted": Plot({}, ["write"], ["delete", "write"], ["create", "write"]),
     "guarded": Plot({"keep_latest": True}, ["guard", "ttl_ms"], ["delete", "write"], ["create"]),
-    "expired": Plot({"ttl_ms": SHORT_MS}, [], ["outlast", "write", "ttl_ms"], ["keep_latest"]),
+    "expired": Plot(
+        {"ttl_ms": SHORT_MS}, [], ["delete_key", "outlast", "write", "ttl_ms"], ["keep_latest"]
+    ),
     "switched": Plot(_SHORT_TABLE, ["keep_latest"], ["delete_key", "outlast", "keep_latest"], []),
     "replaced": Plot(_SHORT_TABLE, ["write"], ["write", "delete_key", "outlast"], ["write"]),
     "erased": Plot({"keep_latest": True}, ["write"], ["erase", "write"], ["erase"]),
@@ -180,7 +182,7 @@ class Operator:
         return self._rng.choice([topic, topic, *patterns, *patterns[1:]])
 
     def _create(self) -> None:
-        if (subject := self._subject()) not in self.fates.own:
+        if (subject := self._subject()) not in self.fates.created:
             named = self._rng.sample(SETTINGS, self._rng.randint(0, 2))
             self._change("create", subject, {x: self._rng.choice(_VALUES[x]) for x in named})
 
@@ -197,7 +199,7 @@ class Operator:
 
     def _exists(self, subject: str) -> bool:
         is_pattern = subject.endswith("**")
-        return subject in self.fates.own if is_pattern else self.fates.is_carried(subject)
+        return subject in self.fates.created if is_pattern else self.fates.is_carried(subject)
 
     def _write(self) -> None:
         keys = self._rng.sample([*_KEYS, None], self._rng.randint(1, 3))
@@ -297,7 +299,7 @@ class Operator:
         if verb == "delete":
             self.fates.delete(subject)
         else:
-            self.fates.set(subject, values)
+            getattr(self.fates, verb)(subject, values)
         if not self.fates.is_carried(self._focus):
             self._refuses_strangers = False  # the policy need not return with the topic
         self.await_changes()
@@ -315,7 +317,6 @@ class Operator:
         path.write_text(run_command("policy", "sign", policy, *signing).stdout)
         if error := self._confirm("policy", "publish", path, "--topic", topic):
             raise StuckError(f"the policy of {topic} was refused: {error}")
-        self.fates.set(topic, {})
         self._has_policy = self._refuses_strangers = True
         self.await_changes()
 

@@ -299,7 +299,7 @@ def test_an_ordered_group_is_judged_by_the_order_of_receipts(ran, skipped, broke
 def _fates():
     defaults = {"ttl_ms": fates.SHORT_MS, "when_full": "refuse", "keep_latest": True}
     model = fates.Fates(["/a/b"], defaults)
-    model.set("/a/**", {})
+    model.create("/a/**", {})
     for name in "old", "new":
         model.write(fates.Record(name, "/a/b", "key", is_deletion=False), has_receipt=True)
     return model
