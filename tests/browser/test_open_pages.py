@@ -2,7 +2,6 @@
 
 import threading
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from forked import run_command  # in tests/support
@@ -42,14 +41,11 @@ def client(dev):
 
 
 @pytest.fixture
-def command(dev, tmp_path):
+def command(tmp_path):
     """Runs a command in the context of `luxrelay dev`."""
-    key = str(Path(dev["config"]).with_name("erase.key"))
 
     def run(*words):
-        done = run_command(
-            *words, "--key", key, variables={"XDG_CONFIG_HOME": str(tmp_path / "CONFIG")}
-        )
+        done = run_command(*words, variables={"XDG_CONFIG_HOME": str(tmp_path / "CONFIG")})
         assert done.returncode == 0, done.stderr
         return done.stdout
 
