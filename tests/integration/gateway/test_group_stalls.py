@@ -11,6 +11,7 @@ from luxrelay.bus.records.pack import PackHead, new_pack
 from luxrelay.node.core.feed import AwaitedPeers
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
 from luxrelay.node.core.groups.letters import dead_letters
+from luxrelay.node.core.groups.waiting.ids import JobIds
 
 from .conftest import TOPIC, now_ms
 from .test_consumer_groups import WAIT_S, delivered, one, relays  # noqa: F401
@@ -29,6 +30,15 @@ def test_the_repeats_in_a_pack_end_together(shop, monkeypatch, ordered):
     with shop.client.subscribe(TOPIC, group=Group("billing", ordered=ordered)) as jobs:
         assert finish(jobs, 2) == ["a0", "a1"]
     assert len(ends) <= 4
+
+
+def test_copies_that_wait_for_their_first_are_not_compared_with_each_other(shop, monkeypatch):
+    looks, is_near = [], JobIds._is_near
+    monkeypatch.setattr(JobIds, "_is_near", lambda *given: looks.append(1) or is_near(*given))
+    shop.relay.publish(new_pack(([b"a0"] * 500, [encode_fields(id="1")] * 500)), b"last")
+    with shop.client.subscribe(TOPIC, group="billing", max_in_flight=2) as jobs:
+        assert [one(jobs).text, one(jobs).text] == ["a0", "last"]
+        assert len(looks) < 5000
 
 
 def test_other_keys_are_read_between_two_batches_of_dead_letters(shop, monkeypatch, eventually):

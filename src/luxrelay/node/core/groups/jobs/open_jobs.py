@@ -15,7 +15,7 @@ the later process, and *reads ahead* until those of the earlier one end.
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby, islice, pairwise
 from operator import attrgetter
 from typing import Final
 
@@ -326,7 +326,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self._finish_copy(job, now)
             return
         if job.job_id is not None:
-            firsts = [each.due for each in self.ids.copies(job.job_id) if each.is_first]
+            # One is enough, and a look at every copy would cost the square of their number.
+            dues = (each.due for each in self.ids.copies(job.job_id) if each.is_first)
+            firsts = list(islice(dues, 1))
             firsts += [] if job.first_due_ms is None else [self.time_of(job.first_due_ms)]
             is_overtaking = job.record is None and not self.dispatcher.settings.ordered
             if is_overtaking and self.ids.has_older_record(job.job_id):
@@ -384,7 +386,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         ``run`` is the job that has run, if that is not the message itself.
         """
         self.packs.watch_ids(ids.keys)
-        for copy in (x for job_id in self.ids.finish(ids) for x in self.ids.copies(job_id)):
+        for copy in [x for job_id in self.ids.finish(ids) for x in self.ids.copies(job_id)]:
             if copy.content_id == (run or ids.content_id) or copy.holder is not None:
                 continue
             if copy.content_id in self:

@@ -16,7 +16,7 @@ gets that as soon as a copy appears; see `watch`.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import count, repeat
 from typing import Final
@@ -184,10 +184,10 @@ class JobIds:
         self.unsaved.clear()
         self._unsaved_keys = self.dropped_ms = 0
 
-    def copies(self, job_id: JobId) -> list[GroupJob]:
-        """Return the jobs that are the same as one with this id."""
+    def copies(self, job_id: JobId) -> Iterator[GroupJob]:
+        """Yield the jobs that are the same as one with this id, in the order of their reading."""
         same = self._jobs.get(job_id.key, {})
-        return [job for job, other in same.items() if self._is_near(job_id, other)]
+        return (job for job, other in same.items() if self._is_near(job_id, other))
 
     def _is_near(self, one: JobId, other: JobId) -> bool:
         return abs(one.sent_ms - other.sent_ms) < self.window_ms
