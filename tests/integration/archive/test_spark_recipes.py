@@ -167,7 +167,8 @@ def test_a_table_has_the_newest_rows_and_loses_an_erased_key(shop):
     words = ["node", "erase", f"--config={shop.node.config}", f"--key={shop.folder / 'erase.key'}"]
     keys = "--record-key=alice", "--record-key=zoe"
     assert main([*words, f"--topic={TOPICS[1]}", *keys, "--yes"]) == 0
-    erased = [(TOPICS[1], key, datetime.now(UTC).isoformat()) for key in ("alice", "zoe")]
+    order = json.loads((shop.folder / "data/erasures.jsonl").read_text().splitlines()[0])
+    erased = [(TOPICS[1], key, order["untilMs"]) for key in ("alice", "zoe")]
     shop.sent = [each for each in shop.sent if not each.payload.startswith(b"private")]
     publish(TOPICS[1], "zoe", b"written again")
     kept()
