@@ -17,15 +17,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from luxrelay.bus.tables.view import Version
 from luxrelay.client.blocking.form import BlockingForm
 from luxrelay.client.blocking.loop_thread import LoopThread
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.tables.faults import require_not_overwritten, value_of
 from luxrelay.client.core.tables.follower import TableFollower
-from luxrelay.client.core.tables.loops import call_site
 from luxrelay.client.part import ClientPart, PartOwner
 from luxrelay.client.running import Stage
+from luxrelay.client.table_loops import ListedValues, call_site
 from luxrelay.errors import ClientArgumentError
 
 
@@ -52,6 +53,7 @@ class _Values(Mapping[str, TopicMessage]):
     """It changes in the background, so each loop over it goes through a copy."""
 
     _follower: TableFollower
+    _listed: ListedValues[Version[TopicMessage]]
     # Its client finds it by identity, which a mapping's equality would not allow.
     __eq__ = object.__eq__
     __hash__ = object.__hash__
@@ -66,7 +68,7 @@ class _Values(Mapping[str, TopicMessage]):
         """Return a key's newest record; raises `KeyError`, or its subclass `KeyErasedError`."""
         follower = self._current()
         if isinstance(key, str):
-            listed = follower.listed.get(key, call_site())
+            listed = self._listed.get(key, call_site())
             if version := follower.merge.values.get(key, listed):
                 return version[3]
             if (found := value_of(follower.merge, follower.topic, key)) is not None:
@@ -86,13 +88,11 @@ class _Values(Mapping[str, TopicMessage]):
         return self.get(key) is not None
 
     def __iter__(self) -> Iterator[str]:
-        follower = self._current()
-        return follower.listed.keys(follower.merge.values)
+        return self._listed.keys(self._current().merge.values)
 
     def keys(self) -> KeysView[str]:
         """Return a view of the keys."""
-        follower = self._current()
-        return _Keys(self, partial(follower.listed.keys, follower.merge.values, call_site()))
+        return _Keys(self, partial(self._listed.keys, self._current().merge.values, call_site()))
 
     def __len__(self) -> int:
         return len(self._current().merge.values)
@@ -139,6 +139,7 @@ class AsyncTable(ClientPart, _Values):
     def __init__(self, owner: PartOwner, topic: str, senders: Iterable[bytes]) -> None:
         super().__init__(owner, topic)
         self._follower = TableFollower(self._core, topic, senders)
+        self._listed = ListedValues()
 
     async def changes(self, timeout_s: float | None = None) -> AsyncIterator[Change]:
         """Yield the keys that have changed since it was opened, and then those that do.
@@ -182,6 +183,7 @@ class Table(BlockingForm[AsyncTable], _Values):
 
     def __init__(self, inner: AsyncTable, thread: LoopThread) -> None:
         self._follower = inner._follower  # noqa: SLF001
+        self._listed = ListedValues()
         super().__init__(inner, thread)
 
     def _current(self) -> TableFollower:

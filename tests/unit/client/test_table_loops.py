@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from luxrelay.client.core.tables.loops import ListedValues, call_site
+from luxrelay.client.table_loops import ListedValues, call_site
 
 
 class Shrinking(Mapping):

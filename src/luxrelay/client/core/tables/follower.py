@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from luxrelay.bus.tables.page import TablePage
-from luxrelay.bus.tables.view import TableMerge, Version
+from luxrelay.bus.tables.view import TableMerge
 from luxrelay.client.core.activity import LOG, Signal
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.client.core.client import ClientCore
@@ -21,7 +21,6 @@ from luxrelay.client.core.ports import ReadRelay, Task
 from luxrelay.client.core.relay_choice import FAULTS, may_retry
 from luxrelay.client.core.tables.entries import EntryReader, VerifiedEntry
 from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault
-from luxrelay.client.core.tables.loops import ListedValues
 from luxrelay.errors import ClientRemoteError, LuxRelayError
 
 AHEAD_MAX: Final = 1024
@@ -51,7 +50,7 @@ class _Feed:
 
 
 class TableFollower:
-    """Runs on the core; `merge`, `listed` and `incomplete` may be read by any thread."""
+    """Runs on the core; `merge` and `incomplete` may be read by any thread."""
 
     def __init__(self, core: ClientCore[ReadRelay], topic: str, senders: Iterable[bytes]) -> None:
         self._core = core
@@ -59,7 +58,6 @@ class TableFollower:
         self.topic = self._reader.topic
         self._relays = core.relays_for([self.topic])
         self.merge = TableMerge[TopicMessage](self._reader.topic_id, len(self._relays.clients))
-        self.listed = ListedValues[Version[TopicMessage]]()
         self.news = Signal(core.runtime)
         """Notified after each page and each failure."""
         self._feeds: list[_Feed] = []
