@@ -41,10 +41,11 @@ def records_at(relay):
     return sorted(payload for each in found for payload in each)
 
 
-def store_pack(relay, *payloads):
+def store_pack(relay, *payloads, once_signed=lambda: None):
     signer = LaneSigner(new_sender(), topic_namespace(ORDERS))
     rows = [(each, encode_fields(key=each.decode())) for each in payloads]
     pack = signed_pack(signer, *rows, version=2)
+    once_signed()
     with relay.client() as raw:
         assert raw.publish([pack])[0].stored
     return pack
@@ -118,6 +119,12 @@ def test_a_firm_that_was_away_gets_the_rest_of_a_pack_and_a_gap(firms):
 
     assert carrier.erase("--message", id_of(pack, 1), "--allow-unmatched").returncode == 0
     wait_for(lambda: not said(carrier, "member-erased"), "the end of the warning")
+
+    # What the firm's own order for a record key cuts is not the partner's doing.
+    erase = partial(carrier.erase, "--topic", ORDERS, "--record-key", "gone", "--allow-unmatched")
+    store_pack(shipper, b"gone", b"kept", once_signed=erase)
+    wait_for(lambda: records_at(carrier) == [b"first", b"kept", b"last"], "the second pack")
+    assert not said(carrier, "member-erased")
 
 
 @pytest.mark.long

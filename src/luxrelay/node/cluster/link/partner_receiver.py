@@ -96,12 +96,13 @@ class PartnerReceiver(Receiver):
         return is_rest_of_pack(header, excerpt)
 
     def _commit(self, batch: Batch) -> Commit:
+        excerpts = set(batch.excerpts)  # the commit adds those that this relay's orders cut
         commit = super()._commit(batch)
         # Other threads verify the signatures of a large batch, so their time is not measured.
         failed = sum(not (x.accepted or x.code is Code.DUPLICATE) for x in commit.verdicts)
         self._peer.charge(failed * Price.SIGNATURE)
-        for row, header in enumerate(batch.headers if batch.excerpts else ()):
-            if batch.excerpt(row):
+        for row, header in enumerate(batch.headers if excerpts else ()):
+            if header.content_id in excerpts and batch.excerpt(row):
                 self._report_omitted(Entry.of(batch.parents[row], header))
         return commit
 

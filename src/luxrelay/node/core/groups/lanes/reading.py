@@ -251,7 +251,9 @@ def pages(
             passed = end.first_seq - 1 if end.first_seq else end.expired_seq
             head = replace(head, floor=passed) if passed < head.floor else head
         page = GroupPage(messages[name], head, end.next_ms, stalled=bool(end.cursor))
-        if excerpts := [each.header for each in messages[name] if each.excerpt]:
+        excerpts = [each.header for each in messages[name] if each.excerpt]
+        # In the firm's own lanes, an order for a record key may have cut records without ids.
+        if excerpts and store._route_of(name):  # noqa: SLF001  no user needs it
             lacking = PartialPacks(store).lacking
             omitted = {x.content_id: lacking(name, x.seq, x.content_id) for x in excerpts}
             page = page._replace(omitted=omitted)
