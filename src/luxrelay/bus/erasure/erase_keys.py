@@ -205,6 +205,6 @@ _OF_COMMANDS: Final = {
         "name every key of node.erase_keys, and retire those that it no longer lists",
     ),
     STILL_LISTED: ("this line retires a given signer", "name only the keys of node.erase_keys"),
-    NOT_KEPT: (NOT_KEPT, "keep or drop it with `luxrelay node erase --retire`, or delete the line"),
+    NOT_KEPT: (NOT_KEPT, "keep or drop it with `luxrelay erase --retire`, or delete the line"),
 }
 """The error and its hint for each objection."""

@@ -1,1 +1,1 @@
-"""The command `node erase`."""
+"""The commands `erase` and `node erase`."""

@@ -1,5 +1,6 @@
 """The orders for a request to erase, and what they delete at one relay."""
 
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain, islice
@@ -28,6 +29,7 @@ SINGLE_ORDERS_MAX: Final = 10_000
 It does not confirm while messages are left over."""
 COPY_ORDERS_MAX: Final = 1_000
 """Orders for copies that one command adds; fewer, since anybody can claim to have made a copy."""
+_ARRIVAL_S: Final = 0.5
 _PACK_BYTES_MAX: Final = 64 * 1024
 """The largest pack that our clients make."""
 
@@ -35,11 +37,13 @@ _PACK_BYTES_MAX: Final = 64 * 1024
 def findings_of(config: NodeConfig, request: EraseRequest, clock_ms: Callable[[], int]) -> Findings:
     """Search the store, also while its relay runs; raises `StoreError` or `NodeError`."""
     scope, targets, before_ms = request.scope, dict.fromkeys(request.targets), clock_ms()
+    if scope is OrderScope.KEY:
+        # The list should have all that the order covers, also what is still on its way here.
+        threading.Event().wait(_ARRIVAL_S)
     with snapshot_of(config, before_ms) as snapshot:
         if scope is OrderScope.KEY:
-            # With a later time the order would cover more records that its list cannot have.
             topic = NamespaceId(request.targets[0])
-            return find_keys(snapshot, topic, request.record_keys, before_ms)
+            return find_keys(snapshot, topic, request.record_keys, before_ms, clock_ms())
         search = _searched(snapshot, scope, targets, clock_ms())
         if request.whole_pack and search.packs:
             packs = dict.fromkeys(search.packs.get(each, each) for each in targets)

@@ -27,10 +27,10 @@ _WHOLE_BYTES: Final = 68
 
 
 def find_keys(
-    snapshot: StoreSnapshot, topic: NamespaceId, keys: Sequence[str], now_ms: int
+    snapshot: StoreSnapshot, topic: NamespaceId, keys: Sequence[str], until_ms: int, now_ms: int
 ) -> Findings:
-    """Search a topic, its table and its dead letters."""
-    search = _KeySearch(snapshot, topic, keys, now_ms)
+    """Search a topic, its table and its dead letters, for orders that reach up to a time."""
+    search = _KeySearch(snapshot, topic, keys, until_ms, now_ms)
     everything = [Order(OrderScope.TOPIC, topic, UNTIL_MAX_MS)]
     for found, read in snapshot.in_log(everything):
         search.take(found, read, is_logged=True)
@@ -43,14 +43,19 @@ class _KeySearch:
     """Lists the messages that have some keys."""
 
     def __init__(
-        self, snapshot: StoreSnapshot, topic: NamespaceId, keys: Sequence[str], now_ms: int
+        self,
+        snapshot: StoreSnapshot,
+        topic: NamespaceId,
+        keys: Sequence[str],
+        until_ms: int,
+        now_ms: int,
     ) -> None:
         self._snapshot = snapshot
         self._topic = topic
         self._now_ms = now_ms
         self._findings = Findings()
         self._lists: dict[str, list[ListedMessage]] = {key: [] for key in keys}
-        self._until_ms = dict.fromkeys(keys, now_ms)
+        self._until_ms = dict.fromkeys(keys, until_ms)
         self._unsigned: list[ListedMessage] = []
         """Records that an earlier order has erased by their key, without listing them."""
         self._keyless_letters: list[tuple[ErasedMessage, bytes]] = []
@@ -132,7 +137,7 @@ class _KeySearch:
     def _list(self, key: str, message: ListedMessage) -> None:
         self._lists[key].append(message)
         # A later write that is dated before an erased one would lose to it in the table, unnoticed.
-        if message.timestamp <= self._now_ms + LIVE_TOLERANCE_MS:
+        if self._now_ms < message.timestamp <= self._now_ms + LIVE_TOLERANCE_MS:
             self._until_ms[key] = max(self._until_ms[key], message.timestamp)
 
     def finished(self) -> Findings:

@@ -47,11 +47,11 @@ _AHEAD: Final = (
 )
 _UNRETIRED: Final = (
     "the key of some orders has left node.erase_keys, so a new or restored store ignores them",
-    "retire that key with `luxrelay node erase --retire`",
+    "retire that key with `luxrelay erase --retire`",
 )
 _REMEDIES: Final = {
-    UNLISTED: "list its key, or retire that key with `luxrelay node erase --retire`",
-    NOT_KEPT: "keep or drop it with `luxrelay node erase --retire`, or delete the line",
+    UNLISTED: "list its key, or retire that key with `luxrelay erase --retire`",
+    NOT_KEPT: "keep or drop it with `luxrelay erase --retire`, or delete the line",
     STILL_LISTED: "take that key out of node.erase_keys, and restart the relay",
     EARLY: "correct the clock, wait for that date, or delete the line",
 }
