@@ -95,7 +95,16 @@ class Deletions(Workload):
         with self._without(relay, team):
             yield
         time.sleep(max(0, back_at - time.monotonic()))
+        # It meets one peer before the other, so that they act on a change at different moments.
+        site = self._relays.index(relay)
+        self.run.note("cut", sites=[site + 1, (site + 1) % 3 + 1], silently=False)
+        for link in (links := self.run.cluster.links(site, (site + 1) % 3)):
+            link.cut(silently=False)
         bring_back(self.run, relay)
+        time.sleep(_COMPARISON_S)
+        self.run.note("heal")
+        for link in links:
+            link.heal()
 
     @contextmanager
     def _kill(self, relay: Relay, team: Sequence[Operator], *, wipe=False) -> Iterator[None]:
