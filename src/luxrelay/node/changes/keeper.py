@@ -17,27 +17,26 @@ with messages, unless its peers have the change in force.
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 import trio
 
 from luxrelay.base.observers import Observers
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import NamespaceId
 from luxrelay.bus.changes.change import (
     CARRIED,
     CUT_OFFS,
-    TIME_MAX_MS,
     Change,
     SubjectKind,
     by_subject,
 )
 from luxrelay.bus.changes.cut_offs import joined
 from luxrelay.bus.topics.patterns import is_name, looks_like_pattern
-from luxrelay.errors import GatewayError, LuxRelayError
+from luxrelay.errors import LuxRelayError
 from luxrelay.gossip import PeerId
 from luxrelay.node.changes.book import ChangeBook
+from luxrelay.node.changes.deleting import refuse_deleted, remove_deleted, unfollow_deleted
 from luxrelay.node.changes.effective import EffectiveTopics
 from luxrelay.node.changes.exchange import (
     ChangeExchange,
@@ -58,7 +57,6 @@ from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.policies import CurrentPolicies, configured_of
 from luxrelay.node.store import RelayStore
-from luxrelay.node.store.cut_offs import CutOff, CutOffs
 
 log = field_log(logging.getLogger("luxrelay.node.changes"))
 
@@ -300,7 +298,7 @@ class ChangeKeeper:
         self._apply(after)
         for each in passing:
             if each.subject.kind is SubjectKind.TOPIC and not each.values[CARRIED]:
-                self._unfollow(each.subject.name, before, after)
+                unfollow_deleted(self.parts.hosted, each.subject.name, before, after)
         self._delete(before, after)
         self.book.note_in_force([each.digest for each in passing])
         self._warnings = list(self._lasting_problems())
@@ -308,48 +306,12 @@ class ChangeKeeper:
             kind, name = each.subject
             log(logging.INFO, "a change is in force", kind=kind, of=name, author=each.author)
 
-    def _unfollow(self, name: str, before: EffectiveTopics, after: EffectiveTopics) -> None:
-        """End a deleted topic that this relay follows, unless that would open it to all writers."""
-        hosted, topic = self.parts.hosted, topic_namespace(name)
-        entry = hosted.entry(topic)
-        is_new = after.cut_off(name).table_ms > before.cut_off(name).table_ms
-        stays_open = hosted.everything or hosted.matches(name)
-        if entry is not None and is_new and not (entry.documents and stays_open):
-            with suppress(GatewayError, OSError):  # a later change may have configured it
-                hosted.unfollow(topic)
-
     def _cut(self, topics: EffectiveTopics) -> None:
-        """Have the store refuse what is deleted."""
-        hosted, tables = self.parts.hosted, self.parts.store.tables
-
-        def cut_off_of(topic: NamespaceId) -> CutOff:
-            name = topics.names.get(topic) or hosted.name_of(topic) or tables.name_of(topic)
-            return topics.cut_off(name)
-
         self._is_enforced = False
-        if topics.latest_cut_off_ms or self.parts.store.config.cut_offs.latest_ms:
-            self._store.cut(CutOffs(topics.latest_cut_off_ms, cut_off_of))
+        refuse_deleted(self.parts.store, self.parts.hosted, topics)
 
     def _delete(self, before: EffectiveTopics, after: EffectiveTopics) -> None:
-        """Delete the stored messages that the cut-offs cover, and all of a topic that goes now."""
-        store, ends, cleared = self.parts.store, dict[NamespaceId, int](), list[NamespaceId]()
-        now_ms = self._clock_ms()
-        for topic, name in StoredTopics.of(store).named(after) if after.has_deleted else ():
-            is_deleted = after.cut_off(name).table_ms > before.cut_off(name).table_ms
-            if is_deleted and after.is_gone(name):
-                ends[topic] = TIME_MAX_MS
-            elif name and (ended_ms := after.ended_ms(name, now_ms)):
-                ends[topic] = ended_ms + 1
-            # A table that stays in use drops its rows by their dates.
-            if is_deleted and not after.settings(name, topic).keep_latest:
-                cleared.append(topic)
-        ends = {k: x for k, x in ends.items() if self._store.has_before(k, x)}
-        while ends and self._store.is_moving:
-            self._store.move_some(now_ms)
-        self._store.expire_before(ends, now_ms)
-        store._remove_expired_of(ends, now_ms)  # noqa: SLF001  no user needs it
-        if cleared:
-            store.tables.clear(cleared)
+        remove_deleted(self.parts.store, before, after, self._clock_ms())
         self._is_enforced = True
 
     def _apply(self, topics: EffectiveTopics) -> None:
