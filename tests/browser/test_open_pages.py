@@ -15,6 +15,8 @@ from .test_dashboard import ORDERS, READY, click, dev, element, says, texts, typ
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 LETTERS = f"{ORDERS}/dead-letters"
 REFRESHES = 3
+# The page is loaded again, and has no elements for a moment.
+SIGNED_IN = "document.querySelector('#health[data-state=good] ~ #sign-out:not([hidden])') !== null"
 WATCH_FOR_FAILURES = """
 window.failures = new Set();
 new MutationObserver(() => {
@@ -98,7 +100,7 @@ def test_a_page_stays_current_without_an_error(dev, page, client, command, view)
         if signed_in:
             click(page, "#sign-in")
             unlock(page, dev["token"])
-            page.until(f"{READY} && !{element('sign-out')}.hidden")
+            page.until(SIGNED_IN)
         page.evaluate("document.querySelectorAll('details').forEach(each => each.open = true)")
         # The live view changes with every message, and a topic's list at each refresh.
         for _ in range(REFRESHES if place else 10 * REFRESHES):
@@ -135,7 +137,7 @@ def test_the_settings_offer_a_sign_in_and_agree_with_the_command(dev, page, comm
     click(page, "#settings-sign-in")
     page.picture("sign-in")
     unlock(page, dev["token"])
-    page.until(f"{READY} && !{element('sign-out')}.hidden")
+    page.until(SIGNED_IN)
     click(page, "#settings summary")
     page.until(says("setting-rows", "264 MiB"))
 
