@@ -62,6 +62,11 @@ export class Senders {
     return accepted;
   }
 
+  /** Returns whether the list has an address; without a list it has all. */
+  lists(address: string): boolean {
+    return this.#addresses?.has(address) ?? true;
+  }
+
   /** Returns whether an accepted key owns a lane; undefined if that is not known. */
   owns(lane: string): boolean | undefined {
     return !this.#addresses || this.#lanes.get(lane);

@@ -171,6 +171,16 @@ test("a value that another sender has replaced is an error, and not absent", asy
   assert.equal((await table.changes().next()).value.message.text, "again");
 });
 
+test("an id that a stranger has used first is an error, and leaves no stale value", async (t) => {
+  const [stranger, writer] = [clientOf(t, direct(one)), clientOf(t, direct(one), { key: alice })];
+  await stranger.publish(topicOf(t), "forged", { key: "k", id: "2" });
+  await writer.publish(topicOf(t), "first", { key: "k", id: "1" });
+  await writer.publish(topicOf(t), "second", { key: "k", id: "2" });
+
+  assert.equal((await writer.get(topicOf(t), "k")).text, "first");
+  await assert.rejects(writer.get(topicOf(t), "k", { senders: [alice.address] }), KeyOverwrittenError);
+});
+
 test("changes and deletions pass the new keys that a full table refuses", async (t) => {
   const [client, topic] = [clientOf(t, direct(one), { pack: true }), "/full/1/table"];
   await Promise.all(Array.from({ length: 4090 }, (_, number) => client.send(topic, "old", { key: `k${number}` })));

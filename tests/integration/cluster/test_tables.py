@@ -139,6 +139,26 @@ def test_a_reader_of_named_senders_gets_an_error_when_another(two, way):
             assert table.incomplete == ""
 
 
+def test_an_id_that_a_stranger_has_used_first_never_leaves_a_stale_value(two, topic):
+    with Client(two.relay(1)) as writer, Client(two.relay(1)) as stranger:
+        named = {"senders": [writer.sender]}
+        stranger.publish(topic, "forged", key="S1", id="2")
+        writer.publish(topic, "first", key="S1", id="1")
+        with writer.table(topic, **named) as table:
+            assert table["S1"].text == "first"
+            writer.publish(topic, "second", key="S1", id="2")
+
+            with pytest.raises(KeyOverwrittenError):
+                next(table.changes(WAIT_S))
+            with pytest.raises(KeyOverwrittenError):
+                writer.get(topic, "S1", **named)
+            both = [writer.sender, stranger.sender]
+            assert {writer.get(topic, "S1", senders=x).text for x in (None, both)} == {"first"}
+
+            writer.publish(topic, "second", key="S1", id="3")
+            assert next(table.changes(WAIT_S)).message.text == "second"
+
+
 def test_no_route_serves_a_replaced_record_after_the_retention(two, topic):
     with Client(two.relay(1), pack=True) as first, Client(two.relay(1)) as second:
         for number in range(100):

@@ -90,14 +90,17 @@ export class TableMerge<V extends Version> {
 
   /** Notes records that a relay has shown of a sender whom the reader does not admit. */
   addUnwanted(relay: number, records: ReadonlyMap<string, V>): void {
+    for (const [key, version] of records) this.addUnknown(relay, key, orderOf(version));
+  }
+
+  /** Notes the order of a record that leaves a relay without a value of the key for this reader. */
+  addUnknown(relay: number, key: string, order: string): void {
     const own = this.#viewOf(relay).unwanted;
-    for (const [key, version] of records) {
-      if (!own.has(key) && own.size >= UNSIGNED_MAX) continue;
-      if (orderOf(version) > (own.get(key) ?? "")) own.set(key, orderOf(version));
-      this.#contested.add(key);
-      this.#keys?.set(this.#hashOf(key), key);
-    }
-    this.#settle(records.keys());
+    if (!own.has(key) && own.size >= UNSIGNED_MAX) return;
+    if (order > (own.get(key) ?? "")) own.set(key, order);
+    this.#contested.add(key);
+    this.#keys?.set(this.#hashOf(key), key);
+    this.#settle([key]);
   }
 
   get firstDisputed(): string | undefined {

@@ -22,10 +22,18 @@ export interface ErasedKey {
   readonly order: string;
 }
 
+/** A relay's word that a key's newest record repeats an id that `firstSender` has used before. */
+export interface DroppedRepeat {
+  readonly key: string;
+  readonly order: string;
+  readonly firstSender: string;
+}
+
 /** What has changed in one relay's table after a cursor. */
 export interface TablePage {
   readonly entries: readonly PageEntry[];
   readonly erased: readonly ErasedKey[];
+  readonly repeats: readonly DroppedRepeat[];
   readonly cursor: string;
   /** The relay has withdrawn its earlier pages, and this one begins the table again. */
   readonly restart: boolean;
@@ -62,9 +70,17 @@ function pageOf(value: JsonObject): TablePage {
     keyHash: hex(keyHash, KEY_HASH_BYTES),
     order: hex(order, ORDER_BYTES),
   });
+  const repeatOf = ({ key, order, firstSender }: JsonObject): DroppedRepeat => ({
+    key: string(key),
+    order: hex(order, ORDER_BYTES),
+    firstSender: string(firstSender),
+  });
   return {
     entries: array(value["entries"]).map(object).map(entryOf),
     erased: array(value["erased"]).map(object).map(erasedOf),
+    repeats: array(value["repeats"] ?? [])
+      .map(object)
+      .map(repeatOf),
     cursor: string(value["cursor"]),
     restart: value["restart"] === true,
     more: value["more"] === true,

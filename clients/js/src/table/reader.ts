@@ -143,6 +143,9 @@ export class TableReader {
     }
     this.#waiting.set(gateway, waiting.slice(0, WAITING_MAX));
     for (const { keyHash, order } of page.erased) merge.erase(relay, keyHash, order);
+    for (const { key, order, firstSender } of page.repeats) {
+      if (!this.#senders.lists(firstSender)) merge.addUnknown(relay, key, order);
+    }
     if (!page.more) merge.complete(relay);
     return hasGrown;
   }

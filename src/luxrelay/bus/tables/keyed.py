@@ -4,10 +4,12 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final
 
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
+from luxrelay.bus.header import ContentId
 from luxrelay.bus.records.envelope import read_envelope
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import decode_fields, id_and_key
-from luxrelay.bus.records.pack import pack_head
+from luxrelay.bus.records.pack import INDEX_BYTES, pack_head
 
 KEY_HASH_BYTES: Final = 20
 ORDER_BYTES: Final = 70
@@ -27,6 +29,16 @@ def key_hash(topic: bytes, key: str) -> bytes:
 def order_ms(order: bytes) -> int:
     """Return the timestamp with which an order begins."""
     return int.from_bytes(order[:8])
+
+
+def order_lane(order: bytes) -> bytes:
+    """Return the lane that follows the timestamp in an order."""
+    return order[8 : 8 + NAMESPACE_BYTES]
+
+
+def order_content_id(order: bytes) -> ContentId:
+    """Return the content id of the message that has the record with an order."""
+    return ContentId(order[-HASH_BYTES - INDEX_BYTES : -INDEX_BYTES])
 
 
 def last_order(timestamp: int) -> bytes:

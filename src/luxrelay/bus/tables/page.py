@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from luxrelay.base.parsing.wire import from_hex
+from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.bus.tables.keyed import KEY_HASH_BYTES, ORDER_BYTES
 
@@ -29,12 +30,26 @@ class ErasedKey(NamedTuple):
     order: bytes
 
 
+class DroppedRepeat(NamedTuple):
+    """A relay's word that a key's newest record repeats the id of another sender's record.
+
+    A reader that does not admit that sender would have taken the repeat, so it lacks the value.
+    """
+
+    key: str
+    order: bytes
+    """The order of the repeat."""
+    first_sender: bytes
+    """The address of the sender that has used the id before."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TablePage:
     """What has changed in one relay's table after a cursor."""
 
     entries: Sequence[PageEntry] = ()
     erased: Sequence[ErasedKey] = ()
+    repeats: Sequence[DroppedRepeat] = ()
     cursor: str = ""
     """For the next page at the same relay."""
     restart: bool = False
@@ -54,6 +69,10 @@ class TablePage:
                 for x in self.entries
             ],
             "erased": [{"keyHash": x.key_hash.hex(), "order": x.order.hex()} for x in self.erased],
+            "repeats": [
+                {"key": x.key, "order": x.order.hex(), "firstSender": x.first_sender.hex()}
+                for x in self.repeats
+            ],
             "cursor": self.cursor,
             "restart": self.restart,
             "more": self.more,
@@ -72,6 +91,14 @@ class TablePage:
             erased=[
                 ErasedKey(from_hex(x["keyHash"], KEY_HASH_BYTES), from_hex(x["order"], ORDER_BYTES))
                 for x in value["erased"]
+            ],
+            repeats=[
+                DroppedRepeat(
+                    str(x["key"]),
+                    from_hex(x["order"], ORDER_BYTES),
+                    from_hex(x["firstSender"], ADDRESS_BYTES),
+                )
+                for x in value.get("repeats", ())
             ],
             cursor=str(value["cursor"]),
             restart=value["restart"] is True,

@@ -103,14 +103,18 @@ class TableMerge[Source]:
 
     def add_unwanted(self, relay: int, records: Mapping[str, Version[Source]]) -> None:
         """Note records that a relay has shown of a sender whom the reader does not admit."""
+        self.add_unknown(relay, {key: _order(version) for key, version in records.items()})
+
+    def add_unknown(self, relay: int, orders: Mapping[str, bytes]) -> None:
+        """Note by key the orders of records that leave a relay without a value for this reader."""
         own = self._views[relay].unwanted
-        for key, version in records.items():
+        for key, order in orders.items():
             if key in own or len(own) < UNSIGNED_MAX:
-                own[key] = max(_order(version), own.get(key, b""))
+                own[key] = max(order, own.get(key, b""))
                 self._contested.add(key)
                 if self._keys is not None:
                     self._keys[key_hash(self._topic, key)] = key
-        self._settle(records)
+        self._settle(orders)
 
     def remove(self, is_refused: Callable[[Source], bool]) -> None:
         """Count records as unwanted, because the reader no longer admits their senders."""

@@ -16,6 +16,7 @@ def page_of(answer: TableAnswer) -> TablePage:
             for each in feed.entries
         ],
         erased=[ErasedKey(name, marks.floor) for name, marks in feed.marks if marks.floor],
+        repeats=feed.repeats,
         cursor=feed.cursor.hex(),
         restart=feed.restart,
         more=feed.more,

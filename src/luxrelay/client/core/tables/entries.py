@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus.records.order import message_order
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.bus.tables.keyed import AHEAD_MS, bitmap_of, indexes_of
-from luxrelay.bus.tables.page import PageEntry
+from luxrelay.bus.tables.page import PageEntry, TablePage
 from luxrelay.bus.tables.view import TableMerge, Version
 from luxrelay.client.core.activity import FairSemaphore
 from luxrelay.client.core.client import ClientCore
@@ -81,6 +81,15 @@ class EntryReader:
             return merge.add(relay, entry.records)
         merge.add_unwanted(relay, entry.records)
         return False
+
+    def add_marks(self, merge: TableMerge[TopicMessage], relay: int, page: TablePage) -> None:
+        """Merge what a page says without a signature: erased keys and dropped repeats."""
+        for mark in page.erased:
+            merge.erase(relay, *mark)
+        listed = self._senders.listed
+        for key, order, first_sender in page.repeats if listed else ():
+            if first_sender not in listed:
+                merge.add_unknown(relay, {key: order})
 
     def is_ahead(self, entry: VerifiedEntry) -> bool:
         """Return whether an entry is dated later than an honest relay would show it."""

@@ -184,8 +184,7 @@ class TableFollower:
             # A lying relay could begin again and again, but has only so many signed records.
             elif self._reader.add(merge, index, each) and not feed.has_restarted:
                 feed.progressed_at = now
-        for mark in page.erased:
-            merge.erase(index, *mark)
+        self._reader.add_marks(merge, index, page)
         if not page.more:
             merge.complete(index)
             feed.is_current = True

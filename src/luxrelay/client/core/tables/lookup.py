@@ -53,8 +53,7 @@ async def _ask_all(
         for each in entries:
             if not reader.is_ahead(each):
                 reader.add(merge, index, each)
-        for mark in page.erased:
-            merge.erase(index, *mark)
+        reader.add_marks(merge, index, page)
 
     current = Round(relays).next_relay()  # it leaves a relay that has timed out
     asked = current, *relays.responsive_others(current)

@@ -52,6 +52,7 @@ _REPLICATED: Final = {"storageReceipts": list_of(ref("StorageReceipt")), "relays
 _TABLE_PAGE: Final = {
     "entries": list_of(_object({"message": _TEXT, "records": _TEXT})),
     "erased": list_of(_object({"keyHash": _TEXT, "order": _TEXT})),
+    "repeats": list_of(_object({"key": _TEXT, "order": _TEXT, "firstSender": _TEXT})),
     "cursor": _TEXT,
     "restart": _FLAG,
     "more": _FLAG,

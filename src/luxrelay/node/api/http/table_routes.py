@@ -106,7 +106,7 @@ async def _page(relay: Relay, request: HttpRequest) -> Response:
 
     def encoded() -> tuple[Response, bool]:
         page = page_of(tables.page(name, values["cursor"]))
-        has_news = bool(page.entries or page.erased or page.more or page.restart)
+        has_news = bool(page.entries or page.erased or page.repeats or page.more or page.restart)
         return as_json(page.to_json()), has_news
 
     with tables.watching(topic_namespace(name)) as changed:

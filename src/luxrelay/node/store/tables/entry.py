@@ -5,10 +5,9 @@ from functools import cached_property
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.erasure.orders import Erasures, separable
-from luxrelay.bus.records.envelope import unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.order import message_order
-from luxrelay.bus.records.pack import INDEX_BYTES, rows_of
+from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.tables.keyed import KeyedRecord, indexes_of, keyed_records
 from luxrelay.errors import HeaderError, ProofError
@@ -77,15 +76,6 @@ class OpenEntry:
     def by_index(self) -> Mapping[int, KeyedRecord]:
         """Its `records`."""
         return {each[0]: each for each in self.records}
-
-    @cached_property
-    def payloads(self) -> Mapping[int, bytes]:
-        """Those of its records, by index."""
-        content = self._content
-        if isinstance(content, Excerpt):
-            return {index: row[0] for index, row in content.rows.items()}
-        packed = rows_of(content) or [(unwrap(content)[1], b"")]
-        return {index: row[0] for index, row in enumerate(packed)}
 
     def may_be_erased(self, erasures: Erasures, topic: bytes) -> bool:
         """Return False if no order can cover a record, without reading the content."""

@@ -5,10 +5,12 @@ The caller is within the store's gate, and has brought the table up to date.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader
-from luxrelay.bus.tables.keyed import key_hash
+from luxrelay.bus.tables.keyed import among, key_hash, order_lane
+from luxrelay.bus.tables.page import DroppedRepeat
 from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.entry import OpenEntry
 from luxrelay.node.store.tables.rows import NO_MARKS, EntryRow, KeyMarks, KeyRow, number_bytes
@@ -40,6 +42,7 @@ class FeedPage:
 
     entries: list[FeedEntry] = field(default_factory=list)
     marks: list[tuple[bytes, KeyMarks]] = field(default_factory=list)
+    repeats: list[DroppedRepeat] = field(default_factory=list)
     cursor: bytes = b""
     restart: bool = False
     """The cursor that was given is of another epoch, so the page is the first."""
@@ -59,6 +62,8 @@ def read_feed(table: TopicTable, cursor: bytes, *, is_listing: bool = False) -> 
         scanned = table.scan(rows.FEED, number_bytes(min(reached, folded) + 1), PAGE_ROWS)
         found = [(int.from_bytes(x), value) for x, value in scanned if int.from_bytes(x) <= folded]
         page.more = len(found) == PAGE_ROWS
+        opened = cache(partial(_opened, table))
+        repeated: list[bytes] = []
         for number, value in found:
             if room_bytes <= 0:
                 page.more = True
@@ -66,13 +71,21 @@ def read_feed(table: TopicTable, cursor: bytes, *, is_listing: bool = False) -> 
             reached = number
             if value.startswith(rows.MARK):
                 name = value[len(rows.MARK) :]
-                page.marks.append((name, key_row(table, name).marks))
+                page.marks.append((name, marks := key_row(table, name).marks))
+                repeated += [name] * bool(marks.repeats)
                 continue
             row = EntryRow.decode(value)
+            if not is_listing and (originals := row.kept & ~row.newest):
+                # An original may enter after the marks that name it.
+                keyed = among(opened(number).records, originals)
+                repeated += (key_hash(table.topic, each[1]) for each in keyed)
+                room_bytes -= row.content_bytes
             if records := row.kept if is_listing else row.newest:
                 content = b"" if is_listing else table.content(number)
                 page.entries.append(_entry_of(number, row, records, content, records))
                 room_bytes -= len(row.header) + len(content) + records.bit_length() // 4
+        for name in () if is_listing else dict.fromkeys(repeated):
+            page.repeats += _dropped_repeats(key_row(table, name), opened)
         page.cursor = table.epoch + number_bytes(reached if page.more else folded)
     return page
 
@@ -85,9 +98,29 @@ def read_key(table: TopicTable, key: str) -> FeedPage:
         for number, index in found.slots[:1]:
             row, content = table.entry(number), table.content(number)
             page.entries.append(_entry_of(number, row, 1 << index, content, row.newest))
+        page.repeats += _dropped_repeats(found, partial(_opened, table))
     if found.marks != NO_MARKS:
         page.marks.append((name, found.marks))
     return page
+
+
+def _opened(table: TopicTable, number: int) -> OpenEntry:
+    return OpenEntry(number, table.entry(number), table.content, is_charged=False)
+
+
+def _dropped_repeats(row: KeyRow, opened: Callable[[int], OpenEntry]) -> list[DroppedRepeat]:
+    """Return a key's repeats of other senders' records, apart from those of its newest record.
+
+    A reader sees the sender of the newest record by itself.
+    """
+    foreign = {x: repeat for repeat, x in row.marks.repeats if order_lane(x) != order_lane(repeat)}
+    found = []
+    for number, index in row.slots[1:] if foreign else ():
+        entry = opened(number)
+        if (repeat := foreign.get(entry.order_of(index))) is not None:
+            key = entry.by_index[index][1]
+            found.append(DroppedRepeat(key, repeat, entry.header.sender_address))
+    return found
 
 
 def read_entries(table: TopicTable, numbers: Sequence[int]) -> tuple[list[FeedEntry], int]:

@@ -1,19 +1,19 @@
 """`RepeatFinder`: which records repeat the id of an earlier record of their key.
 
-A record is a repeat if one with the same key and id is dated up to a window before it, and has the
-same sender or the same payload. By the id alone, any writer could void another's next record. The
-rule depends only on the set of records, so all relays agree, whichever of the two came first.
+The rule is that of `luxrelay.bus.records.repeats`, among the records that the policy admits. It
+depends only on the set of records, so all relays agree, whichever of the two came first.
 
-Time is cut into windows. A row has the *uses* of an id in one: the first, and the last few.
+Time is cut into windows. A row has the *uses* of an id in one, as the orders of their records: the
+first, and the last few.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from typing import Final
-from zlib import crc32
 
 from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.records.repeats import repeat_name
 from luxrelay.bus.tables.keyed import ORDER_BYTES, KeyedRecord, key_hash, order_ms
 from luxrelay.node.store import layout
 from luxrelay.node.store.rocks import RowBatch
@@ -25,26 +25,32 @@ from luxrelay.node.store.tables.topic_table import TopicTable
 WINDOWS_MAX: Final = 1024
 _HASH_BYTES: Final = 16
 _LAST_USES: Final = 7
-_SENDER: Final = slice(ORDER_BYTES, ORDER_BYTES + 8)
-_PAYLOAD: Final = slice(_SENDER.stop, _SENDER.stop + 4)
-_USE_BYTES: Final = _PAYLOAD.stop
+_OLD_USE_BYTES: Final = ORDER_BYTES + 12
+"""In rows of 0.9.0, hashes of the sender and the payload follow each order."""
 
 
 class RepeatFinder:
-    """Of one write.
+    """Finds the repeats among the records of one write.
 
     Args:
         table: Has the rows.
         window_ms: For how long an id counts.
         oldest_ms: The ids of older records are forgotten.
         erasures: The ids of an erased key are free again.
+        is_refused: Returns whether the policy now refuses the record with an order.
     """
 
     def __init__(
-        self, table: TopicTable, window_ms: int, oldest_ms: int, erasures: Erasures
+        self,
+        table: TopicTable,
+        window_ms: int,
+        oldest_ms: int,
+        erasures: Erasures,
+        is_refused: Callable[[bytes], bool],
     ) -> None:
         self._table = table
         self._erased_keys = erasures.keys.get(table.topic, {})
+        self._is_refused = is_refused
         self._window_ms = window_ms
         self._oldest_ms = oldest_ms
         self._new: dict[int, dict[tuple[str, str], list[bytes]]] = defaultdict(dict)
@@ -74,7 +80,7 @@ class RepeatFinder:
         found: list[tuple[str, bytes, bytes]] = []
         written: dict[int, dict[bytes, bytes]] = {}
         for start_ms, new in sorted(self._new.items()):
-            names = [sha256("\0".join(each).encode()).digest()[:_HASH_BYTES] for each in new]
+            names = [_hash_of(key, record_id) for key, record_id in new]
             before_ms = start_ms - self._window_ms
             unsaved = written.get(before_ms, {})
             own = written[start_ms] = {}
@@ -90,10 +96,10 @@ class RepeatFinder:
                     own[name] = uses[0]
                     continue
                 erased_ms = self._erased_keys.get(key_hash(self._table.topic, key), -1)
-                inside = sorted({*uses, *_uses_in(held, erased_ms)})
+                inside = sorted({*uses, *self._uses_in(held, erased_ms)})
                 own[name] = b"".join([inside[0], *inside[1:][-_LAST_USES:]])
-                earlier = _uses_in(unsaved.get(name) or before, erased_ms)
-                around = [*earlier, *inside, *_uses_in(after, erased_ms)]
+                earlier = self._uses_in(unsaved.get(name) or before, erased_ms)
+                around = [*earlier, *inside, *self._uses_in(after, erased_ms)]
                 found += ((key, *each) for each in self._repeats(around))
             prefix = self._table.key(rows.IDS, start_ms.to_bytes(8))
             table = self._table.database.table(layout.TABLES)
@@ -103,15 +109,22 @@ class RepeatFinder:
 
     def _repeats(self, uses: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the order of each repeat among ascending uses, and of its original."""
-        recent: defaultdict[bytes, deque[bytes]] = defaultdict(deque)
+        recent = deque[bytes]()
         for use in uses:
-            alike = recent[use[_SENDER]], recent[use[_PAYLOAD]]
-            for each in alike:
-                while each and order_ms(use) - order_ms(each[0]) > self._window_ms:
-                    each.popleft()
-                each.append(use)
-            if (first := min(each[0] for each in alike)) != use:
-                yield use[:ORDER_BYTES], first[:ORDER_BYTES]
+            while recent and order_ms(use) - order_ms(recent[0]) >= self._window_ms:
+                recent.popleft()
+            recent.append(use)
+            if recent[0] != use:
+                yield use, recent[0]
+
+    def _uses_in(self, row: bytes | None, after_ms: int) -> list[bytes]:
+        """Return the uses of a row that are neither erased nor refused."""
+        if not row:
+            return []
+        # No row is long enough to be a multiple of both sizes.
+        step = _OLD_USE_BYTES if len(row) % ORDER_BYTES else ORDER_BYTES
+        uses = (row[at : at + ORDER_BYTES] for at in range(0, len(row), step))
+        return [each for each in uses if order_ms(each) > after_ms and not self._is_refused(each)]
 
     def _stored(self, start_ms: int, names: list[bytes]) -> list[bytes | None]:
         if start_ms < 0 or _label(start_ms) not in self._table.state.id_rows:
@@ -137,16 +150,13 @@ def _uses_of(
     entry: OpenEntry, records: Iterable[KeyedRecord]
 ) -> Iterator[tuple[tuple[str, str], bytes]]:
     """Yield key and id, and the use, of those of an entry's records that have an id."""
-    sender = sha256(entry.sender).digest()[:8]
-    for index, key, record_id, deleted in records:
+    for index, key, record_id, _ in records:
         if record_id:
-            payload = crc32(entry.payloads[index], deleted).to_bytes(4)
-            yield (key, record_id), entry.order_of(index) + sender + payload
+            yield (key, record_id), entry.order_of(index)
 
 
-def _uses_in(row: bytes | None, after_ms: int) -> list[bytes]:
-    uses = (row[at : at + _USE_BYTES] for at in range(0, len(row), _USE_BYTES)) if row else ()
-    return [each for each in uses if order_ms(each) > after_ms]
+def _hash_of(key: str, record_id: str) -> bytes:
+    return sha256(repeat_name(record_id, key).encode()).digest()[:_HASH_BYTES]
 
 
 def _label(start_ms: int) -> str:

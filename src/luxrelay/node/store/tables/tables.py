@@ -253,6 +253,7 @@ class TopicTables:
         terms = WriteTerms(
             now_ms=now_ms,
             admits=partial(self.rules.admits, table.topic),
+            refuses=partial(self._refuses, table.topic),
             erasures=self._parts()[1],
             id_window_ms=self.rules.id_window_ms,
             ttl_ms=self.config.ttl_ms_of(table.topic, table.state.name),
@@ -360,6 +361,9 @@ class TopicTables:
         for each in content_ids:
             entries += entries_of(read_contents(slices, self.config, [each], 0)[0])
         return entries
+
+    def _refuses(self, topic: NamespaceId, content_id: ContentId) -> bool:
+        return not all(self.rules.admits(topic, each.header) for each in self.logged([content_id]))
 
     def _read_log(
         self, topic: NamespaceId, now_ms: int, start: bytes

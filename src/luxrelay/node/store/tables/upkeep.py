@@ -6,10 +6,9 @@ from dataclasses import replace
 from typing import Final
 
 from luxrelay.bus import ContentId, MsgHeader
-from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.records.pack import INDEX_BYTES
-from luxrelay.bus.tables.keyed import last_order
+from luxrelay.bus.tables.keyed import last_order, order_content_id
 from luxrelay.node.store import layout
 from luxrelay.node.store.rocks import RowBatch
 from luxrelay.node.store.tables import rows
@@ -67,8 +66,7 @@ class TableUpkeep:
         write.commit()
         wanted: defaultdict[ContentId, int] = defaultdict(int)
         for order in sorted(write.originals):
-            name = ContentId(order[-HASH_BYTES - INDEX_BYTES : -INDEX_BYTES])
-            wanted[name] |= 1 << int.from_bytes(order[-INDEX_BYTES:])
+            wanted[order_content_id(order)] |= 1 << int.from_bytes(order[-INDEX_BYTES:])
         for name, records in wanted.items():
             originals = [each._replace(records=records) for each in logged([name])]
             self._table.append(originals, self._table.database.batch())

@@ -16,11 +16,12 @@ from the table, so the log is read again, and the peers are asked again.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 from hashlib import sha256
 from operator import itemgetter
 from typing import Final
 
-from luxrelay.bus import MsgHeader
+from luxrelay.bus import ContentId, MsgHeader
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.tables.keyed import (
@@ -30,6 +31,7 @@ from luxrelay.bus.tables.keyed import (
     bitmap_of,
     key_hash,
     last_order,
+    order_content_id,
 )
 from luxrelay.node.store import layout
 from luxrelay.node.store.tables import rows
@@ -53,6 +55,8 @@ class WriteTerms:
 
     now_ms: int
     admits: Callable[[MsgHeader], bool]
+    refuses: Callable[[ContentId], bool] = lambda _: False
+    """Returns whether the log has a message, and the policy refuses it."""
     erasures: Erasures
     id_window_ms: int
     ttl_ms: int
@@ -80,7 +84,14 @@ class TableWrite:
         Only that one can count, so a busy key is hashed and looked up once."""
         self._run_ends: dict[bytes, bytes] = {}
         oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
-        self._ids = RepeatFinder(table, terms.id_window_ms, oldest_ms, terms.erasures)
+        refuses = cache(terms.refuses)
+        self._ids = RepeatFinder(
+            table,
+            terms.id_window_ms,
+            oldest_ms,
+            terms.erasures,
+            lambda order: refuses(order_content_id(order)),
+        )
         self._old_ids: set[OpenEntry] = set()
         """The entries with ids that the rows of ids may not cover."""
         self.originals: set[bytes] = set()
@@ -266,6 +277,7 @@ class TableWrite:
 
     def _merged(self, name: bytes, before: KeyRow, offered: list[_Record]) -> KeyRow:
         held: list[_Record] = []
+        refused: set[bytes] = set()
         for number, index in before.slots:
             entry = self._entries.get(number) or self._entry(number)
             entry.row.newest &= ~(1 << index)
@@ -274,10 +286,12 @@ class TableWrite:
                 held.append((entry.order, index, entry))
             else:
                 self._withdrawn_from.append(b"")
+                refused.add(entry.order_of(index))
         floor = max(before.marks.floor, self._floors.get(name, b""))
         repeats = self._repeats.get(name, {})
         if before.marks.repeats:
-            repeats = dict(before.marks.repeats) | repeats
+            # A repeat counts after all if the policy has come to refuse its original.
+            repeats = {x: y for x, y in before.marks.repeats if y not in refused} | repeats
         candidates = held + offered
         if self._old_ids and any(entry in self._old_ids for _, _, entry in offered):
             repeats = dict(self._ids.among((x[2], x[1]) for x in candidates)) | repeats

@@ -149,7 +149,7 @@ class World:
         ]
         self.signers = [LaneSigner(each, TOPIC) for each in self.keys]
         self.messages, self.written, self.orders = [], [], []
-        self.refused, self.floors = set(), {}
+        self.refused, self.floors, self.erasures = set(), {}, []
         self.young = 0
         """The records from here on are in every log's time to live."""
         self.relays = [Relay(self, folder / str(n)) for n in range(3)]
@@ -246,10 +246,9 @@ class World:
         relay.open()
 
     def refuse(self):
-        """The owner's policy refuses a message that no log has lost yet, and that has no id."""
+        """The owner's policy refuses a message that no log has lost yet."""
         self.heal(self.relays)
-        with_ids = {x.order[3] for x in self.written if x.id}
-        newest = {x.order[3] for x in self.written[self.young :]} - with_ids
+        newest = {x.order[3] for x in self.written[self.young :]}
         # What it has replaced must still be in the log.
         older = {x.key for x in self.written[: self.young]}
         newest -= {x.order[3] for x in self.written if x.key in older}
@@ -269,20 +268,27 @@ class World:
             orders += key_orders(self.relays[0].store, orders)  # as the command does
             floor = (newest.order[0] + 1,)
         self.floors[key] = max(floor, self.floors.get(key, ()))
+        self.erasures.append((key, floor, len(self.written)))
         self.orders += orders
         self.now += 1
         for relay in self.relays:
             relay.obey(orders)
 
+    def was_erased(self, record, before):
+        """An erasure frees a key's ids for the records that are written after it."""
+        later = self.written.index(before)
+        return any(
+            key == record.key and record.order < floor and count <= later
+            for key, floor, count in self.erasures
+        )
+
     def is_repeat(self, record):
         return record.id and any(
             (x.key, x.id) == (record.key, record.id)
             and x.order < record.order
-            and record.order[0] - x.order[0] <= WINDOW_MS
-            and (
-                x.sender == record.sender
-                or (x.payload, x.deleted) == (record.payload, record.deleted)
-            )
+            and record.order[0] - x.order[0] < WINDOW_MS
+            and x.order[3] not in self.refused
+            and not self.was_erased(x, before=record)
             for x in self.written
         )
 
