@@ -20,8 +20,8 @@ from luxrelay.node.cluster.erasure.book import OrderAuthority
 from luxrelay.node.cluster.erasure.order_file import ERASE_KEY_FILE, ORDERS_FILE, OrderFile
 from luxrelay.node.config.loading import NodeConfig, load_config
 from luxrelay.node.core.clock import wall_ms
-from luxrelay.node.erasure.calls import key_order_obstacle, standing_in
-from luxrelay.node.erasure.findings import EraseRequest, Findings
+from luxrelay.node.erasure.calls import standing_in
+from luxrelay.node.erasure.findings import EraseRequest, Findings, key_order_obstacle
 from luxrelay.node.erasure.preview import findings_of
 from luxrelay.node.folder import DataFolder
 

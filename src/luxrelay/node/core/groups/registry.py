@@ -158,8 +158,10 @@ class Groups:
             while True:
                 changes, wait_s = eraser.changes, math.inf
                 try:
-                    for runner in list(self.runners.values()) if eraser.orders.count else ():
-                        await runner.forget_erased()
+                    for key in list(self.runners) if eraser.orders.count else ():
+                        # A group may be deleted or started again meanwhile.
+                        if (runner := self.runners.get(key)) is not None:
+                            await runner.forget_erased()
                     report(changes)
                 except GatewayError, OSError:  # the erasure then warns that it has not finished
                     wait_s = _ERASURE_RETRY_S

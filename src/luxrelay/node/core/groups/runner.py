@@ -401,8 +401,8 @@ class GroupRunner:
         texts = ErrorEraser(store)
         lanes.changed.update(name for name, lane in lanes.items() if texts.clear_lane(name, lane))
         await in_thread(partial(self._waiting.table.clear_errors, texts.cleared_row))
-        # Only a snapshot drops the file's earlier lines.
-        if parks or await in_thread(partial(has_error_texts, self.saver.path)):
+        has_texts = await in_thread(partial(has_error_texts, self.saver.path))
+        if parks or has_texts:  # only a snapshot drops the file's earlier lines
             await self.saver.save(whole=True)
 
     def _close_erased(self, now: float) -> None:
