@@ -1,6 +1,7 @@
 """An operator erases a record key and revokes tokens from a machine that runs no relay."""
 
 import json
+import shutil
 
 import pytest
 from clusters import Cluster
@@ -39,6 +40,11 @@ def history(relays, number):
     with Client(relays.relay(number)) as client:
         page = client.history(TOPIC)
         return None if page.incomplete else [each.payload for each in page]
+
+
+def payloads(relays, number):
+    with Client(relays.relay(number)) as client:
+        return [each.payload for each in client.history(TOPIC)]
 
 
 def files_with_name(relays):
@@ -124,3 +130,29 @@ def test_tokens_and_users_are_revoked_with_the_operators_key(two):
 
     assert [admits(two, 2, token=each) for each in (whole, limited)] == [False, False]
     assert "tool" not in [each["name"] for each in result_of(token("list"))]
+
+
+@pytest.mark.long
+def test_a_pack_that_only_an_absent_relay_had_is_cut_and_can_be_signed_for(two, eventually):
+    two.start(1, 2)
+    eventually(lambda: not two.status(1)["erasure"]["unsureOfKeys"], WAIT_S)
+    with Client(two.relay(1)) as client:
+        client.publish(TOPIC, SECRET, key="ann")
+    two.wait_until_all_hold(1)
+    two.stop(1)
+    with Client(two.relay(2), pack=True) as client:
+        for key in ["ann", "bob"] * 10:
+            client.send(TOPIC, SECRET if key == "ann" else "other", key=key)
+    other = "--topic", TOPIC, "--record-key", "eve", "--allow-unmatched", "--yes", "--wait-s", 0
+    remotely(two, "erase", *other, number=2)
+    two.stop(2)
+    # With an earlier order for a key, the relay need not ask its absent peer for its release.
+    shutil.copy(data(two, 2) / "erasures.jsonl", data(two, 1))
+    Cluster.start(two, 1)
+    eventually(lambda: "untilMs" in erase_ann(two, "--wait-s", 0).stdout, WAIT_S)
+
+    two.start(2)
+    result_of(remotely(two, "erase", "--wait-s", WAIT_S))
+    assert files_with_secret(two) == []
+    result_of(erase_ann(two, number=2))
+    eventually(lambda: payloads(two, 1) == [b"other"] * 10, 30)
