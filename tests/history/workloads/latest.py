@@ -111,6 +111,8 @@ class Latest(Workload):
             self._found += self._compare(f"{away.name}, when ready,", self._read([away.gateway]))
 
     def _erase(self, run: Run) -> None:
+        if any(each.source for each in run.cluster.relays):  # the order is refused beside 0.9.0
+            return
         key = run.rng.choice([x for x in KEYS if self._expected.get(x)])
         relay: Relay = run.rng.choice(run.cluster.relays)
         run.note("erase", relay=relay.name, key=key)
