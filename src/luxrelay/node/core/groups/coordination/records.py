@@ -2,7 +2,7 @@
 
 A record is an object with all its fields, bytes are base64, and a collection is an array; a mapping
 is an array of pairs. An unknown member is an error, because it could be a limit on a token. So a
-field that the last release lacks is left out while it has its default; see `ADDED`.
+new field must not be sent to a relay of the last release.
 """
 
 from base64 import b64decode, b64encode
@@ -20,8 +20,6 @@ from luxrelay.node.core.access.topic_limit import TopicLimit
 
 _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
-ADDED: Final[Mapping[str, Mapping[str, object]]] = {}
-"""For the name of a record, the fields that the last release lacks, each with its default."""
 
 
 class Converter(NamedTuple):
@@ -96,14 +94,9 @@ def _record(kind: Any) -> Converter:
         raise TypeError(kind)
     members = {x: converter(hint) for x, hint in hints.items()}
     make: Callable[..., Any] = kind
-    added = ADDED.get(kind.__name__, {})
 
     def write(record: Any) -> dict[str, Any]:
-        value = {name: each.write(getattr(record, name)) for name, each in members.items()}
-        for name, default in added.items():
-            if getattr(record, name) == default:
-                del value[name]
-        return value
+        return {name: each.write(getattr(record, name)) for name, each in members.items()}
 
     return Converter(
         write,
