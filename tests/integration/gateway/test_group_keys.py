@@ -272,7 +272,8 @@ def test_a_key_that_goes_back_after_a_failover_runs_on_to_its_end(relays, acknow
     group = relay.socket(ordered="key")
     group.send(type="report", ack=[ids[number] for number in acknowledged], window=4)
     for number in runs:
-        assert delivered(group, 1)[0]["contentId"] == ids[number]
+        (job,) = delivered(group, 1)
+        assert (job["contentId"], job["attempt"]) == (ids[number], 1 + (number in acknowledged))
         group.send(type="report", ack=[ids[number]])
 
 

@@ -228,6 +228,7 @@ class GroupMachine:
         is_held = message is not None and bool(jobs.key_order.held_in(message) >> index & 1)
         if is_held or message is None:
             jobs.key_order.early.add(content_id, now)
+            self.dispatcher.note_run(content_id)  # it runs again if its key goes back
         return not is_held
 
     def _take_back(self, member: MemberRecord, report: MemberReport, now: float) -> None:

@@ -122,7 +122,7 @@ class Dispatcher:
         """The jobs that wait for the end of a bare lease."""
         self._failed_unread = OrderedDict[ContentId, tuple[float | None, str] | None]()
         """The jobs of bare leases that have failed, each with the end of its wait and its error,
-        or with None if its member has fallen silent."""
+        or with None if it is only known that it may have run."""
         self._named_unread = OrderedDict[bytes, None]()
         """The endings of ids that members have named while the group had no such job."""
         self.failed: list[GroupJob] = []
@@ -529,7 +529,12 @@ class Dispatcher:
     def _lapse(self, content_id: ContentId) -> None:
         """Forget the bare lease of a silent member; its job may have run."""
         if not self.bare.pop(content_id).is_void:
-            self._note_failed(content_id, None)
+            self.note_run(content_id)
+
+    def note_run(self, content_id: ContentId) -> None:
+        """Learn that a job which the dispatcher does not have may have run, and mark it so."""
+        self.note_unread(content_id)
+        self._note_failed(content_id, self._failed_unread.get(content_id))
 
     def extend(self, job: Lease, member: MemberRecord, now: float) -> None:
         """Start the timer of a member's job again."""
