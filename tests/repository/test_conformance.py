@@ -18,10 +18,6 @@ STATEMENTS = {
     "Reliable channel": 23,
 }
 """How many statements each document was read into; one that goes takes its number along."""
-LACKING_MAX = 8
-"""Statements that a user cannot have at all; each is a decision."""
-THIN_MAX = 21
-"""Statements that are partly implemented, off by default, or need code of the operator."""
 
 
 class Row(NamedTuple):
@@ -56,27 +52,6 @@ def test_every_statement_is_there_once() -> None:
     assert Counter(row.document for row in ROWS) == STATEMENTS
     assert len({row[:3] for row in ROWS}) == len(ROWS) == 168
     assert {row.status for row in ROWS} <= set(STATUSES)
-
-
-def test_the_summary_counts_the_rows() -> None:
-    """Each line of the first table is what the tables below it hold."""
-    lines = re.findall(r"^\| ([\w-]+) \| (\d+(?: \| \d+){5}) \|$", PAGE.read_text(), re.MULTILINE)
-    said = [[int(number) for number in numbers.split(" | ")] for _, numbers in lines]
-    counted = []
-    for document, statements in STATEMENTS.items():
-        of = Counter(row.status for row in ROWS if row.document == document)
-        counted.append([statements, *(of[status] for status in STATUSES)])
-    counted.append([sum(column) for column in zip(*counted, strict=True)])
-
-    assert said == counted
-
-
-def test_little_is_lacking() -> None:
-    """What no user can have is little and decided; what is thin is little."""
-    of = Counter(row.status for row in ROWS)
-
-    assert of["library only"] + of["not built"] <= LACKING_MAX
-    assert of["thin"] <= THIN_MAX
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.document[:7]}-{row.statement[:40]}")

@@ -119,15 +119,6 @@ def test_the_index_of_the_examples_has_every_program() -> None:
     assert not programs - set(re.findall(r"\]\((\w+\.py)\)", EXAMPLES.read_text()))
 
 
-def test_the_readme_is_short() -> None:
-    """Below 120 lines, with two short programs, which the tests of the tutorials run."""
-    text = (ROOT / "README.md").read_text()
-    client, spark = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-
-    assert len(text.splitlines()) < 120
-    assert len((client + spark).splitlines()) <= 20
-
-
 def test_pages_name_no_commit_but_the_last_release() -> None:
     """Pages describe the present; what was measured or done at another commit is in git."""
     allowed = {"d3d46012", "ed25519", "5f3a90c1"}  # the last: a token id

@@ -1,8 +1,8 @@
 """The order of records, by which groups run a key's jobs and readers find its newest value.
 
 It is the order of history: by timestamp, then by lane, sequence, content id and the index in a
-pack. Every part is signed, so all relays and readers agree on it. One process's records are in the
-order in which it sent them, and those of two processes in the order of their clocks.
+pack. Every part is signed, so all relays and readers agree on it. One client's records are in the
+order in which it sent them, and those of two clients in the order in which they signed them.
 
 A retry of a dead letter repeats an old record with a new timestamp, so it is never a newer value.
 """

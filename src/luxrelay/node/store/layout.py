@@ -426,7 +426,8 @@ def row_parts(value: bytes) -> RowParts:
 def index_rows(key: bytes, row: MessageRow) -> list[IndexRow]:
     """Return the index rows that belong only to the message ``key``.
 
-    Writing, deleting and the orphan scan all use this one list, so they cannot disagree. The slot's
+    Deleting, the orphan scan and the general way of writing use this list. For speed,
+    ``writing/append.py`` builds the same rows by itself, and a test compares the two. The slot's
     row and the sender's row are shared with other messages.
     """
     header = row.header

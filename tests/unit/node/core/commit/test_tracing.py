@@ -10,6 +10,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import get_current_span
 
 from luxrelay.bus import MsgHeader, SigningKey, lane, topic_namespace
 from luxrelay.errors import ConfigError
@@ -71,11 +72,15 @@ def test_ids_are_bounded(traces: Traces, spans: InMemorySpanExporter) -> None:
     assert "luxrelay.message_ids" not in span.attributes
 
 
-def test_off_is_off() -> None:
-    """Without an endpoint nothing is imported, recorded or closed."""
+def test_off_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without an endpoint the extra is not needed, no span begins and no thread runs."""
+    monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
+    threads = set(threading.enumerate())
     off = open_traces("", "relay-1", "0")
     with off.batch("publish", [header(1)]) as counts:
-        counts["accepted"] = 1
+        assert counts == {}
+        assert not get_current_span().is_recording()
+        assert set(threading.enumerate()) <= threads
     off.close()
 
 
