@@ -38,7 +38,7 @@ async function relayOn(t, release, folder) {
 
 /** CI takes only the first and the last, so that it does not grow with each release. */
 const chosen = (releases) => (process.env.TEST_ALL_RELEASES ? releases : [releases[0], releases.at(-1)]);
-const WITH_FLEET = ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2", "4631d4eb"];
+const WITH_FLEET = ["f31dd203", "5c3ce7e3", "72fc6e31", "625272d3", "e0d429f9", "68c428c2", "4631d4eb", "d3d46012"];
 
 for (const release of chosen(["e2253339", ...WITH_FLEET])) {
   test(`a store of ${release} gives its key, its unconfirmed message and its position`, async (t) => {

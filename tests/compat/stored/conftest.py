@@ -29,11 +29,7 @@ def pytest_collection_modifyitems(items):
     """CI gives a test only its first and its last release, so that it does not grow with each."""
     cases = defaultdict(list)
     for item in items:
-        if (
-            item.path.parent == HERE
-            and "stored" in item.fixturenames
-            and "feeds" not in item.path.name
-        ):
+        if item.path.parent == HERE and "stored" in item.fixturenames:
             cases[item.function].append((RELEASES.index(item.callspec.params["stored"]), item))
     for own in cases.values():
         releases = [release for release, _ in own]

@@ -13,8 +13,9 @@ RELEASES = (
     "e0d429f9",
     "68c428c2",
     "4631d4eb",
+    "d3d46012",
 )
-"""The oldest first."""
+"""The oldest first. The last lacks the folders logs, periods, seals and records."""
 
 
 def releases_since(first):
@@ -22,6 +23,7 @@ def releases_since(first):
     return RELEASES[RELEASES.index(first) :]
 
 
-def stored_since(first):
-    """Return the mark that runs a test on the fixtures of those releases."""
-    return pytest.mark.parametrize("stored", releases_since(first), indirect=True)
+def stored_since(first, *, until=RELEASES[-1]):
+    """Return the mark that runs a test on the fixtures of a release and the later ones."""
+    releases = RELEASES[RELEASES.index(first) : RELEASES.index(until) + 1]
+    return pytest.mark.parametrize("stored", releases, indirect=True)

@@ -9,7 +9,9 @@ from planned_stream import PlannedStream, last_offset
 from luxrelay.client import Client, Group
 from luxrelay.errors import KeyErasedError, PublishError
 
-pytestmark = pytest.mark.parametrize("stored", ["d3d46012"], indirect=True)
+from .recorded import stored_since
+
+pytestmark = stored_since("d3d46012")
 FEED, BRIEF, JOBS = "/freight/1/shipments", "/freight/1/brief", "/freight/1/jobs"
 GONE, AGAIN, EMPTIED, OWNED = "/freight/1/gone", "/freight/1/again", "/logs/1/web", "/bank/1/pay"
 CHANGES = ["loaded 0", "", "loaded 2", ""]

@@ -13,7 +13,7 @@ from luxrelay.errors import ClientRefusedError, PublishError
 
 from .recorded import stored_since
 
-pytestmark = stored_since("4631d4eb")
+pytestmark = stored_since("4631d4eb", until="4631d4eb")
 LOG, JOBS, CLUB, ADDED = "/logs/1/app", "/jobs/1/work", "/club/1/talk", "/added/1/later"
 
 
