@@ -135,10 +135,9 @@ def _print_groups(rows: list[dict[str, Any]], *, with_relay: bool) -> None:
         group = f"{row['group']} of {row['topic']}"
         for each in row.get("blockedBy", ())[:1]:
             more = f" (and {row['blocked'] - 1} more)" if row["blocked"] > 1 else ""
-            job = (
-                f"the record key {key!r}" if (key := each.get("key")) else f"message {each['seq']}"
-            )
-            print(printable(f"{group} is blocked at {job}{more}: {each['detail']}"))
+            key = each.get("key")
+            where = f"the record key {key!r}" if key else f"message {each['seq']}"
+            print(printable(f"{group} is blocked at {where}{more}: {each['detail']}"))
         if row.get("parkedKeys"):
             print(printable(f"{group} has {_parked_text(row)}; see `group dead-letters`"))
         if job := row.get("overdue"):
