@@ -233,7 +233,7 @@ class Node:
             config.gateway.tokens_max,
             signed=lambda: {} if self._changes is None else self._changes.state.tokens,
         )
-        """Of the gateway, checked at the start."""
+        """The gateway's tokens, which are checked at the start."""
         self._lend: Callable[[], MessagingPool] | None = None
         self._lent: MessagingPool | None = None
 

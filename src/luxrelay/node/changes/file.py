@@ -14,12 +14,12 @@ from luxrelay.errors import NodeError
 CHANGES_FILE: Final = "changes.json"
 CHANGES_MAX: Final = 20_000
 CHANGES_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Of all lines together."""
+"""The size limit of all lines of the file together."""
 _VERSION: Final = 1
 
 
 class SavedChanges(NamedTuple):
-    """What a relay has."""
+    """The cluster's changes that a relay has saved, including those not yet in force."""
 
     changes: Sequence[Change] = ()
     """In the order of their arrival."""

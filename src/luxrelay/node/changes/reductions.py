@@ -24,7 +24,7 @@ class Reduction(NamedTuple):
     until_ms: int = 0
     """The messages that are dated up to this time go at once."""
     evicted_share: float = 0.0
-    """Of its bytes, those above the new quota."""
+    """The share of the topic's bytes that exceeds the new quota."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
 FITNESS: Final = "/lux/relay/fitness/1.0.0"
 FRAME_BYTES_MAX: Final = 4096
 _FIRST_BYTES_MAX: Final = 2 * 1024 * 1024
-"""Of an answer with the retention of all topics and patterns."""
+"""The size limit of an answer that has the retention of all topics and patterns."""
 _ASK_RETENTION: Final = b'{"retention":true}'
 ASK_S: Final = 1.0
 SILENT_S: Final = 4.0

@@ -26,13 +26,13 @@ _SHOWN_CHARS: Final = 120
 
 
 class KeptTopics(NamedTuple):
-    """What one relay keeps."""
+    """The topics that one relay carries, with the retention of each."""
 
     retention: Mapping[str, tuple[int, int]]
     """The time to live and the quota, by a topic's id, or by a pattern or a prefix behind its kind.
     A quota of 0 is the default."""
     names: Mapping[str, str]
-    """Of its topics, by their ids in hex."""
+    """The names of the relay's topics, by their ids in hex."""
     is_whole: bool
     """It is in a cluster, and carries nothing else."""
     version: str

@@ -12,7 +12,7 @@ from luxrelay.node.store.config import MIB
 
 _IDLE_BYTES: Final = 256 * MIB
 _LANE_BYTES: Final = 8 * 1024
-"""Of a lane that has messages in every slice, and so totals in each."""
+"""The memory of a lane that has messages, and therefore totals, in every slice."""
 _LANES_MIN: Final = 1_000
 
 
@@ -27,7 +27,7 @@ class MemoryBudget(NamedTuple):
 
     hot_bytes: int
     rocksdb_bytes: int
-    """For the write buffers, and as much again for the block cache."""
+    """The memory for RocksDB's write buffers; the block cache gets as much again."""
     lanes: int
     reader_bytes: int
 

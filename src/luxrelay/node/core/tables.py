@@ -29,7 +29,7 @@ from luxrelay.node.store.tables.topic_table import TopicTable
 log = field_log(logging.getLogger("luxrelay.node.tables"))
 
 _READ_STEPS: Final = 4
-"""Of longer work, such as reading the log again, that one read takes."""
+"""How many steps of longer work, such as reading the log again, one read performs."""
 _ROUND_S: Final = 0.5
 """What arrives meanwhile is folded together, which costs less the more often a key is repeated."""
 _CUT_S: Final = 5.0

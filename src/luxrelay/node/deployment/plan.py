@@ -38,7 +38,7 @@ class PlannedRelay:
     host: str
     """A host name, or an IP address without brackets."""
     port: int
-    """Of its gateway."""
+    """The port of the relay's gateway."""
     aliases: tuple[str, ...] = ()
     """Further names by which clients reach it."""
 

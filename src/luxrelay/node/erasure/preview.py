@@ -102,17 +102,17 @@ class _Search:
         for target in targets:
             self._related[target[INDEX_BYTES:]].append(target)
         self._slots: dict[bytes, bytes] = {}
-        """Of the targets that have matched."""
+        """The message id of each target that has matched; empty if the scope is not a message."""
         self._proven: set[bytes] = set()
         """The targets that are the content id of a header at hand, and not just claimed."""
         self._ahead: dict[bytes, Order] = {}
         self._emptied: list[Order] = []
-        """For the packs that lose their last record, so that peers can close the holes."""
+        """Orders for the packs that lose their last record, so that peers can close the holes."""
         self._copies: list[Order] = []
         self._in_whole_copies: list[bytes] = []
         """The targets that are records of a pack which a dead letter or a retry has whole."""
         self._jobs: dict[bytes, dict[bytes, int]] = {}
-        """By topic and hash, the sizes of the payloads in dead letters."""
+        """The sizes of the payloads in dead letters, by topic and hash."""
 
     def take(self, found: ErasedMessage, blob: bytes, records: int) -> None:
         """Count a message, and cover it."""

@@ -18,7 +18,7 @@ from luxrelay.node.store.tables.feed import key_row
 from luxrelay.node.store.tables.topic_table import TopicTable
 
 KEY_ORDERS_MAX: Final = RECORDS_MAX
-"""Of one command; a relay keeps them for ever."""
+"""The most orders for record keys that one command makes; a relay keeps them for ever."""
 
 
 def key_orders(store: RelayStore, orders: Sequence[Order]) -> list[Order]:

@@ -25,7 +25,7 @@ log = field_log(logging.getLogger("luxrelay.node._displacements"))
 _LOG_PAUSE_S: Final = 10.0
 _NAMED_MAX: Final = 10
 _WARN_SHARE: Final = 0.5
-"""Of the room for displaced messages."""
+"""The operator is warned when this share of the room for displaced messages is used."""
 
 
 class Displacements:

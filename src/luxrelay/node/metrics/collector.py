@@ -80,7 +80,7 @@ class Sources:
     sync: Callable[[], SyncServerStats]
     verdicts: VerdictCounts
     latency: LatencyHistogram
-    """Of gossiped messages, from their timestamp to their commit here."""
+    """The latency of gossiped messages, from their timestamp to their commit here."""
     uptime_s: Callable[[], float]
     clock_ms: Callable[[], int]
     catch_up: Callable[[], dict[str, int]]

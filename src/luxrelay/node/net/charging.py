@@ -47,7 +47,7 @@ class Meter(Protocol):
     pace: Callable[[], float]
     """Returns this machine's slowness relative to the reference machine."""
     stored_bytes: int
-    """Of all payloads that the node has stored since its start."""
+    """The total size of the payloads that the node has stored since its start."""
 
     def take(self, payer: Payer, cost_us: float) -> float:
         """Charge, or return the seconds to wait."""

@@ -17,7 +17,7 @@ class GossipState:
 
     def __init__(self, config: NetConfig) -> None:
         self.links: dict[PeerId, GossipLink] = {}
-        """Of the connected peers."""
+        """The link to each connected peer."""
         self.own_link = OwnLink(config)
         self.has_had_peers = False
         """Whether any peer has connected since the start."""

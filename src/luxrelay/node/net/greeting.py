@@ -40,7 +40,7 @@ _RETRY_S: Final = 0.1
 
 @dataclass(slots=True, kw_only=True)
 class GreetingCounters:
-    """The results of hellos."""
+    """Counts the hellos of new peers by their outcome."""
 
     accepted: int = 0
     """Peers of our network and version."""

@@ -29,7 +29,8 @@ VERSION: Final = 1
 HELLO_MAX: Final = 32 * 1024
 """The largest message, in bytes."""
 OLDEST_RELEASE: Final = (0, 9, 0)
-"""Of LuxRelay peers. Other implementations are judged by `VERSION` alone."""
+"""The oldest LuxRelay release that a peer may run. Other implementations are judged by `VERSION`
+alone."""
 _OUR_AGENT: Final = re.compile(r"luxrelay/([0-9]+)\.([0-9]+)\.([0-9]+)")
 _TEXTS_MAX: Final = 8
 _TEXT_MAX: Final = 64

@@ -288,7 +288,8 @@ class QuotaAccounts:
         self.letter_bytes = 0
         """The size of the accounts that `has_letters`."""
         self.routes: dict[NamespaceId, LaneRoutes] = {}
-        """Of the lanes that have messages or are being written, and are not the relay's own."""
+        """The routes of the lanes that are not just the relay's own, while they have messages or
+        are being written."""
         self.brought: dict[NamespaceId, BroughtBytes] = {}
         self.rerouted: set[NamespaceId] = set()
         """The lanes whose `routes` or `brought` are not saved yet."""

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001  the log of changes is no part of the store's public interface
 
 RANGES_MAX: Final = 65_536
-"""Of erased sequences in one page. Each takes up to 30 bytes, and a gRPC client accepts 4 MiB."""
+"""The most ranges of erased sequences in one page. Each takes up to 30 bytes, and a gRPC client
+accepts 4 MiB."""
 _NONCE_BYTES: Final = 12
 _Page = tuple[pb.ListChangedHeadsResponse, Sequence[StoreHead]]
 

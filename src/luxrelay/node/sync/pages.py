@@ -199,9 +199,9 @@ class ServedPageRequest:
     descending: bool
     """Read each range from its upper end."""
     cursor_key: bytes = field(repr=False)
-    """The store's."""
+    """The store's secret key, with which cursors are sealed."""
     blob_marks: bool = False
-    """Of each blob only the first byte is sent."""
+    """Whether only the first byte of each blob is sent."""
     excerpts: bool = False
     """The reader takes excerpts; for any other a partly erased pack is a gap."""
     new_packs: bool = True
@@ -266,7 +266,7 @@ class _NoTurn:
     """A turn without a scheduler."""
 
     def read(self, size_bytes: int) -> None:
-        """Forget it."""
+        """Ignore the bytes that were read."""
 
 
 @contextmanager

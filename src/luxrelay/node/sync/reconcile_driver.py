@@ -262,7 +262,7 @@ def fetch_missing(
 
 
 class _ReconcileRun:
-    """One reconciliation."""
+    """The state of one reconciliation of the store with one relay."""
 
     def __init__(
         self,

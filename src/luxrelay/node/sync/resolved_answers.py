@@ -16,7 +16,7 @@ TOPICS_MAX: Final = 256
 
 
 class Resolver(Protocol):
-    """A relay's resolved time."""
+    """The source of a relay's resolved time, from which GetResolved is answered."""
 
     sync_peers: Sequence[str]
     """The sync addresses of the other relays of its cluster."""

@@ -22,7 +22,7 @@ TOKEN_ID_CHARS_MAX: Final = 64
 
 
 class AdminServicer(RelayAdminServicer):
-    """RelayAdmin."""
+    """Implements the gRPC service RelayAdmin by calling `Admin`."""
 
     def __init__(self, admin: Admin, loop: LoopBridge, calls: CallTracker) -> None:
         self._admin = admin

@@ -32,7 +32,7 @@ PAGE_BYTES: Final = 1024 * 1024
 
 
 class GatewayServicer(RelayGatewayServicer):
-    """RelayGateway."""
+    """Implements the gRPC service RelayGateway by calling `Relay`."""
 
     def __init__(self, relay: Relay, loop: LoopBridge, calls: CallTracker) -> None:
         self._relay = relay

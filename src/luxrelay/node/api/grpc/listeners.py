@@ -94,7 +94,7 @@ class _PublicServer(RelaySyncServer):
 
 
 class _AdminServer(RelaySyncServer):
-    """RelayAdmin and nothing else."""
+    """A gRPC server that offers only the service RelayAdmin."""
 
     reflects = False
     services = ((relay_gateway_pb2.DESCRIPTOR, "RelayAdmin"),)

@@ -81,7 +81,7 @@ class Admission(Protocol):
 
 
 class App(Protocol):
-    """Answers requests."""
+    """The application behind an HTTP connection: it admits, charges and answers requests."""
 
     async def admit(self, head: RequestHead) -> Admission:
         """Return what answers it; raises our errors."""

@@ -96,7 +96,7 @@ Stream = trio.abc.Stream
 
 
 class Takeover(Protocol):
-    """Serves WebSockets."""
+    """A handler that takes a connection over after its WebSocket handshake."""
 
     slots: StreamSlots
     """A handshake is accepted only with one of them."""

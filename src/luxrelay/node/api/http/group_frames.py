@@ -81,7 +81,7 @@ _SETTINGS: Final = {
 
 
 class JoinMessage(SocketMessage, JoinRequest):
-    """``join``."""
+    """The ``join`` message, with which a worker becomes a member of a group."""
 
     topic: str = json_field(TOPIC)
     group: str = json_field(matching(GROUP_NAME, GROUP_NAME_RULE))
@@ -113,7 +113,7 @@ class JoinMessage(SocketMessage, JoinRequest):
 
 
 class ReportMessage(SocketMessage, MemberReport):
-    """``report``."""
+    """The ``report`` message, with which a member settles jobs and sets its window."""
 
     ack: Sequence[ContentId] = json_field(_REPORTED, ())
     nak: Mapping[ContentId, int] = json_field(_DELAYS, {})

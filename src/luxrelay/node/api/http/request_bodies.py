@@ -116,7 +116,7 @@ def batch_of_json(messages: object, items_max: int) -> Batch:
 
 
 class NewMessages(RequestBody):
-    """``POST /v1/messages``."""
+    """The body of ``POST /v1/messages``, which publishes messages."""
 
     messages: object = json_field(unchecked(type="array", items=ref("PublishItem"), minItems=1))
     """For `batch_of_json`."""
@@ -144,7 +144,7 @@ def _policy_documents(value: Any, where: str) -> Any:
 
 
 class NewPolicy(RequestBody):
-    """``POST /v1/namespaces/{namespace}/policy``."""
+    """The body of ``POST /v1/namespaces/{namespace}/policy``, which adds policy versions."""
 
     documents: Sequence[bytes] = json_field(
         JsonType(_policy_documents, {**_DOCUMENTS.schema, "minItems": 1})
@@ -153,7 +153,7 @@ class NewPolicy(RequestBody):
 
 
 class NewFollowed(RequestBody):
-    """``POST /admin/v1/namespaces``."""
+    """The body of ``POST /admin/v1/namespaces``, which makes the relay follow a namespace."""
 
     namespace_id: bytes | None = json_field(
         JsonType(_HEX_TEXT.or_null().decode, bytes_in_hex(NAMESPACE_BYTES)), None
@@ -172,7 +172,7 @@ _TOPICS: Final = unchecked(**array(TOPIC, TOPICS_MAX).schema)
 
 
 class NewToken(RequestBody):
-    """``POST /admin/v1/tokens``."""
+    """The body of ``POST /admin/v1/tokens``, which creates a token."""
 
     name: object = json_field(unchecked(type="string", pattern="^[A-Za-z0-9._@ -]{1,64}$"))
     scopes: object = json_field(
@@ -194,7 +194,7 @@ class NewToken(RequestBody):
 
 
 class NewBan(RequestBody):
-    """``POST /admin/v1/bans``."""
+    """The body of ``POST /admin/v1/bans``, which bans a peer."""
 
     peer_id: object = json_field(unchecked(type="string", minLength=1))
     seconds: object = json_field(_up_to(admin.BAN_S_MAX, least=1))
@@ -204,7 +204,7 @@ class NewBan(RequestBody):
 
 
 class NewBlock(RequestBody):
-    """``POST /admin/v1/blocks``."""
+    """The body of ``POST /admin/v1/blocks``, which reports the state of a block."""
 
     state: object = json_field(unchecked(enum=list(STATES)))
     height: object = json_field(_up_to(MAX_U64))
@@ -214,20 +214,20 @@ class NewBlock(RequestBody):
 
 
 class GroupName(RequestBody):
-    """``POST /admin/v1/groups/delete``."""
+    """The body of ``POST /admin/v1/groups/delete``, which deletes a group."""
 
     topic: object = json_field(unchecked(type="string"))
     group: object = json_field(unchecked(type="string"))
 
 
 class GroupReset(GroupName):
-    """``POST /admin/v1/groups/reset``."""
+    """The body of ``POST /admin/v1/groups/reset``, which moves a group's position."""
 
     to: object = json_field(unchecked(**GROUP_START.schema))
 
 
 class NewRetries(RequestBody):
-    """``POST /v1/retries``."""
+    """The body of ``POST /v1/retries``, which marks dead letters as retried or skipped."""
 
     topic: str = json_field(TOPIC)
     content_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), REPORTED_MAX))
@@ -235,7 +235,7 @@ class NewRetries(RequestBody):
 
 
 class NewChanges(RequestBody):
-    """``POST /v1/cluster/changes``."""
+    """The body of ``POST /v1/cluster/changes``, which submits or previews signed changes."""
 
     changes: Sequence[str] = json_field(array(string(LINE_BYTES_MAX), REQUEST_CHANGES_MAX))
     preview: bool = json_field(BOOLEAN, False)
@@ -243,13 +243,13 @@ class NewChanges(RequestBody):
 
 
 class TokenRequest(RequestBody):
-    """``POST /v1/cluster/tokens``."""
+    """The body of ``POST /v1/cluster/tokens``, which carries a request for a token."""
 
     request: str = json_field(string(LINE_BYTES_MAX))
 
 
 class ErasureSearch(RequestBody):
-    """``POST /v1/cluster/erasures/preview``."""
+    """The body of ``POST /v1/cluster/erasures/preview``, which asks what would be erased."""
 
     scope: str = json_field(enum("message", "sender", "topic", "key"))
     targets: Sequence[bytes] = json_field(array(HEX, _TARGETS_MAX))
@@ -271,7 +271,7 @@ class ErasureSearch(RequestBody):
 
 
 class NewOrders(RequestBody):
-    """``POST /v1/cluster/erasures``."""
+    """The body of ``POST /v1/cluster/erasures``, which submits signed erasure orders."""
 
     orders: Sequence[str] = json_field(array(string(LISTING_LINE_BYTES_MAX), PART_LINES_MAX))
 

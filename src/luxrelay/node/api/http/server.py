@@ -49,7 +49,7 @@ SPARE_DESCRIPTORS: Final = 4
 
 
 class GatewayPort:
-    """Serves one address."""
+    """Listens on one address of the gateway, and serves each connection to it."""
 
     def __init__(
         self,

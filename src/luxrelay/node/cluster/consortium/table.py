@@ -42,7 +42,7 @@ class MemberRow:
     """Messages of this relay that wait to be sent to it; None until the two have compared."""
     lag_s: float | None
     version: int | None
-    """Of its roster: None until it has sent one, and 0 for one that does not count here."""
+    """The version of its roster: None until it has sent one, and 0 if that does not count here."""
     received_until_ms: int | None = None
     """This relay has that member's messages that are dated earlier, or knows of their loss. For a
     relay of the cluster it covers that relay's messages. None while that is unknown."""

@@ -14,9 +14,9 @@ from luxrelay.node.store import RelayStore
 from luxrelay.sync.messages import WireMessage
 
 PACKS_MAX: Final = 64
-"""Of one request."""
+"""The most packs that one request names."""
 _ANSWER_BYTES: Final = 512 * 1024
-"""Of the excerpts in one answer, unless it has just one."""
+"""The size limit of the excerpts in one answer; a single excerpt may exceed it."""
 
 
 class BarePacks:

@@ -95,7 +95,7 @@ class IgnoredLines(NamedTuple):
     lines: int
     first: int
     why: str
-    """Of the first."""
+    """Why the first of these lines is ignored."""
 
     def __str__(self) -> str:
         others = f", and so are {self.lines - 1:,} more" if self.lines > 1 else ""
@@ -106,7 +106,7 @@ class BookState(NamedTuple):
     """The book at one moment."""
 
     length: int = 0
-    """Its positions."""
+    """The number of positions in the book, including those whose line has stopped counting."""
     digest: int = 0
     """The same at two relays if they obey the same orders."""
     checkpoint: bytes = b""
@@ -114,7 +114,7 @@ class BookState(NamedTuple):
     withdrawn: int = 0
     """How many orders have stopped counting."""
     stamp: FileStamp = (0, 0)
-    """Of the file as it was read."""
+    """The stamp that the file had when it was read."""
 
 
 class OrderBook:
@@ -128,9 +128,9 @@ class OrderBook:
         self._present, self._hash, self._hashed = FileLines([]), sha3_256(), 0
         """The file, and the hash and number of its lines that are not empty."""
         self._lines: list[bytes] = []
-        """By position; empty where one has stopped counting."""
+        """The line at each position; empty where it has stopped counting."""
         self._positions: dict[bytes, int] = {}
-        """Of what counts, by its hash."""
+        """The position of each line that counts, by its hash."""
         self._ignored: dict[bytes, str] = {}
         self._due_ms: int | None = None
         """When the first of the ignored lines that are dated in the future may count."""

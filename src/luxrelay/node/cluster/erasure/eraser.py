@@ -59,7 +59,7 @@ _OTHER_REMEDY: Final = "delete the line, and give the order again if you need it
 
 
 class Eraser:
-    """On the loop.
+    """Deletes the messages that erasure orders cover from the store; it runs on the loop.
 
     Args:
         store: The relay's.
@@ -67,7 +67,6 @@ class Eraser:
         damaged: Where a repair leaves the old store.
         swept: Called in a thread with the orders whose messages were just deleted.
         spare: Has a copy of the orders; None if the relay needs none.
-
     """
 
     def __init__(

@@ -28,7 +28,7 @@ FileStamp = tuple[int, int]
 
 
 class FileLines(NamedTuple):
-    """What the file has."""
+    """The lines of the file of erasure orders, and the condition of its end."""
 
     lines: list[bytes]
     """With the empty ones, so that each has its number."""

@@ -39,7 +39,7 @@ class _Range(NamedTuple):
 
 
 class Comparison:
-    """On the loop."""
+    """Sends a peer the stored messages that it lacks; it runs on the loop."""
 
     def __init__(self, parts: StreamParts, calls: PeerCalls, backlog: PeerBacklog) -> None:
         self._parts, self._calls, self._backlog = parts, calls, backlog

@@ -57,7 +57,7 @@ class _Deflate:
 
 
 class MarkSender:
-    """On the loop."""
+    """Sends this relay's resolved-time marks to one peer; it runs on the loop."""
 
     def __init__(
         self, parts: StreamParts, peer: LinkPeer, calls: PeerCalls, backlog: PeerBacklog
@@ -133,7 +133,10 @@ class MarkSender:
 
 
 class MarkReceiver:
-    """Of one stream, on the loop; ``is_stale`` says that answered messages may have been lost."""
+    """Takes and answers the resolved-time marks of one stream; it runs on the loop.
+
+    ``is_stale`` says that messages which were answered may have been lost.
+    """
 
     def __init__(self, parts: StreamParts, peer: LinkPeer, is_stale: Callable[[], bool]) -> None:
         self._resolved, self._peer, self._is_stale = parts.resolved, peer, is_stale

@@ -35,7 +35,7 @@ _LOOK_S: Final = 0.05
 
 
 class PartnerLinks:
-    """On the loop.
+    """Keeps a link to each partner's relay in the roster; it runs on the loop.
 
     ``redial`` keeps a peer connected at one of its addresses until cancelled. A relay that
     ``refills`` a new store waits for its partners for ``patience_s`` at most.

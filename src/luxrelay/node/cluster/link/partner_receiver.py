@@ -36,7 +36,7 @@ _NAMED_MAX: Final = 3
 
 
 class PartnerReceiver(Receiver):
-    """Its methods block."""
+    """Answers the frames of another firm's relay without trusting it; its methods block."""
 
     def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
         super().__init__(parts, peer)

@@ -21,7 +21,7 @@ from luxrelay.node.net.config import COALESCED_BYTES
 
 LEAST_BYTES: Final = 4 * 1024
 MOST_BYTES: Final = COALESCED_BYTES - 64
-"""With its framing, a piece is one Noise message."""
+"""The size limit of a piece, so that it fits one Noise message with its framing."""
 PROMPT_S: Final = 0.05
 """Pieces shrink while a write takes longer, because a small commit waits for that write."""
 BYTES_PER_S_MIN: Final = 1024 * 1024
@@ -82,7 +82,7 @@ class UnfinishedPayload(NamedTuple):
     """What had come of a payload when its sender gave up."""
 
     header: bytes
-    """Of its message; not validated yet."""
+    """The header of the message that the payload belongs to; not validated yet."""
     sidecar: bool
     size_bytes: int
     prefix: bytes

@@ -22,7 +22,8 @@ from luxrelay.node.cluster.link.pushes import Push
 from luxrelay.node.cluster.link.wire import ENTRIES_MAX, Entry
 
 PAYLOAD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of the frames, and as much again of large payloads; the peer fetches further ones."""
+"""The size limit of the queued frames, and separately of the large payloads. The peer fetches
+further ones."""
 QUEUED_MAX: Final = 32_768
 """Messages in each queue."""
 STALE_S: Final = 2.0
@@ -39,7 +40,7 @@ class PushQueue:
         self._behind: list[Push] = []
         """Those that wait for `payloads_sent`."""
         self._size_bytes = self._payload_bytes = self._count = 0
-        """Of the commits in these three."""
+        """The frame bytes, payload bytes and count of the commits in the three queues above."""
         self._sending: set[NamespaceId] = set()
         """The lanes of the commit whose payloads are being sent, and of those behind it."""
         self._late: list[Entry] = []

@@ -14,7 +14,7 @@ from luxrelay.node.store.routes import HOPS_MAX, OWN, UNKNOWN, LaneRoute, Proven
 
 
 class StatedRoutes:
-    """Of one stream; its methods block."""
+    """Records, for one stream, through which firms the peer got its lanes; its methods block."""
 
     def __init__(self, parts: StreamParts, peer: LinkPeer) -> None:
         self._parts, self._peer = parts, peer

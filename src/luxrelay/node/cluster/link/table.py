@@ -100,11 +100,12 @@ class LinkTable:
 
     def __init__(self, listed: Collection[bytes], own: PeerId) -> None:
         self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}
-        """Of the cluster."""
+        """The inbound link from each other relay of the cluster."""
         self.partners: dict[PeerId, InboundLink] = {}
         """Apart, because no part may wait for a partner or rely on one; replaced whole."""
         self.backlogs: dict[PeerId, PeerBacklog] = {}
-        """Of the peers that have subscribed; replaced whole, so that readers need no lock."""
+        """The backlog of each peer that has subscribed; replaced whole, so that readers need no
+        lock."""
         self.consents: dict[PeerId, PackConsent] = {}
         """What each partner has last said of packs, also while it is away; replaced whole."""
 

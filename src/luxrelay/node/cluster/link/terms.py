@@ -21,7 +21,7 @@ from luxrelay.node.cluster.link.declined import RefusalCause
 from luxrelay.node.cluster.link.selection import Selection
 
 SAMPLES_MAX: Final = 512
-"""Of each of the two relays."""
+"""The most samples that each of the two relays contributes."""
 BYTES_MAX: Final = 1024 * 1024
 _SHOWN_CHARS: Final = 120
 
@@ -35,11 +35,11 @@ class StatedTerms:
 
     settings: Settings = field(default_factory=dict)
     topics: Mapping[str, Settings] = field(default_factory=dict)
-    """By sample."""
+    """The relay's settings for each sample, which is a topic's name or a pattern."""
     refused: Mapping[RefusalCause, str] = field(default_factory=dict)
     """Why it does not take messages of the partner's firm, each cause with a topic."""
     packs: Mapping[str, bool] = field(default_factory=dict)
-    """By sample, whether it allows other firms to pack unasked. A relay of 0.9.0 gives none."""
+    """For each sample, whether other firms may pack unasked. A relay of 0.9.0 states nothing."""
 
     def encode(self) -> bytes:
         """Return the frame."""

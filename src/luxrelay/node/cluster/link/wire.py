@@ -76,7 +76,7 @@ class Kind(IntEnum):
     STORED = 12
     """The dispositions as for `LIVE`, a byte for each request (1 if held), the signatures."""
     PEERS = 13
-    """Of the receiver, without an answer: the ids of the peers whose commits it gets."""
+    """The receiver lists the ids of the peers whose commits it gets; there is no answer."""
     LOSSES = 14
     """Ranges in which the sender has dropped displaced messages."""
     ROUTES = 15

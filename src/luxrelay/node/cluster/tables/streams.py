@@ -47,7 +47,7 @@ class _Followed:
 
     cursor: str = ""
     epoch: object = None
-    """Of this relay's table, when the cursor was empty."""
+    """The epoch that this relay's table had when the cursor was last empty."""
     is_due: bool = True
 
 
@@ -100,7 +100,7 @@ class TableStreams:
         return set(map(PeerId, peers)) - {self._host.peer_id}
 
     def listen(self) -> None:
-        """Accept streams."""
+        """Accept the streams on which peers and partners read this relay's tables."""
         self._host.handle(wire.TABLES, self._serve, partners=True)
 
     async def keep(self) -> None:

@@ -51,11 +51,11 @@ _SHORT_BYTES: Final = 4096
 class _ChargedLane:
     account: NamespaceId = _UNKNOWN
     size_bytes: int = 0
-    """With ``reserved_bytes``."""
+    """The bytes that are charged for the lane, including ``reserved_bytes``."""
     reserved_bytes: int = 0
     """Admitted, and not committed yet."""
     largest_bytes: int = 0
-    """Of the messages that were admitted since the start."""
+    """The size of the largest message that was admitted since the start."""
     expires_ms: int = 0
 
 
@@ -118,7 +118,8 @@ class UserBudgets:
         self._lock = threading.Lock()
         self._users: dict[bytes, _UserCharges] = {}
         self._user_of: OrderedDict[NamespaceId, bytes] = OrderedDict(file.read() if file else {})
-        """By lane; the first is the next to be checked for expiry."""
+        """The user who is charged for each lane; the first lane is the next to be checked for
+        expiry."""
         for name, key in self._user_of.items():
             self._users.setdefault(key, _UserCharges()).put(name, _ChargedLane())
 

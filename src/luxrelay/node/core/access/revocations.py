@@ -57,7 +57,7 @@ class Pending(Enum):
 
 
 class Revocation(NamedTuple):
-    """Both are Unix milliseconds."""
+    """When a user's tokens were revoked, and up to which time; both are Unix milliseconds."""
 
     made_ms: int
     until_ms: int

@@ -29,7 +29,7 @@ from luxrelay.bus.crypto.kzg_blob import has_proofs
 WANTED_MAX: Final = 4096
 """Headers without a blob that are remembered; beyond it the peer that brought most loses one."""
 SENDER_MAX: Final = 1024
-"""Of these the most of one sender; beyond it that sender loses one."""
+"""The most remembered headers of one sender; beyond it, one of that sender's is forgotten."""
 HOLDERS_MAX: Final = 8
 """Peers remembered that may have one blob."""
 PAUSE_MIN_MS: Final = 250
@@ -76,7 +76,7 @@ class BlobPrefix:
     commitment: bytes
     sidecar: bool
     size_bytes: int
-    """Of the whole, as the peer states it."""
+    """The size of the whole blob or sidecar, as the peer states it."""
     data: bytes
     peer: bytes
 

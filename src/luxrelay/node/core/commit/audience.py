@@ -13,7 +13,8 @@ class Envelopes(NamedTuple):
 
     items: list[tuple[str, bytes]]
     rows: list[list[int]]
-    """Of each of the first items; the others are copies for the global topics."""
+    """The rows that each of the first items announces; further items are copies for global
+    topics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -52,7 +52,7 @@ class Publication(NamedTuple):
     envelopes: Envelopes | None = None
     """None if gossip has nobody to announce them to."""
     positions: Sequence[int] = ()
-    """Of each stored row among the receipts."""
+    """The index in the receipts of each stored row."""
 
 
 class ClientIngest:

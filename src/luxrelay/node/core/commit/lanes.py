@@ -73,13 +73,13 @@ class LaneTerms:
     period: object
     """Equal as long as ``history`` has the same policies in force."""
     hashes: frozenset[bytes]
-    """Of the policies that a header may name."""
+    """The hashes of the policies that a header may name."""
     policies: Mapping[bytes, NamespacePolicy]
     """Those of them that have rules."""
     current: PoliciesByHash | None
     """Today's policies, which admit a message; None if a peer has admitted it."""
     rate: Rate | None = None
-    """Of the policy that the sender names."""
+    """The rate limit of the policy that the sender names."""
     cleared: bool | None = None
     """Whether the lane's rules are known to hold; None before they were asked."""
     _buckets: dict[bool, _LaneBuckets] = field(default_factory=dict)

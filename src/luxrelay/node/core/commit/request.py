@@ -82,7 +82,7 @@ class PublishRequest:
     inputs: int = 0
     """Its messages, malformed ones included."""
     topics: Collection[NamespaceId] = ()
-    """Of each of its messages, once they are read."""
+    """The topics of the request's messages, once those are read."""
     cpu_s: float = 0.0
     """Its part of the time that a shared worker thread has spent."""
     leave_backlog: Callable[[bool], None] | None = None

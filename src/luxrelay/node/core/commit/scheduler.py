@@ -64,7 +64,7 @@ class QueueLimits(NamedTuple):
 
     wait_s: float = math.inf
     bytes_max: float = math.inf
-    """Of one line of the operator."""
+    """The most bytes that may wait in one of the operator's lines."""
 
 
 @dataclass(slots=True, eq=False)
@@ -90,7 +90,7 @@ class _Stage[Request: Schedulable]:
 
 
 class CommitScheduler[Request: Schedulable]:
-    """On the loop.
+    """Queues publish requests, and starts or refuses their commits; it runs on the loop.
 
     Args:
         limits: Of the lines.
@@ -98,7 +98,6 @@ class CommitScheduler[Request: Schedulable]:
         slow_at_once: Slow requests of the operator that are under way; end users get half as many.
         start: Begins a batch. It calls its last argument when the batch has ended, in a later turn.
         refuse: Answers a request that had been queued.
-
     """
 
     def __init__(

@@ -52,7 +52,7 @@ _ELSEWHERE: Final = ignore(
 
 @dataclass(slots=True)
 class _Turns:
-    """Of one lane; times are Unix milliseconds."""
+    """Gives the processes that share one lane turns to write; times are Unix milliseconds."""
 
     waiters: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     """When a payload was first and last refused, by `_payload_id`; the longest wait first."""

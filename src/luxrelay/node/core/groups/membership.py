@@ -56,7 +56,7 @@ class MemberSink(Protocol):
     """A transport's end of a membership."""
 
     previous: Mapping[str, object]
-    """Of each setting that the join names, the value before it; empty for a new group."""
+    """The earlier value of each setting that the join names; empty for a new group."""
 
     async def joined(self, group: GroupRecord) -> None:
         """Confirm the join."""
@@ -113,7 +113,7 @@ class Membership:
             self._member.awaits_save = True
 
     def _confirm_gaps(self) -> None:
-        """Of a member that does not count, all that were sent have to pass for read."""
+        """Confirm the gaps that the member has read, or all sent ones if it does not count them."""
         unread = 0 if self._gaps_read is None else max(0, self._gaps_sent - self._gaps_read)
         if len(self._gaps) > unread:
             self._runner.confirm([self._gaps.popleft() for _ in range(len(self._gaps) - unread)])

@@ -62,7 +62,8 @@ class GroupOverview:
         self.is_expiring_job_failing = False
         self._checked_ms = 0
         self.filled_percent = 0
-        """Of a queue's quota, by the group's unfinished jobs; 0 while the queue has much room."""
+        """How much of a queue's quota the group's unfinished jobs fill; 0 while there is much
+        room."""
 
     def _at_coordinator(self) -> GroupActivity | None:
         return self._role.activity(self._key) if self._role else None
@@ -74,7 +75,7 @@ class GroupOverview:
 
     @property
     def ids_unsure_at_ms(self) -> int:
-        """See `IdKeeper.unsure_at_ms`."""
+        """When a job was last read whose id may have been evicted."""
         return self._waiting.ids.unsure_at_ms
 
     def blocked(self) -> list[Blocked]:

@@ -23,7 +23,7 @@ NEVER_MS: Final = 2**62
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupSettings:
-    """How a group delivers."""
+    """The settings that decide how a group orders, repeats and gives up its deliveries."""
 
     ordered: bool = False
     """A lane's next message is delivered only after the one before it is finished."""
@@ -65,7 +65,7 @@ class Generation(NamedTuple):
     """Breaks ties. Empty at creation, so that a group which two relays create is one group."""
 
     def after(self, relay: str = "") -> Generation:
-        """Return the next one."""
+        """Return the generation that follows this one, begun by ``relay``."""
         return Generation(self.number + 1, relay)
 
 
@@ -76,7 +76,7 @@ class GroupRecord:
     topic: str
     name: str
     owner: str
-    """See `access.owner_of`."""
+    """The token holder whose group it is; empty for the operator's applications."""
     settings: GroupSettings
     created_ms: int
     """0 for a group of a queue that nobody has joined yet."""
@@ -88,7 +88,7 @@ class GroupRecord:
 
     @property
     def key(self) -> GroupKey:
-        """What names it."""
+        """The topic and the name, which together identify the group."""
         return self.topic, self.name
 
 
@@ -131,7 +131,7 @@ class Counts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupLimits:
-    """Limits of each group."""
+    """The limits and time windows that apply to each group."""
 
     unacknowledged_max: int = 1024
     gap_wait_ms: int = 3000
@@ -212,7 +212,7 @@ class GroupStatus:
     duplicates: int = 0
     """Messages that were finished undelivered because of their id, since the relay's start."""
     totals: Totals = Totals()  # noqa: RUF009  immutable
-    """Of all relays."""
+    """The group's totals over all relays."""
     dead_letters_evicted: int = 0
     """Messages that were evicted from its dead-letter topic, since the relay's start."""
     peer_members: int = 0
@@ -250,7 +250,7 @@ class Checkpoint(NamedTuple):
 
     seq: int = 0
     content_id: bytes = b""
-    """Of the message at ``seq``; empty if there was none."""
+    """The content id of the message at ``seq``; empty if there was none."""
     newest_ms: int = 0
     """The newest timestamp up to ``seq``."""
 
@@ -284,7 +284,7 @@ class SavedJob(NamedTuple):
     """The name of its member."""
     suspect: bool = False
     reason: str = ""
-    """As in `GroupJob`, like ``error``."""
+    """How the last attempt ended, if that made the job a dead letter."""
     error: str = ""
 
 
@@ -356,11 +356,11 @@ class PackIds(NamedTuple):
     """The ids of a pack's records, with what the group's table has of them."""
 
     keys: Mapping[int, bytes]
-    """By index."""
+    """The key of each record's id, by record index."""
     sent_ms: int
     finished: Collection[bytes] = ()
     first_due_ms: Mapping[bytes, int] = {}
-    """As in `JobMetadata`, by key."""
+    """When the job that runs for an id is due, if it waits in the table; by the id's key."""
 
 
 class MessageKeys(NamedTuple):
@@ -462,7 +462,8 @@ class JobFailure(NamedTuple):
     reason: str = ""
     error: str = ""
     unfinished: int | None = None
-    """As in `SavedPack`."""
+    """A bitmap of the unfinished records, if the job is a pack; bit ``i`` stands for index
+    ``i``."""
     record: int | None = None
 
     @classmethod
@@ -572,7 +573,7 @@ class SavedLane(NamedTuple):
     """Failed attempts, by sequence."""
     jobs: Mapping[int, SavedJob] = {}
     only: Mapping[int, Sequence[ContentId]] = {}
-    """For unfinished slots of which some contents are finished, the others."""
+    """The unfinished contents of each slot in which some other contents are finished."""
     contested: Sequence[ContentId] = ()
     """Lately finished contents of slots that have several."""
     lost: SeqRanges = ()
@@ -584,7 +585,7 @@ class SavedLane(NamedTuple):
     on_disk: OnDisk = OnDisk()
     """``unfinished`` includes its whole span, so whoever ignores the table skips no job."""
     in_memory: SeqRanges = ()
-    """With rows on disk: what is unfinished besides them."""
+    """The unfinished sequences that are not rows on disk, if the lane has such rows."""
     unreported: Sequence[LostJobs] = ()
     """The part of ``lost`` that a peer may still have."""
     packs: Sequence[SavedPack] = ()
@@ -628,9 +629,10 @@ class Deleted(NamedTuple):
     seq: int
     """The last sequence of the lane's deleted beginning; 0 without one."""
     header_hash: bytes = b""
-    """Of the message at ``seq``; empty if the word is only good for not counting a loss."""
+    """The header hash of the message at ``seq``. If it is empty, the statement only keeps a loss
+    from being counted."""
     since_ms: int = 0
-    """With the hash, it holds for the messages that are dated later."""
+    """With ``header_hash``, the statement holds for the messages that are dated after this time."""
     runs: Sequence[ReleasedRange] = ()
     """What its queue has deleted behind unfinished messages."""
 
@@ -655,9 +657,9 @@ class StoredSlots(NamedTuple):
     """What the store has in the slots of one lane that a peer has finished."""
 
     contents: Mapping[int, Sequence[ContentId]]
-    """By sequence, ascending; empty slots are left out."""
+    """The content ids in each slot, by ascending sequence; empty slots are left out."""
     checkpoint: Checkpoint
-    """Of the last of them."""
+    """The checkpoint at the last of these slots."""
     head: NamespaceHead
 
 
@@ -702,7 +704,7 @@ class GroupPage(NamedTuple):
     is_queue: bool = False
     """The queue waits for this group, which has therefore finished what was released."""
     metadata: Mapping[ContentId, JobMetadata] = {}
-    """Of those that have an id or a delay."""
+    """The metadata of the messages that have an id or a delay."""
     omitted: Mapping[ContentId, frozenset[int]] = {}
     """The records that a partner has left out of packs, and that no order here names."""
 

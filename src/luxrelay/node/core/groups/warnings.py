@@ -17,7 +17,7 @@ _LOG_S: Final = 60.0
 
 
 class GroupWarnings:
-    """On the loop."""
+    """Logs one group's problems, each kind at most once a minute; it runs on the loop."""
 
     def __init__(
         self, record: Callable[[], GroupRecord], counts: Counts, clock_ms: Callable[[], int]

@@ -44,7 +44,7 @@ DEFER_MS: Final = 15_000
 
 
 class DatedMessage(Protocol):
-    """A message; hashable."""
+    """A hashable message with a topic, a lane and a timestamp."""
 
     @property
     def parent(self) -> NamespaceId:

@@ -38,7 +38,7 @@ class _Lack(NamedTuple):
 
 
 class LackingPayloads:
-    """Thread-safe.
+    """Tracks the stored headers whose payloads have not arrived; it is thread-safe.
 
     Args:
         store: The relay's store.
@@ -46,7 +46,6 @@ class LackingPayloads:
         counts: Whether a topic's header from a peer must become whole.
         named: Returns a topic with its name, which the relay may forget before the loss.
         clock: Monotonic seconds.
-
     """
 
     def __init__(

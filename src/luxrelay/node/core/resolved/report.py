@@ -55,7 +55,7 @@ class ResolvedMetrics:
 
 
 class ResolvedReport:
-    """Thread-safe."""
+    """Reports the resolved time in the status, the metrics and the log; it is thread-safe."""
 
     def __init__(self, resolved: ResolvedTime, replicas: Callable[[], int] = lambda: 1) -> None:
         """``replicas`` returns the number of disks that a receipt means by default."""

@@ -18,7 +18,7 @@ def deleted_topics(key: NamespaceId | str, names: TopicDirectory) -> TopicCover:
 
 
 class TopicRetention:
-    """Thread-safe."""
+    """Tells how much of some topics' past the relay still has; it is thread-safe."""
 
     def __init__(self, store: RelayStore, names: TopicDirectory) -> None:
         self._store, self._names = store, names

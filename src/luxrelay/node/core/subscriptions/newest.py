@@ -20,13 +20,16 @@ _PAGE_BYTES: Final = 256 * 1024
 
 
 class NewestRecords:
-    """Of one subscription; its methods block."""
+    """Finds the messages with the last ``count`` records of a subscription's topics.
+
+    Its methods block.
+    """
 
     def __init__(self, store: RelayStore, count: int, now_ms: int) -> None:
         self._store, self._count, self._now_ms = store, count, now_ms
         self._bytes_left = READ_BYTES_MAX
         self.skips: dict[ContentId, int] = {}
-        """For a topic's oldest pack, the index of the first record that is wanted."""
+        """The index of the first wanted record in each topic's oldest pack."""
 
     def needed(self, topic: NamespaceId, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return as many of a topic's newest order keys as it takes, the newest first."""

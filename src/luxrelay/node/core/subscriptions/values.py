@@ -148,7 +148,7 @@ class ReadPage(NamedTuple):
 
 
 class MergedPages(NamedTuple):
-    """The answer to `Reads`."""
+    """The messages that the store has read from several lanes, in answer to `Reads`."""
 
     messages: Sequence[StoredMessage]
     """Whole slots, in the order in which they are sent."""

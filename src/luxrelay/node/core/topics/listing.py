@@ -23,7 +23,7 @@ class Listed(NamedTuple):
 
     topics: Sequence[TopicInfo]
     cursor: bytes
-    """Of the next page, at any relay; empty at the end."""
+    """The cursor of the next page, valid at any relay; empty at the end."""
     unnamed: int
     """Topics with messages and no name. 0 after the first page, and for a limited token."""
 

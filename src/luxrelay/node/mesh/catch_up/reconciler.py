@@ -48,7 +48,7 @@ _ALONE_MS: Final = 5_000
 
 
 class Reconciler:
-    """Its methods block.
+    """Compares the store with other relays, and fetches what it lacks; its methods block.
 
     Args:
         context: The relay's.
@@ -56,7 +56,6 @@ class Reconciler:
         turns: Chooses the contents of each comparison.
         compared: Called with the peer of a finished comparison, and whether all missing messages
             were fetched.
-
     """
 
     def __init__(

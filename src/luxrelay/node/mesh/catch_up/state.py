@@ -116,7 +116,7 @@ class CatchUpState:
         self.complete = False
         """Whether the last catch-up left nothing missing."""
         self.progress: CatchUpProgress | None = None
-        """Of the namespace that is being caught up."""
+        """The progress in the namespace that is being caught up."""
         self._lock = threading.Lock()
         self._totals = CatchUpTotals()
         self._lag: dict[NamespaceId | None, int] = {}

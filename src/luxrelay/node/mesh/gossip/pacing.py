@@ -35,7 +35,7 @@ from luxrelay.bus.rules.limits import (
 QUEUED_MAX: Final = 32_768
 QUEUED_BYTES_MAX: Final = 32 * 1024 * 1024
 BURST_BYTES: Final = 2 * 1024 * 1024
-"""Of one topic; well within a peer's queue."""
+"""The most bytes of one topic that are announced in a burst; well within a peer's queue."""
 AGE_MAX_MS: Final = LIVE_TOLERANCE_MS - 10_000
 """The rest of the tolerance is for the way, and for the peers' clocks."""
 BEHIND_S: Final = 1.0

@@ -87,7 +87,7 @@ class RepairNeeds:
         self._peers: dict[PeerId, _Peer] = {}
         self._strangers_at = -math.inf
         self._spent_s: dict[str, float] = {}
-        """Of `MARK_S`, by network."""
+        """How much of the allowance `MARK_S` each network has used."""
         self._charged_at = 0.0
 
     def connected(self, peer: PeerId, network: str, now: float, *, chosen: bool) -> None:

@@ -90,7 +90,7 @@ class Merge:
         records_max: int = c.MAX_U64,
     ) -> None:
         self._records_left = records_max
-        """Of packs; the page ends with the one that uses them up."""
+        """How many more records of packs fit; the page ends with the pack that uses them up."""
         self._slices, self._states, self._now_ms = slices, states, now_ms
         self._future_ms = now_ms + c.LIVE_TOLERANCE_MS
         self._messages_max, self._bytes_max = bounds.messages, bounds.bytes

@@ -25,7 +25,7 @@ class RunQuery(NamedTuple):
 
     topic: NamespaceId
     name: str
-    """Of the topic; empty if it is not known."""
+    """The topic's name; empty if it is not known."""
     period: SealPeriod
     start: bytes
     now_ms: int
@@ -34,7 +34,8 @@ class RunQuery(NamedTuple):
     with_retries: bool
     """Whether the reader is of the relay's own firm."""
     is_exact: bool
-    """See `SealRequest.is_exact`."""
+    """Whether runs are cut to the period wherever possible, so that the seal needs nothing outside
+    it."""
 
 
 @dataclass(slots=True)
@@ -49,7 +50,7 @@ class RunPage:
     doubted: list[SealPeriod] = field(default_factory=list)
     """The times of the messages that are recorded as `RunKind.DOUBT`."""
     erased: list[DatedErasure] = field(default_factory=list)
-    """Of the whole day; only for the firm's own readers."""
+    """The erasures of the whole day; only the firm's own readers get them."""
     lacks_erased: bool = False
     """Whether the records of that day's erasures may be incomplete."""
     omits_retries: bool = False
@@ -62,7 +63,7 @@ class RunPage:
 
 
 class RunPager:
-    """For one call, during which the database stays open."""
+    """Reads one page of a seal's runs; the database must stay open meanwhile."""
 
     def __init__(self, ledger: Ledger, query: RunQuery) -> None:
         self._ledger = ledger

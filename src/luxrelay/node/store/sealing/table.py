@@ -52,12 +52,13 @@ _INDEXED_MAX: Final = 262_144
 """Rows in the indexes, about 35 MB. Beyond that, only the index that is in use stays."""
 ACCOUNTS: Final = range(4)
 OWN, FOREIGN, ERASURES, FOREIGN_ERASURES = ACCOUNTS
-"""For the firm's own runs and those that partners have brought; likewise for `RunKind.ERASED`."""
+"""The accounts for the firm's own runs and for partners' runs, and the same two for
+`RunKind.ERASED`."""
 
 RunDay = tuple[int, int]
 """An account, and the UTC day of the messages."""
 RunSeries = tuple[RunDay, bytes, bytes, int]
-"""With topic, lane and `RunKind`; only the latest run of a series can grow."""
+"""A day, a topic, a lane and a `RunKind`; only the latest run of such a series can grow."""
 RunFields = tuple[bytes, int, int, int, int, bytes]
 """Sender, first and last sequence, oldest and newest timestamp, and digest of a row."""
 Tail = tuple[bytes, bytes, int, int, int, int, bytes, "RunPause | None"]
@@ -133,7 +134,7 @@ class RunTable:
         self.overflown: set[tuple[RunDay, bytes]] = set()
         """The topics that have begun too many runs on a day."""
         self.tails: dict[RunSeries, Tail] = {}
-        """Of the lanes that were written last."""
+        """The latest run of each series whose lane was written recently."""
         self._indexes: dict[RunSeries, tuple[bytes, RangeIndex]] = {}
         """The rows before the latest, which no longer change, with the key that follows them."""
         self._indexed = 0

@@ -71,9 +71,10 @@ class SealedWrite:
         self._deleted: NewFingerprints | None = None
         self._tails: dict[RunSeries, Tail] = {}
         self._rows: list[tuple[bytes, bytes]] = []
-        """Of the runs that have changed, and are no longer the latest of their lanes."""
+        """The rows of the runs that have changed and are no longer the latest of their lanes."""
         self._begun: dict[tuple[RunDay, bytes], tuple[int, int]] = {}
-        """By day and topic: the new runs, also those beyond its room; and that room."""
+        """The number of new runs, including those that do not fit, and the room; by day and
+        topic."""
 
     def add(
         self,
@@ -200,7 +201,7 @@ class SealedWrite:
         return [*known.at(header.namespace_id, header.seq, period)]
 
     def listing(self, header: MsgHeader, topic: bytes) -> SealCoverage:
-        """Return `RunTable.listing`."""
+        """Return what seals say of a message."""
         message = DeletedMessage(fingerprint(header.content_id), header.timestamp, header.timestamp)
         slot = header.namespace_id, header.seq
         return self._table.listing(topic, slot, message, self.gone_from(header))

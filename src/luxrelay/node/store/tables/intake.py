@@ -27,7 +27,7 @@ from luxrelay.node.store.tables.tables import TOO_MANY, WAITING_BYTES_MAX, Topic
 from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
 
 STORE_PERCENT: Final = 50
-"""Of ``max_storage_bytes``, and on top of it: the room of all tables."""
+"""The room of all tables together, as a percentage of ``max_storage_bytes`` and on top of it."""
 _CHANGES_SHARE: Final = 1.25
 _DELETIONS_SHARE: Final = 1.5
 """Up to it, a key that the table lacks can be deleted; its record may be on the way from a peer."""

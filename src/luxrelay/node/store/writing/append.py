@@ -30,7 +30,7 @@ from luxrelay.node.store.writing.rows import Part, stage_state
 _SLOT: Final = slice(c.OFFSET_NAMESPACE, c.OFFSET_TIMESTAMP)
 _TIMESTAMP: Final = slice(c.OFFSET_TIMESTAMP, c.OFFSET_COMMITMENT)
 _EXPIRY: Final = slice(8, 16)
-"""Of a header row."""
+"""The position of the expiry time in a header row."""
 
 
 class Append:

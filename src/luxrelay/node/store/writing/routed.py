@@ -57,7 +57,7 @@ class _Room:
 
 
 class RoutedWrites:
-    """Under the writer's lock.
+    """Writes messages to a store that partners share; the caller holds the writer's lock.
 
     ``release`` deletes finished jobs of a queue, and counts them. ``trim`` evicts partners'
     messages down to a size.

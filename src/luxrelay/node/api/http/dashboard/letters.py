@@ -50,7 +50,10 @@ class _Lane:
 
 
 class OpenLetters:
-    """For one thread at a time; `count` blocks."""
+    """Counts each group's dead letters that are stored and not retried.
+
+    Only one thread may use it at a time, and `count` blocks.
+    """
 
     def __init__(self, store: RelayStore) -> None:
         self._store = store

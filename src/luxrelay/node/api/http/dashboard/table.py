@@ -18,9 +18,9 @@ from luxrelay.node.core.relay import Relay
 from luxrelay.node.core.tables import TableAnswer
 
 RECORDS_MAX: Final = 50
-"""Of a list; the page finds the others by their keys."""
+"""The most records in a list; the page finds the others by their record keys."""
 LISTED_BYTES_MAX: Final = 4096
-"""Of each payload in a list."""
+"""The most bytes of each payload that a list shows."""
 
 
 def table_route(relay: Relay, bound_network: str) -> Route:

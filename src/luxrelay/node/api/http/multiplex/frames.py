@@ -85,14 +85,14 @@ class ClientFrame(JsonObject):
 
 
 class Publish(ClientFrame):
-    """Store messages."""
+    """A frame that asks the relay to store messages."""
 
     id: int = json_field(_NUMBER)
     topics: Sequence[str] = json_field(_TOPICS, ())
     publisher: str = json_field(string(64), "")
     lanes: Sequence[LaneEntry] = json_field(_LANES, ())
     messages: object = json_field(unchecked(), None)
-    """Of a text message; a worker decodes them."""
+    """The messages, if the frame came as text; a worker thread decodes them."""
     replication: dict[str, Any] = undecoded(ReplicaMembers)
 
 
@@ -104,7 +104,7 @@ class Lanes(ClientFrame):
 
 
 class Refresh(ClientFrame):
-    """Replace the connection's token."""
+    """A frame that replaces the connection's token."""
 
     id: int = json_field(_NUMBER)
     token: str = json_field(_TOKEN)
@@ -147,13 +147,13 @@ class Report(ClientFrame):
 
 
 class Close(ClientFrame):
-    """End a stream."""
+    """A frame that ends a stream."""
 
     stream: int = json_field(_NUMBER)
 
 
 class Ping(ClientFrame):
-    """Ask for a ``pong``."""
+    """A frame that asks for a ``pong``."""
 
     id: int | None = json_field(_NUMBER, None)
 
@@ -165,7 +165,7 @@ class Watch(ClientFrame):
 
 
 FRAMES: Final = {each.__name__.lower(): each for each in ClientFrame.__subclasses__()}
-"""By their ``type``."""
+"""The class of each client frame, by its ``type``."""
 
 
 def type_of(value: object) -> type[ClientFrame] | None:

@@ -48,9 +48,9 @@ class Outflow:
     surcharge: int = 0
     """What the next ones cost beyond their bytes."""
     held: deque[memoryview] = field(default_factory=deque)
-    """Whole frames."""
+    """The encoded events that wait to be sent; each item consists of whole frames."""
     piece_bytes: int = 0
-    """Of the first of those, that leave next."""
+    """How many bytes of the first item in ``held`` are sent next."""
     begun: bool = False
     emptied: trio.Event | None = None
 

@@ -71,7 +71,7 @@ def _price(
 
 
 class MultiplexSession:
-    """One connection.
+    """Reads the frames of one multiplexed WebSocket, and dispatches each.
 
     Args:
         relay: Serves it.
@@ -81,7 +81,6 @@ class MultiplexSession:
         caller: Of the handshake.
         socket: After the handshake.
         parts: The client takes long messages in parts.
-
     """
 
     def __init__(

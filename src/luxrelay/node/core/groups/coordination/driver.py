@@ -68,7 +68,7 @@ SPLIT_S: Final = 5.0
 
 
 class LocalGroups(GroupService, Protocol):
-    """This relay's groups."""
+    """The groups that this relay runs, as the coordination of members needs them."""
 
     @property
     def runners(self) -> Mapping[GroupKey, GroupRunner]:

@@ -54,7 +54,7 @@ class JoinFrame(NamedTuple):
 
 
 class ReportFrame(NamedTuple):
-    """The arguments of `Member.report`."""
+    """Forwards a member's report to the coordinator, as the arguments of `Member.report`."""
 
     number: int
     report: MemberReport
@@ -63,7 +63,7 @@ class ReportFrame(NamedTuple):
 
 
 class RenewFrame(NamedTuple):
-    """A member's new token."""
+    """Forwards a member's renewed token to the coordinator."""
 
     number: int
     caller: Caller
@@ -118,14 +118,14 @@ class ActivityFrame(NamedTuple):
 
 
 class JoinedFrame(NamedTuple):
-    """The argument of `MemberSink.joined`."""
+    """Tells a member's relay that the join has succeeded; see `MemberSink.joined`."""
 
     number: int
     group: GroupRecord
 
 
 class OutputFrame(NamedTuple):
-    """The arguments of `MemberSink.send`."""
+    """Carries the coordinator's output for a member, as the arguments of `MemberSink.send`."""
 
     number: int
     output: Output

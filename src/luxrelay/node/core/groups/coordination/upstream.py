@@ -41,9 +41,9 @@ VOUCHED_S: Final = 60.0
 DEPARTED_MAX: Final = 4096
 """Such tokens; beyond it the earliest is withdrawn."""
 UNSENT_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of one member's reports that wait for the stream; beyond it that member joins again."""
+"""The size limit of one member's reports that wait for the stream; beyond it, it joins again."""
 ANSWER_S: Final = 30.0
-"""For a join or a reset."""
+"""How long the peer may take to answer a join or a reset."""
 
 _Answer = JoinedFrame | OutputFrame | EndFrame
 

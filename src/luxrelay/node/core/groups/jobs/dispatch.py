@@ -71,7 +71,8 @@ PAYLOAD_WAIT_S: Final = 5.0
 SMALL_BYTES_MAX: Final = 4096
 """A job keeps a payload up to this size until it is finished, a larger one until its delivery."""
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of the larger payloads of one group; beyond it, members fetch them by their commitment."""
+"""The size limit of the larger payloads that one group keeps in memory. Beyond it, members fetch
+them by their commitment."""
 _FAILED_UNREAD_MAX: Final = 4096
 _NAMED_UNREAD_MAX: Final = 8192
 

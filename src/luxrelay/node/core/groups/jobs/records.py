@@ -158,7 +158,7 @@ class RecordId:
     is_finished: bool
     """Another job has run for it."""
     first_due_ms: int | None
-    """As of a `GroupJob`."""
+    """When the first job with this id is due, if that job was on disk when this record was read."""
 
 
 @dataclass(slots=True, eq=False)
@@ -187,7 +187,8 @@ class PackOfJobs:
     """Like ``states``, of records that have no job."""
     states: dict[int, SavedJob] = field(default_factory=dict)
     ids: dict[int, RecordId] = field(default_factory=dict)
-    """Of the records that have a copy, or may have one; `JobIds` changes this and the next two."""
+    """The ids of the records that have a copy, or may have one, by index. `JobIds` changes this
+    field and the next two."""
     unique_ids: dict[int, bytes] = field(default_factory=dict)
     """The keys of the ids of all others."""
     sent_ms: int = 0
@@ -368,7 +369,7 @@ class Output:
     blocked: list[Blocked] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
     size_bytes: int = 0
-    """Of the payloads."""
+    """The total size of the delivered payloads."""
 
     @property
     def places(self) -> int:

@@ -31,7 +31,10 @@ ABSENT_S: Final = 120.0
 
 
 class RejoiningLanes:
-    """Of one group. Together they wait for each peer for `CATCH_UP_WAIT_S` at most."""
+    """Holds back one group's ordered lanes until the relay has caught up with its peers.
+
+    Together the lanes wait at most `CATCH_UP_WAIT_S` for each peer.
+    """
 
     def __init__(self) -> None:
         self._lanes: set[NamespaceId | None] = set()

@@ -26,11 +26,14 @@ IDS_MAX: Final = 8192
 
 
 class ReturningMembers:
-    """Of one group; times are monotonic seconds."""
+    """Tracks the jobs that a group's members may still run after a restart or a failover.
+
+    Times are monotonic seconds.
+    """
 
     def __init__(self) -> None:
         self.slots: dict[ContentId, Slot] = {}
-        """Of messages that a member may have, here or at a peer."""
+        """The slots of the messages that a member may have, here or at a peer."""
         self._saved: Mapping[ContentId, Slot] = {}
         self._contested: set[Slot] = set()
         """Those that had several open jobs at the restart; the store may keep only one of them."""

@@ -35,7 +35,9 @@ SHOWN_MAX: Final = 8
 
 
 class KeyDriver:
-    """Of one group; on the loop, unless a method says otherwise.
+    """Connects a group that is ordered by record key to its peers, its file and the clock.
+
+    It runs on the loop, unless a method says otherwise.
 
     Args:
         parts: Of the relay.
@@ -45,7 +47,6 @@ class KeyDriver:
         changed: Has the group saved, sent to the peers and stepped.
         step: Only the last.
         warn: Logs a warning.
-
     """
 
     def __init__(

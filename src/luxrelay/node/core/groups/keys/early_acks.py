@@ -15,7 +15,7 @@ KEPT_S: Final = 60.0
 
 
 class EarlyAcks:
-    """Of one group."""
+    """Remembers one group's acknowledgements of jobs whose turn has not come yet."""
 
     def __init__(self) -> None:
         self._until = OrderedDict[ContentId, float]()
@@ -27,7 +27,7 @@ class EarlyAcks:
         return content_id in self._until
 
     def add(self, content_id: ContentId, now: float) -> None:
-        """Remember one."""
+        """Remember a job's acknowledgement; beyond `ACKS_MAX`, forget the oldest."""
         self._until.setdefault(content_id, now + KEPT_S)
         if len(self._until) > ACKS_MAX:
             self._until.popitem(last=False)

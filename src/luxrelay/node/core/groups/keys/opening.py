@@ -11,7 +11,10 @@ from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 
 
 class OpeningKeys:
-    """Of one group; `ParkedKeys` bounds their number."""
+    """Keeps a group's released record keys closed until their retries have been read.
+
+    `ParkedKeys` bounds their number.
+    """
 
     def __init__(self) -> None:
         self._places: dict[bytes, bytes] = {}

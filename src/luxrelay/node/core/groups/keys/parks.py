@@ -17,7 +17,7 @@ from luxrelay.node.core.groups.values import Park
 PARKS_MAX: Final = 16_384
 """Parked keys of a group, and released ones besides. A further key's job waits for its letter."""
 ORDER_BYTES: Final = 68
-"""Of a `message_order`, with which each place begins."""
+"""The length of a `message_order`, with which each place begins."""
 NO_PLACE: Final = bytes(ORDER_BYTES)
 """The place of a job that was retried before a reset, after which its original runs again."""
 
@@ -27,7 +27,8 @@ class ParkedKeys:
 
     def __init__(self) -> None:
         self._all: dict[str, tuple[int, Park]] = {}
-        """By the letter's id in hex, with the version of the last change; the earliest first."""
+        """Each park and the version of its last change, by the letter's id in hex; earliest
+        first."""
         self._released: list[tuple[int, str]] = []
         """A heap by the time of the release, so that all relays forget the same ones."""
         self._active: dict[str, Park] = {}

@@ -23,7 +23,7 @@ from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
 
 
 class LaneArrivals:
-    """Of one group."""
+    """Updates one group's lanes when the store announces new messages."""
 
     def __init__(
         self, jobs: OpenJobs, waiting: WaitingJobs, reader: GroupReader, reports: LossReports

@@ -38,7 +38,8 @@ LANE_READ_MAX: Final = 8
 """Messages for each of many lanes, since each costs a seek. An ordered group reads no more of any
 lane, because one sender must not use up the group's limit."""
 PACKS_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Of the packs in memory, which keep their payloads until their last record is finished."""
+"""The size limit of the packs in memory, which keep their payloads until their last record is
+finished."""
 
 
 def _omissions(page: GroupPage, messages: Iterable[StoredMessage]) -> Iterator[Gap]:
@@ -51,7 +52,7 @@ def _omissions(page: GroupPage, messages: Iterable[StoredMessage]) -> Iterator[G
 
 
 class GroupReader:
-    """Of one group."""
+    """Chooses what one group reads from the store next, and turns the pages into jobs."""
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
     fault: str
     """Why it is not stored; empty if it is."""
     letter_id: ContentId = ContentId(b"")
-    """Of its last message."""
+    """The content id of the dead letter's last message."""
 
 
 class DeadLetters:

@@ -36,7 +36,7 @@ RANGES_MAX: Final = 65_536
 
 
 class RetriedLetters:
-    """On the loop."""
+    """Records which dead letters were retried or skipped; it runs on the loop."""
 
     def __init__(self, parts: RelayParts) -> None:
         self._parts = parts

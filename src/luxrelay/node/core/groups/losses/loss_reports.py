@@ -38,7 +38,10 @@ RUNS_LONG_S: Final = 0.5
 
 
 class LossReports:
-    """Of one group; `GroupMachine` explains the arguments."""
+    """Ends one group's expired or deleted jobs, and reports them as lost.
+
+    `GroupMachine` explains the arguments.
+    """
 
     def __init__(
         self,

@@ -27,7 +27,7 @@ REPORTED_MAX: Final = 1024
 
 
 class GroupLosses:
-    """Of one group."""
+    """Holds one group's lost jobs until they are reported, since a peer may still have them."""
 
     def __init__(self, lanes: GroupLaneTable) -> None:
         self._lanes = lanes

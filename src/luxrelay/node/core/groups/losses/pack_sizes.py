@@ -23,7 +23,7 @@ Sums = Mapping[NamespaceId, Sequence[PackSum]]
 
 
 class PackSizes:
-    """Of one group; no I/O."""
+    """Remembers how many records of each pack one group has not finished; no I/O."""
 
     def __init__(self, lanes: GroupLaneTable) -> None:
         self._lanes = lanes

@@ -25,15 +25,19 @@ _MARKS_APART_MS: Final = 2000
 
 
 class PartnerLosses:
-    """Of one group; ``told`` and ``confirmed`` come from its file."""
+    """Reports the possible losses of partners to one group's workers, until they confirm them.
+
+    ``told`` and ``confirmed`` come from the group's file.
+    """
 
     def __init__(self, dispatcher: Dispatcher, told: Told, confirmed: Iterable[LostPeriod]) -> None:
         self._dispatcher = dispatcher
         self._told = self._told_and_confirmed = told
         self.confirmed = self._saved = _latest(confirmed)
-        """By a worker at any relay; replaced at each change."""
+        """The lost periods that a worker has confirmed at any relay; replaced at each change."""
         self._found: frozenset[LostPeriod] = frozenset()
-        """As this relay has dated them, so any difference from these is a further loss."""
+        """The lost periods as this relay has dated them; any difference from these is a further
+        loss."""
         self._unconfirmed: dict[Missed, frozenset[LostPeriod]] = {}
 
     def tell(self, notices: LossNotices, topic: NamespaceId, created_ms: int) -> list[Missed]:

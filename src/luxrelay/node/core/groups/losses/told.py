@@ -26,7 +26,10 @@ _APART_MS_MAX: Final = 3_600_000
 
 
 class ToldLosses:
-    """Of one group, whose topic has a time to live of ``ttl_ms``."""
+    """Remembers the lost jobs that one group's workers have confirmed.
+
+    ``ttl_ms`` is the time to live of the group's topic.
+    """
 
     def __init__(self, ttl_ms: int) -> None:
         self._apart_ms = min(ttl_ms, _APART_MS_MAX)

@@ -26,7 +26,7 @@ from luxrelay.node.core.groups.waiting.jobs import WaitingJobs
 
 
 class PeerMerge:
-    """Of one group."""
+    """Describes one group's progress to its peers, and merges theirs into it."""
 
     def __init__(
         self,

@@ -92,7 +92,7 @@ class _UnlistedError(FrameError):
 
 
 class Replica(Protocol):
-    """This relay's groups."""
+    """The groups of this relay, as their replication to peers needs them."""
 
     @property
     def runners(self) -> Mapping[GroupKey, GroupRunner]:

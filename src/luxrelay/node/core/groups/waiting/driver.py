@@ -71,7 +71,7 @@ _RETRY_S: Final = 1.0
 
 
 class WaitingLog(Protocol):
-    """Where the driver reports."""
+    """The function with which the driver logs its warnings."""
 
     def __call__(self, event: str, **fields: object) -> None:
         """Log a warning."""

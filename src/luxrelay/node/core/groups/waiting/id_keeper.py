@@ -35,7 +35,10 @@ _HOLES_MAX: Final = 64
 
 
 class IdKeeper:
-    """Of one group, on the loop unless a method blocks; ``table`` returns the present one."""
+    """Looks up and expires the finished ids of one group.
+
+    It runs on the loop, unless a method blocks. ``table`` returns the group's current table.
+    """
 
     def __init__(
         self,

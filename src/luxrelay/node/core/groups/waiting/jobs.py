@@ -36,9 +36,11 @@ HOLES_MAX: Final = 64
 HOLE_ROWS_MAX: Final = 4096
 """Rows that are made of holes in one step; a longer hole stays a range, which is cheaper."""
 LATEST_PACKS: Final = 2
-"""Of an unread lane whose packs become rows: the latest, in which a peer is still at work."""
+"""How many of an unread lane's latest packs stay in memory when the others become rows, because a
+peer is still at work in them."""
 DEAD_LETTER_RETRY_S: Final = 30.0
-"""For dead letters that cannot be stored, once they are so many that they leave memory."""
+"""The pause before a dead letter that cannot be stored is tried again, once there are so many that
+they leave memory."""
 
 
 class WaitingJobs:
