@@ -812,7 +812,8 @@ class GatewayError(RemoteError):
     retry_after_ms: int = 0
     """Milliseconds to wait before retrying; 0 if unknown."""
     exceeded: str = ""
-    """With ``gateway.rate``: ``requests``, ``bytes``, ``burst`` or ``cpu``; else empty."""
+    """The limit behind a ``gateway.rate``: ``requests``, ``bytes``, ``burst`` or ``cpu``. It is
+    empty for other codes."""
 
 
 class TokenFileError(ResourceError):
@@ -886,7 +887,7 @@ class PublishError(RemoteError):
     """From ``publish`` or ``send``: its message is not stored and never will be, so publishing it
     again makes no duplicate. If False, it may be stored already, or later."""
     budget: Any = None
-    """Of a user's full budget: its ``unit``, ``limit``, ``excess`` and ``frees_in_ms``."""
+    """If a user's budget is full, its ``unit``, ``limit``, ``excess`` and ``frees_in_ms``."""
 
 
 class ReplicationError(PublishError):

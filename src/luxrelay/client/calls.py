@@ -42,7 +42,7 @@ RESUMES_MAX: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class GatewayResponse:
-    """What came back."""
+    """The status, headers and body of a gateway's HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -52,7 +52,7 @@ class GatewayResponse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call[Result]:
-    """One call."""
+    """An HTTP request to a gateway, with the function that decodes its response."""
 
     method: str = "GET"
     target: str

@@ -167,7 +167,7 @@ class AsyncClient(OpensOnUse):
         if sender.config.wait_s < WAIT_S:  # the default must not shorten `connect_s`
             self._core.busy_max_s = sender.config.wait_s
         self.address: bytes = sender_address(sender.key.public_field)
-        """Of its key, 20 bytes."""
+        """The 20-byte address of the client's signing key."""
         self._lazy, self._left_block = lazy, False
         self._parts: dict[ClientPart, None] = {}
         """Its open subscribers and responders."""

@@ -388,7 +388,7 @@ class RelayContext:
 
 @dataclass(slots=True)
 class Contexts:
-    """The content of ``contexts.json``."""
+    """The user's named relays and the current choice, as stored in ``contexts.json``."""
 
     current: str = ""
     named: dict[str, RelayContext] = field(default_factory=dict)

@@ -41,7 +41,7 @@ _LINE_BYTES_MAX: Final = 64 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Endpoint:
-    """Where a gateway is."""
+    """The address of a gateway, with the token and the proxy for reaching it."""
 
     host: str
     port: int

@@ -355,7 +355,7 @@ class AsyncRelayClient:
         self._listed: tuple[ListedFirms, int] | None = None
         self._idle: list[tuple[AsyncLine, Exchanges]] = []
         self._headers: dict[str, str] = {}
-        """Of each request, beside those of the credentials."""
+        """The headers that every request carries, in addition to the credentials."""
         self.posts_unsent = 0
         """POST calls that failed for want of a connection."""
         self.posts_repeated = 0

@@ -58,14 +58,14 @@ class LaneSigner:
         """
         self._key = key
         self.policy_hash = policy_hash or default_policy(parent).policy_hash
-        """Of the policy in force, in every header."""
+        """The hash of the policy in force, which every header carries."""
         self._bound_network = bound_network
         self._fee = fee
         self._pack_overhead = signature_overhead(key.scheme)
         self.parent = parent
-        """The namespace."""
+        """The id of the namespace that the lane belongs to."""
         self.namespace_id = lane(parent, key.public_field)
-        """The lane."""
+        """The id of the sender's lane."""
         self.next_seq = next_seq
         """Sequence of the next message."""
         self._clock = HybridClock(pack_stamp(after_ms, 0))

@@ -50,7 +50,8 @@ class AsyncResponder(ClientPart):
         )
         self._service = RequestService(core, topic, reader, replies, owner._lanes.lane)  # noqa: SLF001
         self.address: bytes = owner.address
-        """Of the client's key, 20 bytes; a caller may list it in ``responders``."""
+        """The 20-byte address of the client's signing key; a caller may list it in
+        ``responders``."""
 
     def __aiter__(self) -> Self:
         return self

@@ -62,7 +62,7 @@ class Signal:
         self._flag: Flag | None = None
 
     def notify(self) -> None:
-        """Wake them."""
+        """Wake all tasks that are waiting for this signal."""
         flag, self._flag = self._flag, None
         if flag is not None:
             flag.set()

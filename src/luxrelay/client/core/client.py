@@ -104,7 +104,7 @@ class ClientCore[Port: LaneRelay]:
         self._peer_ids: dict[str, object] = {}
         """Likewise of its peer id, when it first answered."""
         self.first_limits = Limits()
-        """Of the relay that answered first."""
+        """The limits that the first relay to answer has stated."""
         self.is_open = False
         """One has, so the network is known; nothing is signed or verified before."""
         self.batches = FairSemaphore(runtime, _BATCHES_MAX)
@@ -115,7 +115,7 @@ class ClientCore[Port: LaneRelay]:
         """It stays empty if several relays are listed."""
         self.senders_check = BackgroundCheck(runtime)
         self.owners: dict[NamespaceId, PolicyWatch] = {}
-        """Of the topics whose owner the application has named."""
+        """The policy watch of each topic whose owner the application has named."""
         self.presences = [RelayPresence() for _ in relays.clients]
         self.readers: WeakSet[Activity] = WeakSet()
         """Its subscriptions and members, from when they are open."""

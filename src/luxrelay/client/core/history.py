@@ -83,7 +83,7 @@ class _Bound(NamedTuple):
     """A page has what lies below this record."""
 
     cursor: str = ""
-    """Of its signed message; empty for no bound."""
+    """The cursor of the signed message that contains the record; empty for no bound."""
     place: int = 0
 
     @classmethod
@@ -122,7 +122,7 @@ class _Records:
         self.contested: list[MsgHeader] = []
         """These three have the newest first."""
         self.cursor = ""
-        """Of the oldest."""
+        """The cursor of the oldest message or record that was taken."""
         self.is_cut = False
         """The oldest message has further records."""
 

@@ -222,10 +222,10 @@ class MessageSource:
         self._columns: FieldColumns | None = None
         self._single_cells = 0
         self._payloads: Sequence[bytes]
-        """By index; an excerpt has empty ones for the records that it omits."""
+        """The payloads by record index; an excerpt has empty ones for the records that it omits."""
         self._cells: Sequence[bytes] | None = None
         self.indexes: Sequence[int]
-        """Of the messages, ascending; an excerpt lacks some."""
+        """The record indexes of the messages, ascending; an excerpt lacks some."""
         if isinstance(content, Excerpt):
             rows = [content.rows.get(index, (b"", b"")) for index in range(content.count)]
             self._payloads, self._cells = columns_of(rows)

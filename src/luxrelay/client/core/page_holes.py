@@ -47,7 +47,10 @@ def _holes(messages: Iterable[Message], known: dict[NamespaceId, set[int]]) -> _
 
 
 class PageHoles:
-    """Of some verified messages of one topic, the oldest first."""
+    """Fetches the sequences that are missing between the messages of a page of history.
+
+    ``messages`` are verified, belong to one topic, and begin with the oldest.
+    """
 
     def __init__(
         self,

@@ -23,7 +23,7 @@ type Job[Result] = Callable[[], Awaitable[Result]]
 
 
 class Flag(Protocol):
-    """Is set once."""
+    """An event that is set once and never cleared."""
 
     def set(self) -> None:
         """Wake all that wait, now or later."""
@@ -59,7 +59,7 @@ class BasicRuntime(Protocol):
 
 
 class Runtime(BasicRuntime, Protocol):
-    """Time, chance and concurrency."""
+    """The clocks, randomness and concurrency that the client's core is given."""
 
     def wall_ms(self) -> int:
         """Return the machine's clock, Unix milliseconds."""

@@ -18,7 +18,8 @@ from luxrelay.errors import LuxRelayError
 
 STATUS_TIMEOUT_S: Final = 2.0
 _HEAD_START_SHARE: Final = 0.25
-"""Of the timeout: the other relays are asked only if the one in use takes longer, or fails."""
+"""The share of the timeout that the relay in use gets before the others are asked. They are asked
+at once if it fails."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -62,7 +62,7 @@ def _waits_of(loop: asyncio.AbstractEventLoop) -> _Waits:
 
 
 class AsyncioFlag:
-    """Implements `ports.Flag`."""
+    """A `ports.Flag` for asyncio: an event that is set once, whose waits have a timeout."""
 
     __slots__ = ("_futures", "_is_set")
 

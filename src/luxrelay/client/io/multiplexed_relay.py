@@ -111,7 +111,7 @@ class _SocketRelay(HttpRelay):
 
 
 class MultiplexedRelay(_SocketRelay):
-    """Implements `ports.ReadRelay` and `ports.ConditionalRelay`."""
+    """A relay reached by one WebSocket, as a `ports.ReadRelay` and `ports.ConditionalRelay`."""
 
     def __init__(self, client: AsyncRelayClient, runtime: Runtime) -> None:
         super().__init__(client, runtime, RelayDialler(client, runtime))

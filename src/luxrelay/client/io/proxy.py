@@ -13,7 +13,7 @@ from luxrelay.errors import ClientArgumentError
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy."""
+    """A forward HTTP proxy that an environment variable names."""
 
     host: str
     port: int

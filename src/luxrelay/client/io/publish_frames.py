@@ -46,7 +46,7 @@ _ENTRY_BYTES: Final = 128
 
 
 class LaneBatch(NamedTuple):
-    """What one lane sends."""
+    """The messages that one lane contributes to a ``publish`` frame, with their conditions."""
 
     messages: Sequence[Outgoing]
     topics: Sequence[str]

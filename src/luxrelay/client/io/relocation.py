@@ -52,7 +52,9 @@ async def first_greeted(
 
 
 class Relocation:
-    """Of one socket; `aclose` must follow.
+    """Replaces a socket to an impaired relay by dialling the same address again.
+
+    The caller must end it with `aclose`.
 
     Args:
         socket: The one in use.
@@ -81,7 +83,7 @@ class Relocation:
             await self._tried.wait(_FIRST_WAIT_S)
 
     async def aclose(self) -> None:
-        """Stop looking."""
+        """Stop looking for another relay, and wait until the task has ended."""
         if self._task is not None:
             self._task.cancel()
             await self._task.ended()

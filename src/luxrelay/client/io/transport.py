@@ -53,7 +53,7 @@ def _default_tls() -> ssl.SSLContext:
 
 
 class Line:
-    """A blocking connection."""
+    """A blocking connection to a gateway."""
 
     def __init__(self, stream: socket.socket, where: str, patience: Patience) -> None:
         """Use an open socket."""

@@ -36,7 +36,7 @@ LOOKUPS_MAX: Final = 16
 QUIET_S: Final = 7.0
 """Silence after which a stream pings its relay."""
 _PONG_PART: Final = 3
-"""Of a stream's timeout, within which something must follow a ping."""
+"""A stream's timeout, divided by this, is the time within which something must follow a ping."""
 _SLOW_MEMORY_S: Final = 60.0
 _HINT: Final = (
     "check that this is the gateway's address (gateway.listen), with https:// if it uses TLS; to "

@@ -20,7 +20,7 @@ FRAME: Final = "a complete frame of the stream"
 
 
 class Upgraded(NamedTuple):
-    """An open WebSocket."""
+    """A connection whose WebSocket handshake has succeeded."""
 
     line: AsyncLine
     received: bytes

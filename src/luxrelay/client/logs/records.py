@@ -16,7 +16,7 @@ from luxrelay.errors import BusArgumentError, ClientArgumentError
 
 TEXT_BYTES_MAX: Final = 1024 * 1024
 _VALUE_BYTES_MAX: Final = 1024
-"""Of the handler's own attributes."""
+"""The size limit of the value of each attribute that the handler itself adds."""
 _FIELDS_MAX: Final = 32
 _FIELDS_BYTES_MAX: Final = 12 * 1024
 """What the 16 KiB of a record's attributes leave beside the handler's own."""

@@ -119,7 +119,7 @@ def answer_of(problem: Mapping[str, Any]) -> GatewayResponse:
 
 
 class EventDecoder:
-    """Of a subscription; errors name ``where``."""
+    """Decodes the frames of one subscription into events; its errors name ``where``."""
 
     def __init__(self, checks: Checks, where: str) -> None:
         self._checks = checks

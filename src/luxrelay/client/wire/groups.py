@@ -109,7 +109,7 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
 
 
 class GroupDecoder(EventDecoder):
-    """Of a membership."""
+    """Decodes the frames that a group's member receives into jobs and other events."""
 
     def __init__(self, checks: Checks, where: str) -> None:
         super().__init__(checks, where)

@@ -9,7 +9,7 @@ from luxrelay.client.wire.events import EventDecoder, StreamEvent, TopicNamed
 
 
 class PatternDecoder(EventDecoder):
-    """Of a subscription by pattern."""
+    """Decodes the frames of a subscription by pattern, which also name its topics."""
 
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         if value["type"] == "topic":

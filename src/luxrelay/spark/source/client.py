@@ -31,7 +31,8 @@ from luxrelay.sync.rpc.scope import CallScope
 SLOWED_MS: Final = 1_000
 """A limit is reported once it has delayed a read for this long."""
 _NAMES_BYTES_MAX: Final = 3_000
-"""Of the names in a call; a gateway takes 12 KiB of metadata, and a JWT may have 8."""
+"""The size limit of the names in a call; a gateway takes 12 KiB of metadata, and a JWT may use
+8."""
 _SETTING: Final = re.compile(r"[a-z_]{1,20}\.[a-z_]{1,40}")
 _READS_MAX: Final = 64
 _PROBE_MAX_S: Final = 2.0

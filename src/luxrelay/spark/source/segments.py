@@ -123,7 +123,7 @@ class SegmentPartition(InputPartition):
 
 
 class SegmentSource(DataSource):
-    """The format ``luxrelay-segments``."""
+    """The Spark data source ``luxrelay-segments``, which reads segment files."""
 
     def __init__(self, options: MutableMapping[str, str]) -> None:
         super().__init__(options)
@@ -151,7 +151,7 @@ class SegmentSource(DataSource):
 
 
 class SegmentReader(DataSourceReader):
-    """Reads every file once."""
+    """Reads every segment file once, as a batch."""
 
     def __init__(self, options: SegmentOptions) -> None:
         self._options = options

@@ -23,7 +23,7 @@ class FailedJob(NamedTuple):
 
     content_id: ContentId
     delay_ms: int | None
-    """None rejects it."""
+    """The delay before the job runs again; None rejects the job."""
     error: str = ""
 
 
@@ -47,11 +47,11 @@ class Reports:
         self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WIDE_WINDOW_MAX)
         self._last_id = self._saved_id = 0
         self._returned_id = 0
-        """Of the last report with returned messages."""
+        """The id of the last report that returned messages."""
         self._sync = False
         """The next report asks the relay to save at once."""
         self._synced_id = 0
-        """Of the last report that has."""
+        """The id of the last report that asked the relay to save at once."""
         self._asks_for_records = False
 
     @property

@@ -31,7 +31,7 @@ HOLD_S: Final = 0.5
 
 
 class MemberPhase(Enum):
-    """See the tables above."""
+    """The states of a group's member; the module's docstring lists the transitions."""
 
     PAUSED = auto()
     ACTIVE = auto()
@@ -40,7 +40,7 @@ class MemberPhase(Enum):
 
 
 class MemberState:
-    """Times are monotonic seconds."""
+    """Tracks whether a group's member wants messages; times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.phase = MemberPhase.PAUSED

@@ -92,7 +92,7 @@ class PublishBacklog(SigningQueue):
         self._refusing_ms = 0
         """The date of the head at the last relay that has refused a message."""
         self._newest_shown: MsgHeader | None = None
-        """Of the key's headers that a relay has shown last."""
+        """The newest of this signing key's headers that a relay showed in the last lookup."""
 
     def sign_with(self, signer: LaneSigner) -> None:
         """Replace the signer, before anything is signed."""

@@ -16,7 +16,7 @@ from luxrelay.client.core.lanes.run import Sendable
 
 
 class SendBuffer:
-    """Takes blobs and records.
+    """Collects blobs and records from application threads until the loop takes them.
 
     Args:
         count_max: How many.

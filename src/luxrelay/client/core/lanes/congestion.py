@@ -28,7 +28,7 @@ _PAUSE_MIN_S: Final = 0.05
 _PAUSE_MAX_S: Final = 10.0
 """The longest pause that a relay can ask for; it also holds up a move to another."""
 _GROWTH: Final = 0.25
-"""Of the window, each time that it has been stored."""
+"""The share by which the window grows each time that a whole window has been stored."""
 
 
 class Congestion:

@@ -71,7 +71,7 @@ _LOSER_PAUSE_S: Final = (0.02, 0.1)
 
 
 class Courier:
-    """Sends a backlog.
+    """Sends the unsettled messages of one lane to the relays, in batches.
 
     Args:
         core: The client.

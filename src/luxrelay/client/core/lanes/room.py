@@ -29,7 +29,7 @@ _PACKED_PART_MIN: Final = 32
 
 @dataclass(slots=True)
 class QueueTotals:
-    """Of all topics of a sender."""
+    """The queued records and bytes of all topics of one sender."""
 
     records: int = 0
     size_bytes: int = 0

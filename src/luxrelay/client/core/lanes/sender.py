@@ -71,7 +71,7 @@ class SenderContext:
     """Likewise, the network that signatures are bound to."""
 
     queue: QueueTotals = field(default_factory=QueueTotals)
-    """Of all its lanes, which share the limits of ``config``."""
+    """The queue totals of all the sender's lanes, which share the limits of ``config``."""
     sent_since_pause: int = 0
     progress_at: float = float("-inf")
     """When any lane last settled a message."""

@@ -21,7 +21,7 @@ _EXPECTED_S: Final = 60.0
 
 
 class SharedAddress:
-    """Of one client."""
+    """Tracks the different relays that answer behind a client's only address."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._first_id = runtime, ""

@@ -47,7 +47,7 @@ class StartStep(Enum):
 
 
 class CourierPhase(Enum):
-    """See the tables above."""
+    """What a sender knows of its lane; the module's docstring lists the transitions."""
 
     UNKNOWN = auto()
     ASSUMED = auto()

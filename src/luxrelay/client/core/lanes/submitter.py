@@ -38,7 +38,10 @@ _LONG_WAIT_FAILOVERS: Final = 1.5
 
 
 class Submitter:
-    """Of one lane; ``departing`` is called when a batch leaves while more messages wait."""
+    """Submits one lane's signed batches, and adapts the size of the next to each answer.
+
+    ``departing`` is called when a batch leaves while more messages wait.
+    """
 
     def __init__(
         self,

@@ -50,7 +50,8 @@ class Uplink:
         """Until when a request or its answer was known, or is expected, to be in transit."""
         self.taken_bytes = 0
         self.unanswered_bytes = 0
-        """Of the requests that have left. Once confirmed, they are the relay's and take no room."""
+        """The size of the requests in flight. Once confirmed, they are the relay's and take no
+        room."""
         self._small_bytes = 0
         self._waiting: FairOrder[Room] = FairOrder()
 

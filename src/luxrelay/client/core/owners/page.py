@@ -15,7 +15,7 @@ from luxrelay.client.values import Message
 
 
 class PageFilter:
-    """Of one call, about one topic."""
+    """Filters one call's page of a topic's history by sender and by the owner's policy."""
 
     def __init__(
         self, core: ClientCore[ReadRelay], topics: Topics, listed: Iterable[bytes]
@@ -23,7 +23,7 @@ class PageFilter:
         self._core, self._topics, self._owners = core, topics, OwnerCheck(core, waits=False)
         self._senders = KnownSenders(listed, self._owners)
         self._refused: dict[str, Refused] = {}
-        """By cursor."""
+        """The refused messages, by cursor."""
 
     @property
     def is_selective(self) -> bool:

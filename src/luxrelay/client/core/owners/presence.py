@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import Final
 
 _LATE_SHARE: Final = 0.1
-"""Of a period: how long rounds wait for a relay that is late."""
+"""The share of a period for which rounds wait for a relay that is late."""
 
 
 @dataclass(slots=True)
 class RelayPresence:
-    """Times are monotonic seconds."""
+    """Tracks whether one relay answers requests for policies; times are monotonic seconds."""
 
     is_late: bool = False
     """It has missed a round, and has not answered within a period since."""

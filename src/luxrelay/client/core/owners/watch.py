@@ -38,13 +38,13 @@ from luxrelay.errors import (
 )
 
 SavedPolicies = dict[NamespaceId, tuple[bytes, Version]]
-"""For each topic, the owner that was named and the newest version."""
+"""The named owner and the newest policy version of each topic."""
 FRESH_PERIODS: Final = 3
 """No message is judged by a round that began longer ago."""
 _REST_S: Final = 0.2
 """Between two rounds."""
 _REGAINED_SHARE: Final = 0.25
-"""Of the time for which a relay answers: what its allowance gains."""
+"""The share of the time for which a relay answers that is added to its allowance."""
 _OVERDRAWN_PERIODS: Final = 2
 """A wait ends with a round, so after the allowance. That excess has to be regained too."""
 
@@ -95,9 +95,9 @@ class PolicyWatch(Activity):
         super().__init__(core)
         self.name, self._core, self._relays = name, core, core.relays_for([name])
         self.policy = self._merged = OwnerPolicy(topic_namespace(name), owner)
-        """As of the end of the last round, and with all that has come since."""
+        """``policy`` dates from the end of the last round; ``_merged`` adds what has come since."""
         self.began_at = self.fresh_until = -math.inf
-        """Of the last round that a relay has answered."""
+        """When the last round that a relay answered began, and until when its result is fresh."""
         self._sources = [_Source(index, each) for index, each in enumerate(core.presences)]
         self._asked_at = self._ended_at = -math.inf
         self._is_running = False

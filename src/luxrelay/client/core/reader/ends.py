@@ -34,7 +34,8 @@ _BUSY_MESSAGES_MAX: Final = 16
 _BACKLOG_PER_S: Final = 20
 """Messages of a stream that counts as reading a backlog: about the slowest link's rate."""
 _BACKLOG_PATIENCE: Final = 4
-"""By this factor such a stream is left later, and still within the default time to live."""
+"""A stream that reads a backlog is left later by this factor, which is still within the default
+time to live."""
 _EVENT_CHECKS_MAX: Final = 2
 """Checks in a row in which mere events may fill the queue; more could be a relay's flood."""
 _TOPICS_MAX: Final = 4096
@@ -74,7 +75,7 @@ class _Arrivals:
 
 
 class EndCheck:
-    """Of one reader, over all its streams."""
+    """Checks that no relay withholds the end of a lane from one reader, across its streams."""
 
     def __init__(self, search: GapSearch, claims: HeadClaims) -> None:
         self.table, self.claims = search.table, claims

@@ -36,7 +36,7 @@ from luxrelay.client.core.senders import KnownSenders
 from luxrelay.client.values import Message
 
 CLOCK_ERROR_MS: Final = 60_000
-"""By how much a message's timestamp may differ from the client's clock."""
+"""The most by which a message's timestamp may differ from the client's clock."""
 _RECENT_MS: Final = 600_000
 """No message as young as this is taken for one of a lane that was read and forgotten."""
 
@@ -138,9 +138,9 @@ class LaneTable:
         self.now, self.clock_ms = 0.0, 0
         """Monotonic seconds and the client's clock, as `Reader.set_time` has last given them."""
         self.horizon_ms = self.relay_horizon_ms = 0
-        """Of the last progress, and of the start of the stream."""
+        """The horizon at the last progress event, and the relay's horizon when the stream began."""
         self.complete_ms = 0
-        """As in `Place`."""
+        """Everything that the relay had stored by this time was delivered; Unix milliseconds."""
         self.has_begun = False
         """A relay has taken one of this run's streams."""
         self.is_rewound = False

@@ -123,7 +123,7 @@ class HandledLane:
 
 
 class RetiredLanes:
-    """By the last bytes of their ids."""
+    """Remembers where retired lanes ended, keyed by the last bytes of their ids."""
 
     def __init__(self) -> None:
         self._ends: OrderedDict[bytes, tuple[int, ...]] = OrderedDict()

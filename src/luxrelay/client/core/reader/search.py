@@ -42,7 +42,8 @@ class StreamState:
     expired_ms: int = 0
     """The relay has declared that it lacks what is dated up to here."""
     complete_ms: int = 0
-    """Of its own last progress; the table's may be the word of another relay."""
+    """The time up to which this stream's last progress event says that all was delivered. The
+    table's may come from another relay."""
     waiting: dict[NamespaceId, int] = field(default_factory=dict)
     """Up to where it has declared that it lacks the ends of lanes."""
     drops_lanes: bool = False

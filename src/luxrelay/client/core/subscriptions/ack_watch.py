@@ -23,7 +23,7 @@ _OVERTAKEN_S: Final = 60.0
 
 
 class AckWatch:
-    """Of one subscription with explicit acknowledgements."""
+    """Warns when an unacknowledged message holds a subscription's position back for long."""
 
     def __init__(self, runtime: Runtime, topics: Topics, delivery: SubscriberDelivery) -> None:
         self._runtime = runtime

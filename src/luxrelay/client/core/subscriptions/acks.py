@@ -28,7 +28,7 @@ class _Owed(NamedTuple):
 
     bits: int = 1
     records: Records | None = None
-    """Of a pack."""
+    """The message's records, if it is a pack."""
     is_whole: bool = True
 
     @classmethod
@@ -59,7 +59,7 @@ class PendingAcks:
         self.wake: Callable[[], None] = lambda: None
         """Has the loop take the acknowledgements."""
         self.block_on: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
-        """As `GroupMember.block_on`."""
+        """Runs a coroutine function on the loop while the calling thread waits."""
         self.count = self._released = self._acknowledged_below = 0
         self._waiting: deque[Queued] = deque()
         self._packs: dict[int, _Owed] = {}
@@ -166,7 +166,7 @@ class UnackedMessage(BoundMessage):
         object.__setattr__(self, "_number", number)
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
-        """See `TopicMessage.ack`."""
+        """Acknowledge the message; with ``wait``, block until that is durable."""
         if wait:
             self._acks.block_on(self._ack_durably)
         else:

@@ -31,7 +31,7 @@ Lost = Callable[[ClientUnreachableError | ClientRefusedError], None]
 
 
 class Reconnection[Client]:
-    """Of one stream, over all its connections."""
+    """Chooses the relay, the pause and the request each time that one stream reconnects."""
 
     def __init__(
         self,

@@ -38,7 +38,10 @@ class VerifiedEntry(NamedTuple):
 
 
 class EntryReader:
-    """Of one topic. The relays mostly send the same entries, so recent ones are verified once."""
+    """Verifies the entries of one topic's table, and returns the records that are admitted.
+
+    The relays mostly send the same entries, so recent ones are verified only once.
+    """
 
     def __init__(self, core: ClientCore[ReadRelay], topic: str, senders: Iterable[bytes]) -> None:
         self._core = core
@@ -48,7 +51,7 @@ class EntryReader:
         self._owners = OwnerCheck(core, waits=False)
         self._senders = KnownSenders(senders, self._owners)
         self.watch = core.owners.get(self.topic_id)
-        """Of the owner's policy, if the application has named the owner."""
+        """Follows the owner's policy, if the application has named the owner."""
         self.is_selective = bool(self._senders.listed or self.watch)
         self._verifying = FairSemaphore(core.runtime, 1)
         self._cache: OrderedDict[_Name, VerifiedEntry] = OrderedDict()

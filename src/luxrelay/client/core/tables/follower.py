@@ -26,7 +26,8 @@ from luxrelay.errors import ClientRemoteError, LuxRelayError
 AHEAD_MAX: Final = 1024
 """Entries of one relay that wait for their time. Others of the relays show the rest when due."""
 _IDLE_PERIODS: Final = 3
-"""Of ``failover_s``: once one relay is current, another that adds no key is awaited no longer."""
+"""Once one relay is current, another that adds no key for this many periods of ``failover_s`` is no
+longer awaited."""
 _PAUSE_S: Final = 0.025
 """Changes gather meanwhile, and a relay that always answers at once cannot take the processor."""
 _LOOK_S: Final = 0.25

@@ -65,7 +65,7 @@ class WitnessAccount:
 
 
 class HeadClaims:
-    """Of one reader.
+    """Keeps the heads that witnesses have reported and that one reader has not reached.
 
     Args:
         scopes: The ids of its topics, or its patterns.
@@ -86,7 +86,7 @@ class HeadClaims:
         self.names, self.probes = names, probes
         self._is_owed = is_owed
         self.accounts: defaultdict[int, WitnessAccount] = defaultdict(WitnessAccount)
-        """By the index of the witness."""
+        """Each witness's account, by the index of its relay."""
         self.on_left: Callable[[], None] = lambda: None
         """Is called when another reader of the client has proved that their relay fails it."""
 

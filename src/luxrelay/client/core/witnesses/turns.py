@@ -83,11 +83,11 @@ class Witnesses:
         self._sources: dict[HeadClaims, int] = {}
         """Each reader's relay."""
         self._turns: dict[int, _Turn] = {}
-        """By that relay."""
+        """The turn in progress for each relay that readers use."""
         self._due_at: defaultdict[int, float] = defaultdict(lambda: -math.inf)
         self._last = 0
         self._failures: dict[int, tuple[int, float]] = {}
-        """Of each witness: how many in a row, and until when it is not tried."""
+        """Each witness's number of failures in a row, and the time until which it is not tried."""
         self._tasks: set[Any] = set()
 
     async def attend(self, reader: HeadClaims, source: int) -> None:

@@ -13,7 +13,8 @@ from itertools import batched
 from typing import Final
 
 DIGITS: Final = 16
-"""Of a lane's id in hex; too many for a sender to find a key that matches another's lane."""
+"""How many hex digits of a lane's id are kept: too many for a sender to find a signing key that
+matches another's lane."""
 _PREFIX: Final = "topic:"
 _LANES_PER_KEY: Final = 3_000
 """Spark's parser takes keys of up to 50,000 characters."""
@@ -25,7 +26,7 @@ class LaneTopics:
 
     _topics: Mapping[str, str] = field(default_factory=dict)
     lags_ms: Mapping[str, int] = field(default_factory=dict)
-    """By topic, the longest time back to its horizon that one of its relays has stated."""
+    """The longest time back to each topic's horizon that one of its relays has stated."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> LaneTopics:

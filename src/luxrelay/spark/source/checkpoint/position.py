@@ -100,7 +100,7 @@ class Restart(NamedTuple):
     upto: int = 0
     """Sequences up to this one may have been read before."""
     since_ms: int = 0
-    """Of those, only messages that are dated later are read."""
+    """Among the sequences up to ``upto``, only messages that are dated after this time are read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class Position:
     All other lanes count as matching, even if the relays have forgotten their topics' names.
     """
     dates: Mapping[str, int] = field(default_factory=dict)
-    """By lane, a timestamp that no message which was read exceeds.
+    """A timestamp for each lane that no message which was read there exceeds.
 
     A lane may have none: LP-6421 requires no date in a head, and an offset needs none.
     """
@@ -138,7 +138,7 @@ class Position:
     """What was deleted above a lane's last sequence when its query, topic or relay was added, or
     what a claim in `gone` has of the time before the horizon."""
     cut: Mapping[tuple[bytes, int], int] = field(default_factory=dict)
-    """By lane and sequence, how many records such a pack had lost by then."""
+    """How many records each partly erased pack had lost, by lane and sequence."""
     policies: Mapping[str, int] = field(default_factory=dict, compare=False)
     """A new version alone makes no batch."""
     status: Status = field(default_factory=Status, compare=False)
@@ -154,17 +154,17 @@ class Position:
     early: Mapping[str, int] = field(default_factory=dict)
     """Owed sequences up to this one may have been signed before `from_ms`."""
     passed: Mapping[str, int] = field(default_factory=dict)
-    """By lane, a date that none of its owed or gone messages exceeds."""
+    """A date for each lane that none of its owed or gone messages exceeds."""
     horizons: Mapping[str, int] = field(default_factory=dict)
-    """By topic, and under `ALL` for every selected one: each message of this date or older has
-    been read, counted or excused."""
+    """The date up to which every message has been read, counted or excused: by topic, and under
+    `ALL` for all selected topics."""
     relays: Mapping[str, int] = field(default_factory=dict)
     """The listed relays, each with the date after which its deletions count."""
     since: Mapping[str, int] = field(default_factory=dict)
     """The same date for each topic, pattern or `ALL` that was added to the selection."""
     from_ms: int = 0
     forks: Mapping[str, int] = field(default_factory=dict)
-    """By ``<lane>:<relay>``, the number of the lane's further numbering that the relay has."""
+    """Which further numbering of a lane a relay has, by ``<lane>:<relay>``."""
     is_raw: bool = field(default=False, compare=False)
     unknown: frozenset[str] = field(default=frozenset(), compare=False)
     """Which of ``rows``, ``selection`` and ``deletions`` the offset does not say."""

@@ -57,7 +57,7 @@ class Step(NamedTuple):
     entries: Sequence[RangeEntry] = ()
     """One for each sequence that the batch passes, and each owed one that it has looked at."""
     claims: Sequence[RangeEntry] = ()
-    """Of what lies above the lanes' last sequences."""
+    """The entries for the ranges above the lanes' last sequences."""
     records: Sequence[RecordsEntry] = ()
     """One for each partly erased pack that it reads."""
 

@@ -32,7 +32,7 @@ from luxrelay.spark.source.relays.survey import Survey
 
 
 class Proposal(NamedTuple):
-    """The arguments of `SourceLedger.settle`."""
+    """A proposed end of a micro-batch, as the arguments of `SourceLedger.settle`."""
 
     lasts: Offsets
     findings: PageFindings
@@ -54,11 +54,11 @@ class BatchEnd:
     bytes_max: int | None = None
     """The limit in bytes, which needs one in sequences beside it."""
     until_ms: int | None = None
-    """With a resolved time: only messages that were signed earlier are read."""
+    """The resolved time, if one is used: only messages that were signed earlier are read."""
     weights: Mapping[str, float] = field(default_factory=dict)
     """`found_weights` of earlier plannings."""
     late_bytes: int = 0
-    """Of the owed messages that the batch takes out of turn."""
+    """The total size of the owed messages that the batch takes out of turn."""
     has_late: bool = False
     """Whether any owed message has come."""
     _room_rows: int = field(init=False)
@@ -66,7 +66,7 @@ class BatchEnd:
     found: list[Arrivals] = field(default_factory=list)
     """What the pages have shown."""
     _measures: dict[str, dict[int, Measures]] = field(default_factory=dict)
-    """Of the messages that the batch reads in order, by lane and sequence."""
+    """The measures of the messages that the batch reads in order, by lane and sequence."""
     _erased: dict[str, list[tuple[int, int]]] | None = None
 
     def __post_init__(self) -> None:

@@ -27,7 +27,7 @@ class StreamExecution:
     running: Running | None = None
     """The batch that has run since the last planning."""
     unchecked: UncheckedRows = field(default_factory=UncheckedRows)
-    """Of the batches before this planning, also those of an earlier run."""
+    """The unchecked rows of the batches before this planning, including those before a restart."""
     has_planned: bool = False
     """Spark has asked for the end of a batch."""
     has_batch: bool = False

@@ -22,7 +22,7 @@ class Ids(NamedTuple):
     """Records with an id, as columns."""
 
     digests: NDArray[np.bytes_]
-    """Of the id, its topic and maybe its sender."""
+    """A digest for each record, which covers its id, its topic and possibly its sender."""
     times_ms: NDArray[np.int64]
     marks: NDArray[np.uint64]
     """The start of the content id."""
@@ -38,7 +38,7 @@ class Ids(NamedTuple):
         return len(self.digests)
 
     def at(self, places: NDArray[np.intp] | NDArray[np.bool_]) -> Ids:
-        """Return some of them."""
+        """Return the ids that an array of indexes or a mask selects."""
         return Ids(self.digests[places], self.times_ms[places], self.marks[places])
 
 

@@ -24,7 +24,8 @@ PACKS_AT_ONCE: Final = 2_000
 PACKS_MAX: Final = 500_000
 """Packs that are remembered; with as many, no further message is counted."""
 _FIRST_HEADERS: Final = 2_000
-"""Of a lane that may consist of packs, since nothing of it is counted yet."""
+"""How many headers are read in a lane of which nothing is counted yet, so that it may consist of
+packs."""
 
 
 def backlog(reach: Mapping[str, Reach], lasts: Mapping[str, int]) -> list[Span]:
@@ -39,7 +40,7 @@ class _LaneCount:
     restart: Restart | None
     counted: list[tuple[int, int]] = field(default_factory=list)
     packs: dict[int, int] = field(default_factory=dict)
-    """By sequence, the records of each message that has several."""
+    """The number of records in each message that has several, by sequence."""
 
     def rows(self, span: Span) -> int:
         uncounted = _size(minus([(span.first, span.last)], self.counted))

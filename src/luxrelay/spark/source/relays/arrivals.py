@@ -44,7 +44,7 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import LANES_MAX
 
 COPIES_BYTES: Final = 4 * 1024 * 1024
-"""Of one relay in one micro-batch: the payloads that the planner checks and keeps."""
+"""The size limit of the payloads that the planner checks and keeps, per relay and micro-batch."""
 _WHOLE: Final = PageFlow(silence_s=10.0)
 _PAUSE_S: Final = 0.25
 
@@ -75,21 +75,22 @@ class Arrivals:
     span: Span
     whole: set[int] = field(default_factory=set)
     due: dict[int, int] = field(default_factory=dict)
-    """By sequence, when the wait ends for that header's payload or for a hole below it.
+    """When the wait ends for a header's payload or for a hole below it, by sequence.
 
     It includes the headers that were seen above the range.
     """
     gone: int = 0
     """Messages that are missing up to this sequence will never arrive."""
     bare_due: dict[int, list[int]] = field(default_factory=dict)
-    """For each header without a payload, the end of the wait by the sender's and relays' clocks."""
+    """When the wait ends for each header without a payload, by the sender's and relays' clocks."""
     measures: dict[int, Measures] = field(default_factory=dict)
     cut: set[int] = field(default_factory=set)
     """Those of `whole` that have come as an excerpt."""
     stripped: set[int] = field(default_factory=set)
     """In one relay's answer: the headers whose payloads it has had and deleted."""
     deleted: dict[str, list[Span]] = field(default_factory=dict)
-    """By relay: what it does not serve and no longer expects, or has deleted the payload of."""
+    """The spans that each relay does not serve and no longer expects, or has deleted the payload
+    of."""
 
     def note(self, messages: Iterable[WireMessage], patience_ms: int) -> None:
         """Record the messages that a relay served."""
@@ -301,7 +302,7 @@ class _Question:
     """What one relay is asked about one span."""
 
     arrivals: Arrivals
-    """Its answer."""
+    """What the relay has answered."""
     head: PeerHead
     known: Arrivals
     """What others have shown before."""

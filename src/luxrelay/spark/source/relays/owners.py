@@ -59,7 +59,7 @@ def _saved_as(policy: OwnerPolicy) -> str:
 
 
 class OwnerPolicies:
-    """The planner's part."""
+    """Fetches the policies of the topics in ``owners`` for the planner."""
 
     def __init__(self, options: SourceOptions, clock: Clock | None = None) -> None:
         self._options, self._clock = options, clock or Clock()

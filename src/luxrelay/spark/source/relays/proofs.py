@@ -18,7 +18,7 @@ _RETRY_S: Final = 10.0
 """A head that a relay could not back is asked about again after this time, or when it changes."""
 
 _Claim = tuple[bytes, bytes, int, int]
-"""Of a head: the namespace, its parent, the latest sequence and the newest timestamp."""
+"""What a head claims: the namespace, its parent, the latest sequence and the newest timestamp."""
 
 
 class Prover:

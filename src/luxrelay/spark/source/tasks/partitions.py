@@ -64,7 +64,7 @@ class RelayPartition(InputPartition):
     late: bool = False
     """The ranges were owed: the stream has already read later messages of their lanes."""
     planned: Planned = field(default_factory=Planned)
-    """See `task_source.ReadTask`."""
+    """The plan of the whole micro-batch in one of its partitions; empty in the others."""
     contested: frozenset[Content] = frozenset()
     """Messages of its lanes that are delivered apart from the ranges."""
     offers: tuple[Offer, ...] = ()
@@ -76,7 +76,7 @@ class RelayPartition(InputPartition):
     copies: Copies = field(default_factory=dict)
     """Messages of its ranges that the planner has verified because not every relay had them."""
     policies: Policies = field(default_factory=dict)
-    """Of the topics in ``owners``."""
+    """The policies of the topics that the option ``owners`` names."""
     absent: frozenset[str] = frozenset()
     """The relays that have not answered for those policies."""
     awaited_ms: int = 0
@@ -88,17 +88,17 @@ class RelayPartition(InputPartition):
     from_ms: int = 0
     """Messages that were signed earlier are left out."""
     since_ms: Mapping[bytes, int] = field(default_factory=dict)
-    """See `ErasedRecords.since_ms`."""
+    """The date in each lane up to which the plan accounts for the erased records of packs."""
     cut: Mapping[bytes, Sequence[CutPacks]] = field(default_factory=dict)
-    """See `ErasedRecords.cut`."""
+    """The erased records of later packs that the plan accounts for, by lane and ascending."""
     continued: frozenset[bytes] = frozenset()
     """Lanes in which a batch read follows a given offset, so that any deletion is a loss."""
     given_up_ms: Mapping[bytes, int] = field(default_factory=dict)
-    """By lane, when its messages have expired at every relay, so that none is waited for."""
+    """When each lane's messages have expired at every relay, so that none is waited for."""
     planned_end: Position | None = None
     """In the last task of a batch read without an end: it also reads what has come after this."""
     repeats: pa.Array | None = None
-    """With ``uniqueIds``: the content ids of the records that are left out."""
+    """The content ids of the records that ``uniqueIds`` leaves out."""
 
     @property
     def names(self) -> dict[bytes, str]:
@@ -125,13 +125,13 @@ class RelayTask:
     options: SourceOptions
     """Relays, and how they are read."""
     partition: RelayPartition
-    """The ranges."""
+    """The ranges that the task reads."""
     distrusted: frozenset[str] = frozenset()
     """Relays that have served invalid copies of them."""
 
     @property
     def planned(self) -> Planned:
-        """See `task_source.ReadTask`."""
+        """The plan of the whole micro-batch in one of its tasks; empty in the others."""
         return self.partition.planned
 
     def rows(self) -> Generator[pa.RecordBatch]:

@@ -30,9 +30,9 @@ class TaskShortfall:
     lane: bytes
     lacking: _Ranges
     holders: Holders
-    """As the planner saw them."""
+    """The relays' ranges of the lane, as the planner saw them."""
     heads: Mapping[str, Head]
-    """Of the relays that answer now."""
+    """The lane's head at each relay that answers now."""
     is_exact: bool
     """The planner has seen each message; otherwise the range may have holes."""
     is_continued: bool
