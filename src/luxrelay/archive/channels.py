@@ -68,7 +68,7 @@ _INPUTS: Final = (
         ),
     ),
 )
-"""For each kind of rows, its columns, and the expressions for `_INPUT_NAMES`."""
+"""The accepted kinds of input row: the columns of each, and its expressions for `_INPUT_NAMES`."""
 _INPUT_NAMES: Final = ("topic", "sender", "time_us", "payload")
 _SCHEMA: Final = pa.schema(
     dict.fromkeys(("topic", "channel", "sender_id", "sender", "message_id"), pa.string())
@@ -76,13 +76,13 @@ _SCHEMA: Final = pa.schema(
     | dict.fromkeys(("time_us", "lamport"), pa.int64())
     | dict.fromkeys(("payload_hash", "payload"), pa.binary())
 )
-"""Of the rows after each step; ``payload`` is a segment after the first."""
+"""The schema of the rows after each step; after the first step, ``payload`` is one segment."""
 _GROUP: Final = ("topic", "channel", "sender_id", "payload_hash")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChannelMessages:
-    """The result of `read_channel`."""
+    """The messages that `read_channel` has reassembled, and what it could not read."""
 
     messages: DataFrame
     """One row for each whole message, in each channel's order: ``topic``, ``channel``,

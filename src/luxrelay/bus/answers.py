@@ -16,9 +16,10 @@ from luxrelay.bus.constants import ZERO_HASH
 from luxrelay.bus.header import NamespaceId
 
 ERASED_RANGES_MAX: Final = 1024
-"""Of one lane's head. Lower ones stay erased, but readers learn only that they were deleted."""
+"""The most erased ranges that a lane's head lists. Lower ones stay erased, but readers learn only
+that they were deleted."""
 PAUSES_MAX: Final = 16
-"""Of one lane's head; it has the latest."""
+"""The most pauses that a lane's head lists; it keeps the latest."""
 
 
 class SeqRange(NamedTuple):
@@ -156,7 +157,7 @@ class Gap:
     namespace_id: NamespaceId
     first: int
     last: int
-    """Inclusive."""
+    """The last sequence, inclusive."""
     reason: str
     """Why they are missing.
 
@@ -248,7 +249,7 @@ class DisplacedLoss(NamedTuple):
     parent: NamespaceId
     first: int
     last: int
-    """Inclusive."""
+    """The last sequence, inclusive."""
     expires_at: int
     """When the last of them would have expired, Unix milliseconds."""
 

@@ -46,10 +46,10 @@ from luxrelay.errors import BusArgumentError, HeaderError, ProofError
 _FORMAT_NAME: Final = "luxrelay-proof"
 _VERSION: Final = 4
 FORMAT: Final = f"{_FORMAT_NAME}/1"
-"""Of a proof with a tree."""
+"""The format name of a proof that has a tree."""
 _FORMAT_WITHOUT_TREE: Final = f"{_FORMAT_NAME}/2"
 _FORMAT_OF_RECORD: Final = f"{_FORMAT_NAME}/4"
-"""With or without a tree. Version 3 is the export of a period."""
+"""The format name of a record's proof, with or without a tree. Version 3 is a period's export."""
 _FORMATS: Final = FORMAT, _FORMAT_WITHOUT_TREE, _FORMAT_OF_RECORD
 FILE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """Largest proof file: the largest payload in hex, and the rest."""
@@ -121,7 +121,7 @@ class ServedCopy(NamedTuple):
     """The archive's record that a relay served a message; relays do not sign it."""
 
     relay: str
-    """``host:port``."""
+    """The relay's address, as ``host:port``."""
     received_at: int | None
     """When the relay said it received the message, Unix milliseconds; None when no longer known."""
 
@@ -162,7 +162,7 @@ class MessageProof:
     """The relays that served it. `check` cannot verify these."""
     _storage: BatchReceipts | None = None
     _excerpt: Excerpt | None = None
-    """Of one record, if the header is a pack's; there is then no blob."""
+    """The excerpt with the one proven record, if the header is a pack's; there is then no blob."""
 
     def of_record(self, source: bytes | Excerpt, index: int) -> MessageProof:
         """Return this proof of a pack as that of one record, which discloses no other.

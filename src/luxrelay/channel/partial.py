@@ -40,7 +40,7 @@ class SegmentSpan:
     """Which segments of one sender can belong to a payload."""
 
     key: bytes
-    """Of its rows."""
+    """The prefix of the keys of the payload's rows."""
     last_place: int = -1
     """The highest that has arrived."""
     last_clock: int = LAMPORT_MAX
@@ -53,7 +53,7 @@ class SegmentSpan:
 
     @property
     def name(self) -> bytes:
-        """See `name_of`."""
+        """The payload's hash, length and sender, as `name_of` joins them."""
         return self.key[:_NAME_HEAD_BYTES] + self.key[_NAME_HEAD_BYTES:].partition(b"\0")[0]
 
     @property
@@ -98,7 +98,7 @@ class PartialPayload(SegmentSpan):
     """A payload that is not whole yet."""
 
     sender_id: str
-    """Whose."""
+    """The id of the participant that sent the payload."""
     head: Segment
     """Its hash, length and counts."""
     active_at: float

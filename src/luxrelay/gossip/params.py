@@ -125,7 +125,7 @@ class GossipParams:
     """Ids requested and not yet received; half of them are reserved in equal shares for
     ``peers_max`` peers."""
     wanted_peer_max: int = 5_000
-    """Of these, asked of one peer."""
+    """The most ids that are requested from one peer and not yet received."""
 
     # Peers and frames (G21, G25).
     peers_max: int = 50

@@ -43,7 +43,7 @@ class SealQuestion(NamedTuple):
 
     subject: TopicDay
     name: str
-    """Of the topic, which a relay may have forgotten; empty if the archive lacks it too."""
+    """The topic's name, which a relay may have forgotten; empty if the archive lacks it too."""
     relay: str
     signer: str = ""
     """Empty for the relay itself."""
@@ -55,7 +55,7 @@ class SealRound(NamedTuple):
     """What the signers have said."""
 
     answers: dict[TopicDay, list[KeptSeal]]
-    """With a record for each seal that is absent."""
+    """The seals of each topic and day, with a record for each seal that is absent."""
     postponed: set[TopicDay]
     """A signer that was answering had no time left for them."""
 

@@ -26,7 +26,7 @@ PIECE_BYTES: Final = 16 * 1024 * 1024
 _PAGE_BYTES: Final = 16 * 1024
 """What the merge holds of each piece, or else one row."""
 _ROW_BYTES: Final = 400
-"""Of a row in Python, beside its header and its payload."""
+"""The memory that a row takes in Python, apart from its header and its payload."""
 _Row = tuple[Any, ...]
 
 

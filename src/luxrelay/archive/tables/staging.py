@@ -78,7 +78,7 @@ class Note:
     whole: list[Span] = field(default_factory=list)
     """Handed to ``messages`` with their payloads."""
     bare: list[Span] = field(default_factory=list)
-    """Of ``whole`` in any note of the batch, what the table cannot take."""
+    """The parts of ``whole``, in any note of the batch, that the table cannot take."""
     passed: list[Span] = field(default_factory=list)
     passed_times: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The oldest and the newest timestamp of ``passed``; by namespace in hex."""
@@ -87,7 +87,7 @@ class Note:
     unseen: dict[str, int] = field(default_factory=dict)
     """The last sequence of each of `Planned.unseen`; by namespace in hex."""
     times: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    """For each namespace's valid messages: the lowest sequence, its timestamp, the newest one."""
+    """Each namespace's lowest valid sequence, its timestamp, and the newest valid timestamp."""
     warnings: list[str] = field(default_factory=list)
     """What it has logged; an executor's log does not reach the operator of ``ingest``."""
 

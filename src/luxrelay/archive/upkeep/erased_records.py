@@ -40,7 +40,8 @@ class NamedPack(NamedTuple):
     takes_others: bool
     """It would have to go with records that no order names."""
     as_ordered: bool
-    """See `CutPack`."""
+    """Whether orders name every missing record; otherwise only a relay says that they were
+    erased."""
 
 
 class RecordErasure:
@@ -65,7 +66,7 @@ class RecordErasure:
         self._targets = {x.target for x in orders if x.scope is OrderScope.MESSAGE}
         self._keyed = keyed
         self.matched: set[bytes] = set()
-        """Of the ids in orders, those of a row or of one of its records."""
+        """The ids in orders that have matched a row or one of its records."""
         self.packs = [*self._named()]
         self.rejected = {*self._rejects()}
         """The digests of rejected copies of such packs, which still have their payloads."""

@@ -25,7 +25,8 @@ from luxrelay.bus.keys import SigningKey, VerifyKey
 from luxrelay.errors import BusArgumentError, KeyFormatError
 
 HASHES_MAX: Final = 128
-"""Of one retirement, so that it fits into a line with the largest keys. More take several lines."""
+"""The most hashes in one retirement, so that it fits into a line with the largest keys. More take
+several lines."""
 UNREADABLE: Final = "it is no erasure order"
 FORGED: Final = "the order's signature is invalid"
 UNLISTED: Final = "node.erase_keys does not list the order's key"

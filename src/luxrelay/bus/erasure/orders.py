@@ -41,7 +41,8 @@ from luxrelay.errors import BusArgumentError, ProofError
 ORDERS_MAX: Final = 250_000
 """Orders of one relay. None is ever dropped, so further ones are refused."""
 LINE_BYTES_MAX: Final = 32 * 1024
-"""Of an encoded order without a list; with the largest key and signature it has less than half."""
+"""The size limit of an encoded order without a list; the largest key and signature need less than
+half of it."""
 LISTING_LINE_BYTES_MAX: Final = LINE_BYTES_MAX + LIST_BYTES_MAX * 4 // 3
 UNTIL_MAX_MS: Final = 2**53 - 1
 _TAG: Final = b"luxrelay/erasure/1"
@@ -59,7 +60,7 @@ class OrderScope(StrEnum):
     TOPIC = "topic"
     """A namespace and its lanes."""
     SENDER = "sender"
-    """An address."""
+    """The target is a sender's address."""
     KEY = "key"
     """The hash of a record key, as its topic's table has it."""
 
@@ -204,7 +205,7 @@ class Erasures:
         """The latest time of each target."""
         self._ids, self._lanes, self._topics, self._senders, self._keys = self.until_ms.values()
         self.slots: set[bytes] = set()
-        """Each `Order.slot`."""
+        """The message ids of the slots that the orders name (`Order.slot`)."""
         self.unplaced: set[bytes] = set()
         """The ids that orders name without a slot; each may be a record's."""
         self.keys: dict[bytes, dict[bytes, int]] = {}

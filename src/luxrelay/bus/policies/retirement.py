@@ -31,7 +31,7 @@ _FIELDS: Final = Struct(">20s32s20sQQ32s")
 
 @dataclass(frozen=True, kw_only=True)
 class Retirement:
-    """Of one key in one namespace."""
+    """An owner's signed summary of what one signing key had published in one namespace."""
 
     network: str
     namespace_id: NamespaceId

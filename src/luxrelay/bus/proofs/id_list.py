@@ -24,7 +24,7 @@ from luxrelay.errors import PolicyError
 
 TAG_NODE: Final = b"lux.ids.v1"
 ENTRIES_MAX: Final = 1000
-"""Of a node, which is then no longer than a signed policy."""
+"""The most entries in a tree node, which keeps it no longer than a signed policy."""
 _HEAD_BYTES: Final = len(TAG_NODE) + 3
 _ENTRY_BYTES: Final = 8 + HASH_BYTES
 NODE_BYTES_MAX: Final = _HEAD_BYTES + ENTRIES_MAX * (_ENTRY_BYTES + HASH_BYTES)

@@ -42,7 +42,7 @@ class BodyHead(NamedTuple):
 
     columns: int
     size: int
-    """Of the table."""
+    """The size of the uncompressed table, in bytes."""
     frame_bytes: int
     """0 unless it is compressed."""
 

@@ -73,19 +73,20 @@ class MessageEnvelope:
     retry: bool = False
     """It is a dead letter that was put back: a group runs it although it knows the id."""
     groups: tuple[str, ...] = ()
-    """Of a retry: the groups that run it; empty for all."""
+    """The groups that run this retry; empty for all."""
     pack: bool = False
     """The payload has records; see `pack.py`."""
     cluster: tuple[str, ...] = ()
-    """Of a retry: where ``groups`` are, by peer ids and their times of creation; empty for all."""
+    """The cluster that has the retry's ``groups``, as peer ids and times of creation; empty for
+    all."""
     originals: tuple[str, ...] = ()
-    """Of a retry: the messages that it is a copy of; see `retry.py`."""
+    """The messages of which this retry is a copy; see `retry.py`."""
     key: str | None = None
     """What the record is about, such as a shipment or a user."""
     deleted: bool = False
     """The record says that its key has no value any more."""
     letters: tuple[str, ...] = ()
-    """Of a retry with a key: the content ids of its dead letters, in hex."""
+    """The content ids of the dead letters, in hex, if this is a retry with a record key."""
 
     @property
     def written_attributes(self) -> Mapping[str, str]:

@@ -42,13 +42,14 @@ from luxrelay.bus.records.wide_tree import WideTree, wide_root
 from luxrelay.errors import BusArgumentError, KeyFormatError, ProofError
 
 SIGNATURE_ATTRIBUTE: Final = "luxrelay.records"
-"""Of the pack's envelope. It belongs to no record, so no reader shows it."""
+"""The attribute of a pack's envelope that carries the second signature. It belongs to no record, so
+no reader shows it."""
 
 _SIGNED: Final = struct.Struct(">20sQQI")
 _WHOLE_ONLY: Final = FLAG_KZG_COMMITMENT | FLAG_TFHE_SIDECAR
 """An excerpt would drop the proofs or the sidecar."""
 _OVERHEAD_MAX: Final = {1: RECORDS_MAX * HASH_BYTES + 8 * 1024, 2: 256 * 1024}
-"""By format: an excerpt is at most this much longer than its pack, expanded."""
+"""The most bytes by which an excerpt exceeds its expanded pack, for each pack format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ class Excerpt:
     count: int
     """The records of the whole pack."""
     delay_ms: int
-    """Of all of them."""
+    """The delay that applies to every record of the pack."""
     _version: int
     _signature: bytes
     _tree: WideTree | NarrowTree

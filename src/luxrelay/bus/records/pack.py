@@ -38,7 +38,8 @@ from luxrelay.bus.records.envelope import MARKER, PACK_FLAG, MessageEnvelope, re
 from luxrelay.bus.records.fields import BEFORE_ATTRIBUTES, Row, decode_fields
 
 PACK_MARKERS: Final = b"\xfflux.pack.1\x00", b"\xfflux.pack.2\x00"
-"""By format. They show a reader that knows no packs what it has got, and are no text."""
+"""The first bytes of each pack format. They identify a pack to a reader that knows no packs, and
+are not valid text."""
 EXCERPT_MARKERS: Final = b"\xfflux.excerpt.1\x00", b"\xfflux.excerpt.2\x00"
 NEWEST_FORMAT: Final = len(PACK_MARKERS)
 RECORDS_MAX: Final = 4096
@@ -56,7 +57,7 @@ ENDS_AT: Final = _COUNT_AT + _COUNTS.size
 _HEAD: Final = MessageEnvelope(pack=True).encode()
 _OLD_FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
 FIXED_BYTES: Final = len(_HEAD) + BODY_AT + HEAD_BYTES
-"""Of an unsigned pack of format 2, without what its body stores."""
+"""The size of an unsigned pack of format 2, apart from what its body stores."""
 _USUAL_HEAD_BYTES: Final = 256
 """The head of a pack ends within so many bytes, unless its signature is a post-quantum one."""
 _HEADS_CACHED: Final = 256
@@ -76,7 +77,7 @@ class PackHead(NamedTuple):
 
     @property
     def version(self) -> int:
-        """Its format."""
+        """The number of the pack's format, 1 or 2."""
         return 1 if self.body is None else 2
 
     def table(self, blob: bytes) -> bytes | None:

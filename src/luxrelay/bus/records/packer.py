@@ -17,7 +17,7 @@ from luxrelay.bus.records.fields import Row, old_cell, plain_blob
 from luxrelay.bus.records.pack import FIXED_BYTES, PACK_BYTES_MAX, RECORDS_MAX, new_pack, packs
 
 _AIM: Final = 0.9
-"""Of the limit; the padding takes up to a sixteenth."""
+"""The share of the size limit that a pack aims at; the padding takes up to a sixteenth."""
 _FIRST_RATIO: Final = 4.0
 """Usual for text."""
 _UNTRIED_PACKS: Final = 7

@@ -11,7 +11,7 @@ from luxrelay.bus.records.envelope import RETRY_MARKERS, MessageEnvelope, read_e
 from luxrelay.bus.records.pack import record_id, record_index
 
 ORIGINALS_MAX: Final = 16
-"""Of one retry: the sender's own message, and the latest retries of it."""
+"""The most originals that a retry names: the sender's own message, and its latest retries."""
 _TEXT: Final = re.compile(r"([0-9a-f]{64}):" * 2 + r"([0-9a-f]{40}):" * 2 + r"([0-9]{1,20})")
 
 

@@ -8,8 +8,8 @@ from luxrelay.bus.seals.seal import Seal, SealPeriod, read_seal
 from luxrelay.errors import ProofError
 
 PARTS_MAX: Final = 8192
-"""Of one seal, so that a lying relay cannot answer for ever. An honest one lists four million runs
-in these, and 100,000 senders that publish in each hour of a day make 2.4 million."""
+"""The most parts of one seal, so that a lying relay cannot answer for ever. They hold four million
+runs; 100,000 senders that publish in each hour of a day make 2.4 million."""
 _SEAL_BYTES_MAX: Final = 1024**3
 FETCH_S: Final = 20.0
 """How long a relay waits for a part of another relay's seal."""
@@ -19,7 +19,7 @@ class SealRequest(NamedTuple):
     """A request for one part of a seal."""
 
     topic: bytes
-    """Its id."""
+    """The topic's id."""
     period: SealPeriod
     """Within one UTC day."""
     signer: str = ""
@@ -44,7 +44,8 @@ class SealAnswer(NamedTuple):
     """The peer ids of the relays of the cluster and of the members that share the topic, each with
     its member's name; that is empty without a consortium."""
     erased: Sequence[DatedErasure] = ()
-    """With the relay's own seal: what it has erased of that day. All parts together have it all."""
+    """What the relay has erased of that day, sent only with its own seal and spread over the
+    parts."""
     lacks_erased: bool = False
     """Unless its records are incomplete; the lanes' heads may then know of more."""
 

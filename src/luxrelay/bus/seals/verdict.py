@@ -25,7 +25,7 @@ class ExportFault(NamedTuple):
 
 
 class SealSummary(NamedTuple):
-    """A seal that counts."""
+    """A summary of one seal that the verifier has accepted."""
 
     signer: str
     period: SealPeriod
@@ -39,14 +39,14 @@ class SealSummary(NamedTuple):
 
 @dataclass(slots=True)
 class ExportVerdict:
-    """Filled by `verify_export`."""
+    """The findings of `verify_export` about one export."""
 
     network: str = ""
     seals: list[SealSummary] = field(default_factory=list)
     other_signers: set[str] = field(default_factory=set)
     """Whose seals are in the export, and do not count."""
     messages: int = 0
-    """Of the period."""
+    """The number of messages in the exported period."""
     records: int = 0
     """In those messages: all that a pack still has, and one for any other."""
     faults: dict[ExportFault, list[tuple[int, int]]] = field(default_factory=dict)

@@ -13,7 +13,7 @@ from luxrelay.bus.records.pack import INDEX_BYTES, pack_head
 
 KEY_HASH_BYTES: Final = 20
 ORDER_BYTES: Final = 70
-"""Of `luxrelay.bus.records.order.record_order`."""
+"""The length of a `luxrelay.bus.records.order.record_order`."""
 AHEAD_MS: Final = 1000
 """A record that is dated later than this after a relay's clock waits for its time."""
 
@@ -82,5 +82,5 @@ def among(records: list[KeyedRecord], bitmap: int) -> list[KeyedRecord]:
 
 
 def indexes_of(bitmap: int) -> list[int]:
-    """Undo `bitmap_of`."""
+    """Return the indexes of the bits that are set, in ascending order."""
     return [index for index, bit in enumerate(reversed(f"{bitmap:b}")) if bit == "1"]

@@ -21,7 +21,7 @@ class Confirmations(NamedTuple):
     not_asked: list[str]
     """The peer ids of partners, and of connected relays outside ``gossip.peers``."""
     refused: list[str]
-    """Of the orders of peers."""
+    """The reasons for which the relay has refused its peers' orders."""
     members: Mapping[str, str] = MappingProxyType({})
     """The roster's members by peer id."""
     addresses: Mapping[str, str] = MappingProxyType({})

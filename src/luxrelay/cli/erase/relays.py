@@ -66,7 +66,8 @@ class RelayTerms(NamedTuple):
 
     authority: OrderAuthority
     offset_ms: int = 0
-    """Of its time from this process's. Its peers correct it if the machine's clock is wrong."""
+    """The relay's time minus this process's. Peers correct a relay whose machine's clock is
+    wrong."""
     behind_ms: int = 0
     """How far its time is behind that of peers that are too few to correct it."""
 
@@ -106,27 +107,27 @@ class RemoteRelay:
         return call_cluster(self._client, f"/v1/cluster/{target}", dict, body)
 
     def standing(self) -> Standing:
-        """See `ErasingRelay`."""
+        """Return how far the relay and its peers have erased; resend orders that it lacks."""
         standing = self._call("erasures")
         if not self.has_read_all(standing):
             self._send()
         return standing
 
     def terms(self) -> RelayTerms:
-        """See `ErasingRelay`."""
+        """Return what an order must be signed for."""
         asked_ms = wall_ms()
         return RelayTerms.of(self.standing(), asked_ms)
 
     def has_read_all(self, standing: Standing) -> bool:
-        """See `ErasingRelay`."""
+        """Return whether the relay that gave a standing has all orders that were given."""
         return not self._given or next(iter(standing["relays"])) in self._having
 
     def key_order_obstacle(self) -> str:
-        """See `ErasingRelay`."""
+        """Return why no record key can be erased yet; empty if it can."""
         return key_order_obstacle(self.standing())
 
     def lines(self) -> list[bytes]:
-        """See `ErasingRelay`."""
+        """Return the lines of the relay's file of orders, fetched page by page."""
         lines = list[bytes]()
         while page := self._call(f"erasures/orders?start={len(lines)}")["orders"]:
             lines += (each.encode() for each in page)
@@ -135,7 +136,7 @@ class RemoteRelay:
         return lines
 
     def find(self, request: EraseRequest, terms: RelayTerms) -> Findings:  # noqa: ARG002  it has its own clock
-        """See `ErasingRelay`."""
+        """Ask the relay what a request would delete."""
         body = {
             "scope": request.scope,
             "targets": [each.hex() for each in request.targets],
@@ -149,7 +150,7 @@ class RemoteRelay:
         """Do nothing, since the signature is the authority."""
 
     def give(self, statements: Sequence[Statement]) -> None:
-        """See `ErasingRelay`."""
+        """Send signed lines to the relay, and keep them in case they must be sent again."""
         self._given = [each.encode() for each in statements]
         self._send()
 

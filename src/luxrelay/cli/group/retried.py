@@ -28,7 +28,7 @@ from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 _PATH: Final = "/v1/retries"
 
 _Runs = dict[bytes, list[tuple[int, int, int]]]
-"""For each lane: first and last sequence, and the newest timestamp."""
+"""The ranges of retried letters in each lane: first and last sequence, and newest timestamp."""
 
 
 class PublishedLetter(NamedTuple):
@@ -69,14 +69,14 @@ def signer_of(header: MsgHeader) -> str:
 
 
 class RetryRecord:
-    """Of the dead-letter topics that were given to `read`, as they were then."""
+    """A snapshot of the retried and parking letters of the topics that `read` was given."""
 
     def __init__(self, relays: Connection) -> None:
         self._relays = relays
         self._warned = False
         self._runs: _Runs = {}
         self.parking: dict[bytes, ParkingLetter] = {}
-        """By the letter's own content id."""
+        """The dead letters that park a record key, by their own content ids."""
 
     def read(self, source: str) -> None:
         """Ask a relay about the letters of a topic."""

@@ -11,7 +11,7 @@ from luxrelay.client.client import AsyncClient, Client
 from luxrelay.errors import LuxRelayError
 
 LETTERS_MAX: Final = 512
-"""Of a batch; a kill repeats at most so many retries."""
+"""The most dead letters in a batch; a killed command repeats at most that many retries."""
 _BYTES_MAX: Final = 4 * 1024 * 1024
 """Well within the client's queue, so that no retry waits for room and is overtaken."""
 
