@@ -1,6 +1,7 @@
 """Pages that stay open at `luxrelay dev`, while clients with default settings go on."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
@@ -43,6 +44,13 @@ def client(dev):
 
 
 @pytest.fixture
+def busy_client(dev):
+    """A client that packs from its first record on, as any does once it is busy."""
+    with Client(dev["gateway"], dev["token"], pack=True) as made:
+        yield made
+
+
+@pytest.fixture
 def command(tmp_path):
     """Runs a command in the context of `luxrelay dev`."""
 
@@ -56,8 +64,9 @@ def command(tmp_path):
 
 @contextmanager
 def traffic(client):
-    """Send packs and plain messages, and let a worker reject some of them."""
+    """Send packs of format 2 and plain messages, and let a worker reject some of them."""
     ended = threading.Event()
+    packed = []
 
     def run():
         with client.subscribe(ORDERS, group="billing") as jobs:
@@ -67,18 +76,23 @@ def traffic(client):
                 client.flush()
                 client.publish(ORDERS, b"\0\xff")
                 jobs.receive(60).reject("no card")
-                for _ in range(3):
-                    jobs.receive(60).ack()
+                others = [jobs.receive(60) for _ in range(3)]
+                packed.append([job for job in others if job.packed])
+                for job in others:
+                    job.ack()
                 if ended.wait(0.7):
                     return
 
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        yield
-    finally:
-        ended.set()
-        thread.join()
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(run)
+        try:
+            yield
+        finally:
+            ended.set()
+        running.result()
+    assert all(packed), "a turn had no pack"
+    newest = next(each for each in reversed(client.history(ORDERS).messages) if each.packed)
+    assert b"lux.pack.2".hex().encode() in newest.proof(whole_pack=True)
 
 
 @pytest.mark.parametrize(
@@ -90,11 +104,11 @@ def traffic(client):
         (f"#topic={LETTERS}", False),
     ],
 )
-def test_a_page_stays_current_without_an_error(dev, page, client, command, view):
+def test_a_page_stays_current_without_an_error(dev, page, busy_client, command, view):
     place, signed_in = view
     listed = "history" if place else "messages"
     command("topic", "set", ORDERS, "--keep-latest")
-    with traffic(client):
+    with traffic(busy_client):
         page.open(f"{dev['gateway']}/{place}", dark=False)
         page.until(READY)
         if signed_in:
